@@ -53,7 +53,7 @@ class Checkpoint:
 
     @property
     def time(self) -> float:
-        """Return the time of the commit in seconds since 1970, or 0 if it is unknown."""
+        """Return when the checkpoint was completed, in seconds since 1970, or 0 if that is unknown."""
         return self.manifest.time if self.manifest else 0.0
 
     @property
@@ -101,7 +101,7 @@ class Catalog:
 
     @cached_property
     def folders(self) -> list[str]:
-        """Return the names of ftkit's folders, highest step first."""
+        """Return the names of all checkpoint folders, complete or not, highest step first."""
         names = [
             name for name, size in self._storage.list().items() if size is None and FOLDER.fullmatch(name)
         ]
@@ -116,7 +116,7 @@ class Catalog:
         return self._files[folder]
 
     def find(self, name: str) -> Checkpoint | None:
-        """Return the checkpoint with this name, if it is committed."""
+        """Return the checkpoint with this name, or None if it does not exist or was never completed."""
         if name not in self._found:
             self._found[name] = self._examine(name) if MANIFEST in self.files(name) else None
         return self._found[name]
@@ -165,7 +165,7 @@ class Catalog:
         return None
 
     def latest_good(self) -> Checkpoint | None:
-        """Return the most advanced checkpoint that is not known to be damaged, or None."""
+        """Return the checkpoint with the highest step among those not known to be damaged, or None."""
         return next((one for one in map(self.find, self.folders) if one and not one.problem), None)
 
     def refuse_newer_format(self) -> None:

@@ -43,7 +43,7 @@ class Model:
 
 
 def find_models(manifest: Manifest) -> dict[str, Model]:
-    """Return the models of a checkpoint, by their paths in the state."""
+    """Return the models in a checkpoint, keyed by their paths in the saved state."""
     models: dict[str, Model] = {}
     for rank, state in enumerate(manifest.ranks):
         for path, items, is_module in _state_dicts(state.tree, ""):

@@ -91,13 +91,13 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
     offset: tuple[int, ...]
     shape: tuple[int, ...]
     shard: str
-    """The shard's path, relative to the directory of all checkpoints."""
+    """The path of the safetensors file, relative to the directory that holds all checkpoints."""
     position: int
     checksum: str
 
     @property
     def box(self) -> Box:
-        """Return the slice of the rank's local tensor."""
+        """Return the region of the rank's local tensor that this chunk covers."""
         return Box(self.offset, self.shape)
 
 
@@ -145,7 +145,7 @@ class RankState(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def chunks_by_tensor(self) -> dict[str, list[Chunk]]:
-        """Return the chunks of each tensor. Tied tensors have the same chunks."""
+        """Return the stored slices (chunks) of each tensor, by tensor name. Tied tensors share theirs."""
         found = defaultdict(list)
         for chunk in self.chunks:
             found[chunk.tensor].append(chunk)
@@ -153,7 +153,7 @@ class RankState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Index(msgspec.Struct, frozen=True, kw_only=True):
-    """A JSON file that lists the chunks that one process has saved.
+    """A JSON file that lists the tensor slices (chunks) that one process has saved.
 
     Several processes (writers) can each save a part of one rank's state. Each writer produces one index. When
     all writers have finished, the indexes are merged into the manifest.
@@ -171,7 +171,10 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
     """
     shards: dict[str, Shard]
     state: RankState
-    """The chunks that this writer has saved. Only writer 0 also fills in `tree` and `tensors`."""
+    """The tensor slices (chunks) that this process has saved.
+
+    The fields `tree` and `tensors` are filled in only by the first saving process (`writer` is 0).
+    """
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -186,7 +189,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     to an older checkpoint.
     """
     time: float
-    """The time of the commit, in seconds since 1970."""
+    """The time at which the checkpoint was completed, in seconds since 1970."""
     info: dict[str, Any]
     shards: dict[str, Shard]
     ranks: list[RankState]
@@ -196,7 +199,7 @@ _Document = TypeVar("_Document", Index, Manifest)
 
 
 def dump(document: Index | Manifest) -> bytes:
-    """Return a document as JSON, with a checksum of its content as the last field."""
+    """Serialize an index or a manifest as JSON, with a checksum of its content as the last field."""
     content = msgspec.json.decode(msgspec.json.encode(document))
     return _compact(content | {"checksum": checksum(_compact(content))})
 

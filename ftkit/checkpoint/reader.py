@@ -41,7 +41,7 @@ class _Read(NamedTuple):
     chunk: Chunk
     dtype: str
     target: torch.Tensor | None = None
-    """The slice of a live tensor to fill, or None if the chunk is only verified."""
+    """The tensor slice that receives the data, or None if the data is read only to verify its checksum."""
     part: tuple[slice, ...] = ()
     """The part of the chunk to copy into `target`, as one slice per dimension."""
 
@@ -51,7 +51,7 @@ class _Read(NamedTuple):
 
 
 class Reader:
-    """Reads from one checkpoint. Damaged data raises `CheckpointDamaged`."""
+    """Loads tensors from one checkpoint. Its methods raise `CheckpointDamaged` if the data is damaged."""
 
     def __init__(self, storage: Storage, manifest: Manifest) -> None:
         self._storage, self.manifest = storage, manifest

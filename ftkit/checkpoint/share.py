@@ -31,19 +31,20 @@ from transport.state.tree import Leaf, flatten
 CHUNK_BYTES: Final = 4 << 20
 """The maximum size of a chunk, which is a slice of a tensor that is stored with its own checksum.
 
-A tensor is always cut in the same places, however many writers there are. A checkpoint can therefore reuse
-older chunks after the number of writers has changed.
+A tensor is always cut in the same places, however many processes save it. A checkpoint can therefore reuse
+older chunks even after the number of processes has changed.
 """
 PRIVATE_BYTES: Final = 1 << 20
-"""One-dimensional `uint8` tensors below this size are always saved by writer 0.
+"""The size below which a one-dimensional `uint8` tensor is not split among the processes that save it.
 
-Such tensors may differ between replicas. The state of a random number generator is an example.
+Such a tensor may differ between replicas, as the state of a random number generator does. The first process
+(writer 0) therefore saves all of it.
 """
 _MADV_WIPEONFORK: Final = 18
 _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 _spare: deque[mmap.mmap] = deque(maxlen=1)
-"""The staging buffer of the previous checkpoint, which is kept for reuse.
+"""The CPU buffer into which the previous checkpoint's tensors were copied. It is kept for reuse.
 
 Copying into a used buffer is several times faster than copying into newly allocated memory. The kernel can
 still reclaim the buffer's pages when it needs memory.
@@ -52,15 +53,15 @@ still reclaim the buffer's pages when it needs memory.
 
 @dataclass(slots=True)
 class Part:
-    """The piece of one tensor that this writer saves. It consists of consecutive chunks."""
+    """The piece of one tensor that this process saves. It consists of consecutive slices (chunks)."""
 
     entry: TensorEntry
     chunks: list[Box]
     source: torch.Tensor | None
-    """The live tensor, or None once it has been copied."""
+    """The tensor that training uses, or None once its data has been copied to the CPU buffer."""
     version: int
     start: int = 0
-    """The byte offset of this piece in the staging buffer."""
+    """The byte offset of this piece in the CPU buffer that holds the copied tensors."""
 
     @property
     def nbytes(self) -> int:
@@ -108,7 +109,7 @@ class Share:
         undivided = {e.name for e in stored if _is_small_array(e) or f"{e.name}/".startswith(prefixes)}
         divided = [entry for entry in stored if entry.name not in undivided]
         self.layout = checksum(msgspec.json.encode([(e.name, e.dtype, e.shape, e.dist) for e in divided]))
-        """A hash of the names, dtypes, shapes and sharding of the tensors that the writers split."""
+        """A hash of the names, dtypes, shapes and sharding of the tensors that several processes save."""
         mine = [(entry, _chunks(entry)) for entry in stored if writer == 0 and entry.name in undivided]
         self.parts: list[Part] = []
         end = 0
@@ -130,7 +131,7 @@ class Share:
         self._lock = threading.Lock()
 
     def stage(self, only: Callable[[torch.Tensor], bool] | None = None) -> None:
-        """Copy this writer's tensor data to a buffer in CPU memory.
+        """Copy the tensor data that this process saves to a buffer in CPU memory.
 
         Tensors that were copied earlier are skipped. If `only` is given, a tensor is copied only if
         `only(tensor)` is true. The method is thread-safe: concurrent calls run one after the other.
@@ -187,9 +188,10 @@ class Share:
                 data = data[size:]
 
     def release(self) -> None:
-        """Release the staging buffer. Do not call this while the share is being written.
+        """Release the CPU buffer that holds the copied tensors.
 
-        The memory is released even if an exception's traceback still holds a reference to the buffer.
+        Do not call this while the tensors are being written to storage. The memory is released even if an
+        exception's traceback still holds a reference to the buffer.
         """
         with self._lock:
             memory, self._memory, self._buffer = self._memory, None, None
@@ -200,7 +202,7 @@ class Share:
 
 
 def _allocate(nbytes: int) -> mmap.mmap:
-    """Return a staging buffer of at least `nbytes` bytes.
+    """Return a CPU buffer of at least `nbytes` bytes, into which a checkpoint's tensors are copied.
 
     The previous checkpoint's buffer is reused if it has about the right size.
     """

@@ -133,7 +133,7 @@ class Storage:
     def list(self, folder: str = "") -> dict[str, int | None]:
         """Return the names in a folder, with the size of each file and None for each subfolder.
 
-        A folder that does not exist is empty. A bucket that does not exist is an error.
+        A missing folder gives an empty result. A missing bucket in an object store raises `StorageError`.
         """
 
         def attempt() -> dict[str, int | None]:
@@ -189,8 +189,9 @@ class Storage:
 
         With `durable`, the finished file survives a power cut.
 
-        With `replace=False`, an existing local file is an error. Overwriting it would briefly show readers an
-        incomplete file. Object stores replace files atomically, so they ignore `replace`.
+        With `replace=False`, the write fails if a local file already exists. This protects readers, who would
+        briefly see an incomplete file while it is overwritten. Object stores replace files atomically, so
+        they ignore `replace`.
         """
 
         def local() -> None:
@@ -238,7 +239,7 @@ class Storage:
             self._retry("delete", path, lambda: self._fs.rm_file(self._full(path)))
 
     def delete_if_empty(self, folder: str) -> None:
-        """Delete a folder unless it contains something."""
+        """Delete a folder if it is empty."""
         if self._protocol not in _EXTRAS:
             with suppress(OSError):
                 self._fs.rmdir(self._full(folder))

@@ -85,14 +85,17 @@ class CheckpointStore:
     """
 
     def __init__(self, url: str | os.PathLike[str]) -> None:
-        """Raise `ConfigError` if the URL's scheme is unknown or needs a missing package."""
+        """Use the checkpoint directory at `url`.
+
+        Raise `ConfigError` if the URL's scheme is unknown or needs a package that is not installed.
+        """
         self._storage = Storage(url)
         self.url = self._storage.url
         """The URL without credentials, for messages."""
         self._receipts: dict[str, Receipt] = {}
-        """The receipts that the last call of `receipts` found, keyed by file path.
+        """A cache of the last result of the method `receipts`, keyed by file path.
 
-        `receipts` is polled, and this cache avoids reading the same files again.
+        Callers poll that method, and the cache avoids reading the same files again.
         """
 
     def checkpoints(self) -> list[Checkpoint]:
@@ -259,7 +262,7 @@ class CheckpointStore:
         """Load the newest usable checkpoint by calling `load` with it.
 
         If `load` raises `CheckpointDamaged`, the next older checkpoint is tried. Return the checkpoint and
-        the result of `load`. Return None if the directory has no checkpoint.
+        the result of `load`, or None if the directory has no checkpoint.
 
         `agree` makes all ranks choose the same checkpoint. It is called after each try, with True if the try
         failed on this rank. It must return True if the try failed on any rank.

@@ -1,4 +1,4 @@
-"""Provide the first release's versions of the test tools whose arguments have since changed."""
+"""Keep the old signatures of some fault injection and test tools working."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     act: str
     phase: str
     after_s: float = 0.0
-    """The delay of a kill after the phase has begun, in seconds."""
+    """For a kill, the seconds between the start of `phase` and the killing of the process."""
     lasting: float = 0.0
     bit: int = 0
-    """The bit of a float32 that is flipped."""
+    """For a fault that corrupts a value, the index of the bit to flip in a float32."""
 
     def __post_init__(self) -> None:
-        """Refuse an unknown act or phase."""
+        """Raise an error if `act` or `phase` has an unknown value."""
         self._current()
 
     def _current(self) -> orders.Order:
@@ -50,13 +50,13 @@ class Orders(orders.Orders):
         new.replace(self._path(replica))
 
     def read(self, replica: str) -> Order | None:
-        """Return the order that waits for a replica group."""
+        """Return the pending instruction for a replica group to inject a fault, or None."""
         with contextlib.suppress(OSError, msgspec.DecodeError):
             return msgspec.json.decode(self._path(replica).read_bytes(), type=Order)
         return None
 
     def take(self, replica: str) -> bool:  # type: ignore[override]
-        """Withdraw the order that waits for a replica group, and return whether there was one."""
+        """Delete a replica group's pending instruction to inject a fault. Return whether there was one."""
         try:
             self._path(replica).unlink()
         except FileNotFoundError:
@@ -76,7 +76,10 @@ class EtcdServer(embedded.EtcdServer):
     """An etcd process that takes its certificates as an argument."""
 
     tls: tuple[str, str, str] | None = None
-    """The paths of the server's certificate, its key, and the CA of its clients (empty for any client)."""
+    """The paths of the server's certificate, its private key, and the CA that signs client certificates.
+
+    If the CA's path is empty, clients need no certificate.
+    """
 
     def start(self, *, wait: bool = True, timeout_s: float = 30.0) -> None:
         """Start the server, and wait until it answers."""

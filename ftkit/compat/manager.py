@@ -1,4 +1,4 @@
-"""Keep the internal operations that `Manager` once exposed working, by forwarding them to the engine."""
+"""Keep deprecated attributes of `Manager` working, by forwarding them to its internal `Engine`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ftkit.compat import deprecated
 
 
 class _Forward:
-    """A deprecated attribute of `Manager` that resolves to an attribute of the engine."""
+    """A descriptor that forwards a deprecated attribute of `Manager` to the manager's internal `Engine`."""
 
     def __init__(self, target: str = "") -> None:
         self._target = target
@@ -64,5 +64,5 @@ class DeprecatedManagerNames:
         deprecated("Manager.register_update", "remove the call; a replica that misses a commit heals")
 
     def drop_gradients(self) -> None:
-        """Do nothing, because the gradients of a failed vote are never applied later."""
+        """Do nothing. The gradients of a step that was not committed are never applied anyway."""
         deprecated("Manager.drop_gradients", "remove the call; gradients of a failed vote are never used")

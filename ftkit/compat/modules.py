@@ -39,7 +39,10 @@ _ADAPTED = {
     "ftkit.chaos.proxy": ("Proxy",),
     "ftkit.keeper.embedded": ("EtcdServer",),
 }
-"""Classes whose arguments have changed. The old module gets their versions from `ftkit.compat.lab`."""
+"""For each old module path, the classes whose arguments have changed since the module moved.
+
+Under the old path, these names refer to classes in `ftkit.compat.lab`, which accept the old arguments.
+"""
 
 
 def forward(old: str, namespace: dict[str, Any]) -> None:

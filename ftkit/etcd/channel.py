@@ -52,9 +52,9 @@ connecting took, because a large response needs several round trips.
 """
 
 _HAS_LEADER = (("hasleader", "true"),)
-"""The header that makes a server without a leader refuse requests and cancel our watches.
+"""The gRPC header that asks an etcd server to refuse requests and cancel watches while it has no leader.
 
-The watches of a server that is partitioned from its cluster would otherwise stay open and report nothing.
+Without this header, a server that is partitioned from its cluster would keep watches open but report nothing.
 """
 
 LEARNER = "not supported for learner"
@@ -73,7 +73,7 @@ The user has then probably not configured an etcd address.
 """
 
 _STALE_TOKEN = ("invalid auth token", "revision of auth store is old", "user name is empty")
-"""The errors with which etcd demands a new token.
+"""The error texts with which etcd tells a client to log in again and get a new token.
 
 Either the token has expired, or authentication was enabled after the client connected.
 """
@@ -202,7 +202,10 @@ class Channel:
         )
         self._dialing = threading.Lock()
         self._dial_error: EtcdError | None = None
-        """The error of the last failed attempt to connect. All threads that waited for it raise it."""
+        """The error of the last failed attempt to connect.
+
+        Every thread that was waiting for that connection raises this error.
+        """
 
     @property
     def endpoint(self) -> str:
@@ -235,8 +238,8 @@ class Channel:
         says whether the request is safe to execute twice. Such a request is retried if etcd is unavailable.
         Other requests are retried only if they never reached a server.
 
-        No attempt starts after `timeout_s`. Connecting has its own limit, `CONNECT_S`. If an `urgent` request
-        times out, the connection is replaced even if there is only one address.
+        Retries stop after `timeout_s` seconds. Connecting has its own limit, `CONNECT_S`. If an `urgent`
+        request times out, the channel reconnects immediately, even if only one server is configured.
         """
         timeout_s = self.settings.timeout_s if timeout_s is None else timeout_s
         deadline = time.monotonic() + timeout_s
@@ -415,7 +418,7 @@ class Channel:
             raise kind(f"a certificate for etcd cannot be read: {error}") from None
 
     def _authenticate(self, client: Any) -> str:
-        """Fetch a token for user and password."""
+        """Log in to etcd with the configured user name and password, and return the login token."""
         ask, timeout_s = rpc.AuthStub(client.channel).Authenticate, self.settings.timeout_s
         try:
             token = str(self._answer(client, lambda: ask(self._login(), timeout=timeout_s)).token)

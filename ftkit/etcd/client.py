@@ -90,7 +90,7 @@ class EtcdStatus:
     quota: int = 0
     """The database size at which the server refuses writes, or 0 if the server does not report it."""
     leader: int = 0
-    """The leader's member id, 0 if there is no leader, or -1 if the server does not say who it is."""
+    """The member id of etcd's leader. It is 0 if there is no leader, and -1 if the leader is unknown."""
     member_id: int = 0
     cluster_id: int = 0
     revision: int = 0
@@ -131,7 +131,7 @@ class Etcd:
     # -- reading -----------------------------------------------------------------------------------
 
     def get(self, key: str) -> KV | None:
-        """Return a key, or None when it does not exist."""
+        """Return the entry that is stored under `key`, or None if the key does not exist."""
         response = self._range(rpc.RangeRequest(key=key.encode()))
         return read_kv(response.kvs[0]) if response.kvs else None
 
@@ -198,7 +198,7 @@ class Etcd:
         )
 
     def put(self, key: str, value: bytes, lease: int = 0) -> int:
-        """Write a key and return the revision."""
+        """Write a key, and return etcd's revision (its write counter) after the write."""
         request = rpc.PutRequest(key=key.encode(), value=value, lease=lease)
         response = self.channel.call(lambda client: client.kvstub.Put, request)
         return int(response.header.revision)
@@ -259,7 +259,7 @@ class Etcd:
         return tuple(str(member.name) for member in answer.members)
 
     def compact(self, revision: int) -> None:
-        """Drop the history before a revision."""
+        """Make etcd discard the old values of all keys from before `revision`."""
         request = rpc.CompactionRequest(revision=revision)
         self.channel.call(lambda client: client.kvstub.Compact, request, idempotent=False)
 

@@ -68,8 +68,8 @@ def _serialized_descriptor(path: Path) -> bytes:
     """Extract the protobuf message definitions from a Python file that protoc has generated.
 
     The definitions are the bytes after `serialized_pb=`, which protoc writes on one line. The file is not
-    executed, and only that line is parsed. Parsing the whole file would take a fifth of the startup time of
-    the keeper (the sidecar process that talks to etcd).
+    executed, and only that line is parsed. Parsing the whole file would take a fifth of the keeper process's
+    startup time.
     """
     line = path.read_text(encoding="utf-8").partition("serialized_pb=")[2].partition("\n")[0]
     text = next(node.value for node in ast.walk(ast.parse(line)) if isinstance(node, ast.Constant))

@@ -14,12 +14,15 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 CONNECT_S = 5.0
-"""The time limit for connecting, which takes up to six round trips with DNS, TLS and a login."""
+"""The time limit for connecting to etcd, in seconds.
+
+With DNS, TLS and a login, connecting takes up to six network round trips.
+"""
 HEAD_START_S = 0.5
 _PAUSE_S = 0.2
 """How many seconds to wait before retrying a server that has failed.
 
-Retries continue only as long as some other server has yet to answer.
+Retries stop as soon as every server has failed at least once.
 """
 
 
@@ -40,7 +43,7 @@ class Attempt:
 
 
 class Dialer:
-    """Runs the attempts to connect.
+    """Tries several etcd servers in overlapping attempts, and keeps the first connection that works.
 
     Args:
         connect: Returns an etcd3 client for an endpoint, without waiting for the network.
@@ -56,7 +59,7 @@ class Dialer:
         self._closed = False
 
     def close(self) -> None:
-        """Make a `dial` that runs in another thread give up."""
+        """Cancel a call of `dial` that is running in another thread."""
         self._closed = True
         self._wake.set()
 

@@ -101,9 +101,10 @@ class EtcdServer:
         self.stop()
 
     def start(self, *, wait: bool = True) -> None:
-        """Start the server with its previous ports and data, and wait until it responds.
+        """Start the etcd server, and wait until it responds.
 
-        If an outgoing connection has taken one of the ports in the meantime, wait until the port is free.
+        A restarted server keeps its ports and its data. If one of those ports is now in use, for example by
+        an outgoing connection, this method waits until the port is free.
         """
         ports = free_ports(2)
         self.client_port, self.peer_port = self.client_port or ports[0], self.peer_port or ports[1]
@@ -271,10 +272,10 @@ class EtcdCluster:
 
 
 class Embedded:
-    """A context manager for `FTKIT_ETCD=embedded`, which is one etcd server per user and host.
+    """A context manager that provides the etcd server for `FTKIT_ETCD=embedded`.
 
-    The first process starts the server, and later processes read its address from the data directory. The
-    last process to leave stops the server and deletes its data.
+    All processes of one user on one host share the server. The first process starts it, and later processes
+    read its address from the data directory. The last process to leave stops the server and deletes its data.
     """
 
     def __init__(self) -> None:
@@ -347,7 +348,7 @@ class Embedded:
         return known
 
     def _stop(self) -> None:
-        """Stop the data directory's server, whichever process started it."""
+        """Stop the etcd server that uses this data directory, even if another process started it."""
         known = self._known()
         if known is None or not self._is_alive(known):
             return

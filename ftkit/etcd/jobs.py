@@ -67,9 +67,10 @@ def signs_of_life(keys: JobKeys) -> tuple[str, ...]:
 
 
 def delete_job(etcd: Etcd, keys: JobKeys) -> int | None:
-    """Delete all keys of a job and return their number. Return None if a replica group is running.
+    """Delete all etcd keys of a job, and return how many were deleted.
 
-    The check and the deletion are one transaction, so a group that joins at the same time loses no key.
+    If a replica group of the job is running, nothing is deleted and the result is None. The check and the
+    deletion are one transaction, so a group that joins at the same time loses no key.
     """
 
     def span(prefix: str) -> dict[str, bytes]:

@@ -62,7 +62,7 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """
     inner_steps_per_s: float = 0.0
     behind: str = ""
-    """A description of the ranks that lag behind, so that the rest of this replica group waits for them."""
+    """A description of the slow ranks for which the other ranks of this replica group are waiting."""
     drifted: int = 0
     """How often this replica's state was found to have diverged, and was replaced with a peer's state."""
     drifted_at: int = 0
@@ -75,13 +75,16 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     The value stays 0 until that time exceeds the `timeout` setting.
     """
     hang: str = ""
-    """A description of this replica's hang, if the replica is excluded from the job because it hangs."""
+    """If this replica was excluded from the job because it hangs, a description of the hang."""
     checkpoint_error: str = ""
     """Why this replica's last checkpoint has failed. It is empty again after a checkpoint has succeeded."""
 
 
 class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
-    """The job's newest checkpoint, stored under `checkpoint` for display. The key outlives the replicas."""
+    """The step and time of the job's newest checkpoint, for status displays.
+
+    The record is stored under the etcd key `checkpoint`, and remains after the replicas have exited.
+    """
 
     step: int | None = None
     """The step of the checkpoint, or None if the directory has no checkpoint yet."""
@@ -102,7 +105,7 @@ KINDS: dict[str, type] = {
     "spent": Totals,
     "checkpoint": NewestCheckpoint,
 }
-"""The class into which a value from etcd is decoded, by the first part of its key.
+"""Maps the first part of an etcd key to the class into which the key's value is decoded.
 
 For example, the job's key `stats/<replica_id>` holds a `Stats`.
 """
@@ -136,7 +139,7 @@ class JobKeys:
         self.spent = self.prefix + "spent"  # It sorts after the keys that every keeper watches.
 
     def member_of(self, replica_id: str) -> str:
-        """Return the key of a member's record."""
+        """Return the etcd key under which a live replica group is registered."""
         return self.members + replica_id
 
     def ticket_of(self, replica_id: str) -> str:
@@ -168,8 +171,8 @@ class JobKeys:
     def locate(self, key: str) -> tuple[Section, str] | None:
         """Split one of the job's etcd keys into its kind and its name.
 
-        For example, `members/a` under the job's prefix gives `("members", "a")`. Return None for keys that
-        the keeper (the sidecar process that talks to etcd) does not watch, such as metrics.
+        For example, `members/a` under the job's prefix gives `("members", "a")`. The result is None for keys
+        that the keeper process does not watch, such as metrics.
         """
         rest = key.removeprefix(self.prefix)
         if rest in ("epoch", "abort", "finished"):

@@ -1,6 +1,7 @@
-"""Keep a lease alive in a dedicated thread, so that a slow request of the keeper cannot let it expire.
+"""Renew an etcd lease on a dedicated thread, so that other slow requests cannot delay the renewal.
 
-A lost lease is replaced. The caller must then write the keys that were attached to it again.
+If the lease expires anyway, etcd deletes the keys that were attached to it. The thread then obtains a new
+lease, and the caller must write those keys again.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class LeaseKeeper:
     ) -> None:
         self.id = 0
         self.heard = 0.0
-        """When the last successful request to obtain or renew the lease was sent.
+        """The time at which the last successful request to obtain or renew the lease was sent.
 
         The value comes from `time.monotonic()`. It is 0 until a request has succeeded.
         """
@@ -62,7 +63,7 @@ class LeaseKeeper:
         self._thread.start()
 
     def renew_soon(self) -> None:
-        """Renew the lease immediately, for example because etcd has reported it as unknown."""
+        """Renew the lease immediately, for example because etcd has reported that it does not exist."""
         self._wake.set()
 
     def close(self) -> None:

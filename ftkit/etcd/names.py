@@ -1,8 +1,8 @@
 """Remember the addresses of the etcd servers, so that a client can change servers while DNS is down.
 
 DNS and an etcd server often fail together. They may run on the same host, and some container engines lose DNS
-for half a minute after a container has stopped. The client would then lose its lease although a majority of
-the servers is healthy.
+for half a minute after a container has stopped. Without remembered addresses, the client could not reach the
+healthy servers and would lose its lease.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class KnownAddresses:
     def instead_of(self, host: str) -> str | None:
         """Return a cached IP address to connect to instead of the name `host`, if DNS fails or is slow.
 
-        Return None if DNS works, or if no address is cached. The caller should then use the name.
+        The result is None if DNS works, or if no address is cached. The caller should then use the name.
         """
         if host not in self._lookups:
             return None

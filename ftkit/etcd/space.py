@@ -58,7 +58,7 @@ class Space:
 
 
 def read_space(etcd: Etcd) -> Space | None:
-    """Ask the server that `etcd` is connected to how full it is. Return None if it does not say."""
+    """Return the database size and quota of the connected etcd server, or None if it reports no size."""
     text = metrics.page(etcd.settings, etcd.channel.endpoint, "/metrics")
     size = metrics.number(text, metrics.SIZE)
     if not size:

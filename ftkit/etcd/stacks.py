@@ -20,24 +20,24 @@ from ftkit.etcd.keys import JobKeys, encode
 STACK = "stack"
 """The value of `Control.what` in a request for stacks."""
 MOST_BYTES = 100_000
-"""The maximum size of a compressed answer.
+"""The maximum size of the compressed stack traces that a replica group writes to etcd.
 
-Answers must stay small, because even a deleted value takes up space until etcd compacts its history.
+The traces must stay small, because even a deleted value takes up space until etcd compacts its history.
 """
 _MOST_PLAIN_BYTES = 64 << 20
 
 
 def answer_key(keys: JobKeys, revision: int) -> str:
-    """Return the etcd key for the answer to a request. `revision` is the etcd revision of the request.
+    """Return the etcd key under which a replica group writes the stack traces that were requested.
 
-    The key sorts after `timeline/`, which puts it outside the key ranges that keepers and dashboards watch.
-    Those processes therefore never receive the answer.
+    `revision` is the etcd revision of the request. The key sorts after `timeline/`, which puts it outside the
+    key ranges that keepers and dashboards watch. Those processes therefore never download the stack traces.
     """
     return f"{keys.prefix}traces/{revision}"
 
 
 def pack(stacks: Sequence[str]) -> bytes:
-    """Compress one text per rank. Truncate the texts if the result would be too large."""
+    """Compress the stack traces of all ranks into one value, truncating them if it would be too large."""
     limit = max(map(len, stacks), default=0)
     while True:
         texts = [text if len(text) <= limit else f"{text[:limit]}\n(truncated)" for text in stacks]
@@ -48,7 +48,7 @@ def pack(stacks: Sequence[str]) -> bytes:
 
 
 def unpack(value: bytes) -> list[str]:
-    """Return the texts in an answer, or raise ValueError."""
+    """Decompress the stack traces that `pack` has compressed. Raise ValueError if `value` is invalid."""
     try:
         return msgspec.json.decode(zlib.decompressobj().decompress(value, _MOST_PLAIN_BYTES), type=list[str])
     except (zlib.error, msgspec.DecodeError) as error:

@@ -4,7 +4,7 @@ After an error, the watch resumes from the last revision that it has seen. It li
 has compacted that revision, or if etcd was wiped or restored from a backup. The job can thus survive the loss
 of etcd's data (invariant I8).
 
-To detect a wipe or a restore, `_is_known` compares the last known change with etcd's data at that revision.
+To detect a wipe or a restore, `_is_known` checks that etcd still has the last change that the watch has seen.
 Comparing the cluster id would not work, because a wiped etcd with the same settings keeps its id.
 """
 

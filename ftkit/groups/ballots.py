@@ -1,4 +1,4 @@
-"""Reduce a few numbers across a quorum's members over plain sockets, for the commit vote of each step.
+"""All-reduce a few numbers over plain sockets, so that the replicas can vote on committing a step.
 
 The votes do not use a process group, because a collective would wake three threads in each process. Here the
 calling thread sends and receives by itself. This module does not interpret the numbers.
@@ -38,10 +38,10 @@ The fields are the vote's sequence number, the number of values, the type code o
 `BallotBox.reduced`.
 """
 _SAME = 8
-"""The number of bytes at the start of a header that identify the vote.
+"""The length of the first part of a message header, which identifies the vote.
 
-They hold the vote's sequence number and the number and type of its values. If they differ between two ranks,
-the vote fails.
+These bytes hold the vote's sequence number and the number and type of its values. If the bytes differ between
+two ranks, the vote fails.
 """
 _WAITS = b"w"
 """The type code of a message that means "I am waiting for your vote".
@@ -194,7 +194,7 @@ class BallotBox:
         return self.totals([value], timeout_s=timeout_s)[0]
 
     def totals(self, values: Sequence[float], *, timeout_s: float | None = None) -> list[float]:
-        """Sum a list element-wise over all members, in as few votes as possible.
+        """Sum a list element-wise over all members, using as few messages as possible.
 
         This method raises the same errors as `highest`.
         """
@@ -210,9 +210,9 @@ class BallotBox:
         return self._over is None and self.size > 0
 
     def waiting_since(self) -> float | None:
-        """Return the monotonic time at which the current vote began, if it is waiting for a peer.
+        """Return the monotonic time at which the current vote began, if this rank is waiting for a peer.
 
-        Return None in three cases:
+        The result is None in three cases:
 
         * No vote is in progress.
         * A response has already arrived.

@@ -1,8 +1,8 @@
 """Define a process group that can be aborted at any moment and formed again with different members.
 
-A session is one underlying torch process group, which is valid for one quorum. This module controls when a
-session may be used. `configure` builds a session within a deadline, or fails immediately when it is aborted.
-`abort` ends the session, and returns only when nothing can write to the tensors any more. Subclasses
+For each quorum, the group creates a new torch process group, which is called a session. This module controls
+when a session may be used. `configure` builds a session within a deadline, or fails immediately when it is
+aborted. `abort` ends the session, and returns only when nothing can write to the tensors any more. Subclasses
 implement how a session is built and ended. This module knows nothing about quorums, votes or etcd.
 
 Launching a collective never raises because of the group's state. It returns a Work whose `wait()` raises
@@ -204,8 +204,8 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
     def script_waits(self) -> AbstractContextManager[None]:
         """Mark a `with` block in which the training script does not use its own NCCL communicators.
 
-        Once this method has been called, an NCCL group delays each abort until the script is inside such a
-        block.
+        NCCL forbids an abort during another NCCL call. After the first use of this method, an NCCL group
+        therefore delays each abort until the script is inside such a block.
         """
         return nullcontext()
 
@@ -275,7 +275,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         return []  # The session and the attempt report their own descriptors.
 
     def forget_in_child(self) -> None:
-        """Make this object unconfigured in a forked child process.
+        """Reset the process group to its unconfigured state. This is called in a forked child process.
 
         The connections belong to the parent process. The child must call `configure` to get its own.
         """

@@ -3,14 +3,15 @@
 NCCL allows only one thread at a time to use a communicator, so all calls to NCCL share one lock.
 
 While one thread launches a collective, a query from another thread does not call NCCL. It just reports that
-the queried collective is still running. NCCL would answer "in progress" during a launch. torch's
-`ProcessGroupNCCL` caches that answer, and would then never report an error again.
+the queried collective is still running. The reason is that NCCL would answer "in progress" during a launch.
+torch's `ProcessGroupNCCL` caches that answer, and would then never report an error again.
 
 A launch can block, because NCCL connects to a peer only when a collective or a send first needs it. An abort
 interrupts such a launch.
 
-ftkit does not set `NCCL_RUNTIME_CONNECT=0` to connect earlier. That setting does not cover sends, and NCCL
-reads it only once per process. Ranks with different values also hang during the initialization.
+`NCCL_RUNTIME_CONNECT=0` would make NCCL connect earlier, but ftkit does not set it. That setting does not
+cover sends, and NCCL reads it only once per process. If ranks have different values for it, they hang while
+they create a communicator.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from ftkit.groups.threads import TorchThread, process_ends
 logger = logging.getLogger(__name__)
 
 _TURN_S = 0.1
-"""The seconds that a query or an abort waits for another thread's call, which normally takes microseconds."""
+"""How many seconds to wait for another thread's NCCL call, which normally takes microseconds."""
 
 _HANGS_S = 60.0
 """The seconds that NCCL may take to abort a communicator.
@@ -44,13 +45,13 @@ _ABORTED = "the NCCL communicator was aborted"
 
 
 class Communicator:
-    """A thread-safe wrapper around one torch NCCL process group that is no longer initializing."""
+    """A thread-safe wrapper around one torch NCCL process group, for use after its ranks have connected."""
 
     def __init__(self, backend: Any, device: torch.device, exclusion: Exclusion) -> None:
         self.backend = backend
         self._exclusion = exclusion
         self.running: set[object] = set()
-        """One marker object per operation, kept from the start of its launch until it has succeeded."""
+        """A marker object for each NCCL operation that has begun to launch and has not yet succeeded."""
         self.handle: int | None = None
         """The address of NCCL's `ncclComm_t`, or None if ftkit cannot call NCCL directly.
 
@@ -60,7 +61,7 @@ class Communicator:
         self._calling = threading.Lock()
         self._beginning = threading.Lock()
         self.launching_since: float | None = None
-        """When the launch that is under way began (monotonic clock), or None if there is no such launch."""
+        """The monotonic time at which the current launch of an operation began, or None between launches."""
         self.abort_begun = False
         self.abort_over = threading.Event()
 
@@ -82,9 +83,10 @@ class Communicator:
                 self.launching_since = None
 
     def has_succeeded(self, work: Work) -> bool:
-        """Return True if torch's `work` has ended on the device, and raise RuntimeError if it has failed.
+        """Return whether torch's `work` has finished on the GPU, and raise RuntimeError if it has failed.
 
-        Return False while a launch or an abort is under way.
+        NCCL cannot be queried while another thread launches an operation or aborts the communicator. The
+        result is False during that time.
         """
         if self.abort_over.is_set():
             raise RuntimeError(_ABORTED)  # NCCL's abort has waited for the kernels.
@@ -162,7 +164,10 @@ class Communicator:
             self.abort_over.set()
 
     def _is_launch_blocked(self) -> bool:
-        """Return True if another thread is stuck in a launch. Wait for any other NCCL call to return."""
+        """Return True if another thread is stuck while launching an NCCL operation.
+
+        If that thread is in a different kind of NCCL call, this method waits until the call has returned.
+        """
         while not self._calling.acquire(timeout=_TURN_S):
             if self.launching_since is not None:
                 return True
@@ -204,7 +209,7 @@ class NcclWork(Work):
         self._inner.synchronize()
 
     def get_future(self) -> torch.futures.Future[Any]:
-        """Return torch's future."""
+        """Return torch's future for the result of the operation."""
         return self._inner.get_future()
 
     def result(self) -> list[torch.Tensor]:

@@ -15,7 +15,8 @@ from ftkit.groups.halves import HalvedWork
 _MOST_RANKS, _MOST_BYTES = 8, 4096
 """The maximum group size and tensor size for an all-reduce in one round of communication.
 
-Above these limits, that method sends far more data than a ring all-reduce.
+In such an all-reduce, each rank sends its whole tensor to every other rank. Above these limits, that is far
+more data than a ring all-reduce sends.
 """
 
 

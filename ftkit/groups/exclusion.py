@@ -19,13 +19,14 @@ from ftkit.groups.threads import process_ends
 _LOOK_S = 0.02
 
 SCRIPT_S = 1.0
-"""How many seconds an abort waits for the training thread to call ftkit, if NCCL kernels are running.
+"""The longest time, in seconds, for which the abort of a busy NCCL communicator is delayed.
 
-The abort then starts anyway, because the training thread may be blocked on those kernels.
+An abort is safe only while the training thread is inside a call to ftkit. However, that thread may be blocked
+on the communicator's kernels, so the abort starts anyway after this time.
 """
 
 _ABORT_S = 5.0
-"""How many seconds ftkit blocks the training thread at most while an abort is running.
+"""The longest time, in seconds, for which the training thread waits for NCCL to abort a communicator.
 
 The limit prevents a deadlock. An abort waits for the script's GPU kernels, and with pipeline parallelism
 those kernels may finish only if the script continues.
@@ -40,7 +41,7 @@ makes that call after one round trip to a store.
 
 
 class Exclusion:
-    """Makes the launches, aborts and initializations of ftkit's communicators on one GPU take turns."""
+    """A lock that keeps NCCL aborts and initializations from overlapping with other NCCL calls on a GPU."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -78,7 +79,11 @@ class Exclusion:
                 self._changed.notify_all()
 
     def reserve_for_init(self) -> None:
-        """Wait until no launch or abort is under way, and delay new ones while an initialization begins."""
+        """Wait until it is safe to initialize a new NCCL communicator.
+
+        It is safe when no thread is launching a collective or aborting a communicator. New launches and
+        aborts are then delayed for `_ISSUE_S` seconds.
+        """
         with self._changed:
             self._wait(lambda: not (self._launching or self._aborting or self._is_issuing()))
             self._issuing_until = time.monotonic() + _ISSUE_S
@@ -126,8 +131,9 @@ class Exclusion:
     def script_waits(self) -> Iterator[None]:
         """Mark a `with` block in which the training script does not use its own NCCL communicators.
 
-        Once this method has been called, aborts are delayed until the script is inside such a block. At its
-        end, the block waits for those aborts to finish, for up to `_ABORT_S`.
+        NCCL forbids an abort during another NCCL call. After the first use of this method, each abort is
+        therefore delayed until the script is inside such a block. Leaving the block waits up to `_ABORT_S`
+        seconds for those aborts to finish.
         """
         with self._changed:
             self._script_has_nccl = True

@@ -2,9 +2,9 @@
 
 When a peer dies, gloo notifies only its neighbors in the ring, and `ProcessGroupGloo.abort()` does nothing.
 However, an operation fails immediately when its connection closes. Each `configure` therefore creates its own
-gloo device and records the epoll instance that drives it, and an abort shuts down every connection that this
-instance watches. torch's experimental reconfigure (2.14) does not help, because its abort also leaves
-operations pending.
+gloo device (a network endpoint), and records the epoll instance that watches the device's connections. An
+abort shuts all those connections down. torch's experimental reconfigure (2.14) does not help, because its
+abort also leaves operations pending.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ logger = logging.getLogger(__name__)
 _TRIED_S = 0.002
 """How much CPU time gloo's I/O thread may use before a connection counts as stuck, in seconds.
 
-After an abort shuts a connection down, the thread should read the remaining bytes. This much time lets the
-thread poll every connection many times.
+After an abort shuts a connection down, the thread should read the remaining bytes. In this time, the thread
+polls every connection many times. If it has still read nothing, it never will.
 """
 
 _SETTLED_S = 0.1
 """How many seconds to wait when it is unclear which socket or thread belongs to a new gloo device.
 
-They are identified by looking for what is new in the process. Other code may create a socket or a thread at
-the same moment, and a short wait helps to tell them apart.
+ftkit finds the device's socket and thread by checking which ones are new in the process. Other code may
+create a socket or a thread at the same moment, and a short wait helps to tell them apart.
 """
 
 _LOOK_S = 0.05

@@ -75,7 +75,7 @@ class HalvedWork(Work):
 
     @property
     def in_stream_order(self) -> bool:
-        """Return True if `wait()` blocks only the device's stream and not the CPU."""
+        """Return True if `wait()` blocks only the CUDA stream and not the CPU."""
         return in_stream_order(self._inner)
 
     def is_completed(self) -> bool:

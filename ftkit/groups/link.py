@@ -24,7 +24,7 @@ class StoreLink:
     """
 
     def __init__(self, address: str) -> None:
-        """Create an unconnected link. `address` is the store's address, including its token."""
+        """Store the `address` of the rendezvous store (`host:port#token`), without connecting yet."""
         self.address = without_token(address)
         self._token = address.partition("#")[2].encode()
         self.local_host = ""
@@ -38,10 +38,10 @@ class StoreLink:
         self._values: dict[str, bytes] = {}
 
     def join(self, prefix: str, rank: int, size: int, deadline: float) -> None:
-        """Connect to the store and join the rendezvous with this prefix.
+        """Connect to the store, and register this rank for the process group that `prefix` identifies.
 
-        `deadline` (monotonic time) limits this wait and all later waits. Raise GroupError if nothing listens
-        at the address, the store does not respond, or its token is different.
+        `deadline` (monotonic time) limits this wait and all later waits. Raise GroupError if the store cannot
+        be reached, does not respond, or rejects the access token.
         """
         self._deadline = deadline
         host, port = split_address(self.address)

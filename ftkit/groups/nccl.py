@@ -1,7 +1,7 @@
 """Provide process groups over NCCL (CUDA tensors), with a new communicator for each quorum.
 
-Waiting for a collective blocks the current stream, not the CPU. Only a wait with a timeout confirms that the
-collective succeeded on the device, so the commit vote waits with a timeout.
+Waiting for a collective blocks the current stream, not the CPU. Only a wait with a timeout blocks the CPU and
+confirms that the collective succeeded. ftkit therefore waits with a timeout before it commits a step.
 
 torch's own watchdog terminates the process when a collective fails or times out. Here, a thread per
 communicator aborts the communicator instead, and the process is terminated only if the abort hangs.
@@ -127,8 +127,9 @@ class _NcclSession(Session):
 class ProcessGroupNCCL(ProcessGroup):
     """A reconfigurable NCCL process group on `device`, or by default on the current CUDA device.
 
-    The `timeout_s` of `configure` limits the wait for the other ranks. NCCL's initialization may then take
-    two minutes, or the group's own timeout if that is longer.
+    The `timeout_s` of `configure` limits only the wait for the other ranks to arrive. NCCL then gets two
+    minutes to create its communicator. If the timeout passed to this constructor is longer, NCCL gets that
+    time instead.
 
     Raises:
         ConfigError: torch has no NCCL or no GPU, or is older than 2.10.

@@ -52,12 +52,15 @@ class Codec:
         return count // self.block * 4 + (count // 2 if self.packed else count)
 
     def _parts(self, data: torch.Tensor, count: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the scales and the integers in an encoded tensor."""
+        """Split the bytes of a quantized tensor into its per-block scales and its integer values."""
         cut = count // self.block * 4
         return data[:cut].view(torch.float32), data[cut:]
 
     def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
-        """Encode float32 values into the bytes of `out`. Their number must be a multiple of `block`."""
+        """Quantize float32 `values` into the byte tensor `out`.
+
+        `values.numel()` must be a multiple of `block`.
+        """
         scales, codes = self._parts(out, values.numel())
         step = _SLICE // self.block
         width = self.block // 2 if self.packed else self.block
@@ -98,7 +101,7 @@ INT4 = Codec("int4", 7, 64)
 
 
 def codec_of(quantize: Quantize) -> Codec | None:
-    """Return the codec for a value of `should_quantize`, or None for False.
+    """Return the quantization format that the option `should_quantize` selects, or None if it is False.
 
     Raises:
         ConfigError: the value names no codec.

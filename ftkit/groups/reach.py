@@ -32,10 +32,11 @@ _SILENT = {errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOW
 
 
 def unreachable(addresses: Mapping[str, str], timeout_s: float) -> tuple[str, ...]:
-    """Return the sorted names whose address (host:port) does not respond within `timeout_s`.
+    """Return the sorted names of the peers that do not respond within `timeout_s`.
 
-    A refused connection counts as a response: the host is up, even if the process is gone.
-    An address whose host name cannot be resolved is not reported. Only the first `MOST` names are probed.
+    `addresses` maps each name to a `host:port`. A refused connection counts as a response: the host is up,
+    even if the process is gone. An address whose host name cannot be resolved is not reported. Only the first
+    `MOST` names are probed.
     """
     deadline = time.monotonic() + timeout_s
 
@@ -101,7 +102,7 @@ def is_surely_wrong(own: Record) -> bool:
 
 
 def _addresses(own: Record) -> list[tuple[str, int]]:
-    """Return one host and port for each host of a replica group."""
+    """Return one `(host, port)` pair to test for each machine of a replica group."""
     ports: dict[str, int] = {}
     for address in (own.rendezvous, *own.transports):
         with suppress(ConfigError):  # The address of a custom transport may have any form.

@@ -70,7 +70,7 @@ class Shares:
             raise GroupError("the groups do not hold the same model: their shards add up to different sizes")
 
     def speaks(self, number: int) -> bool:
-        """Return True if this rank is the one that sends its slice of tensor `number`.
+        """Return True if this rank must contribute its slice of tensor `number` to the sum.
 
         Several ranks of a replica group may hold the same slice. Only the first of them sends it, so that it
         is not added twice.
@@ -124,7 +124,7 @@ class RecutWork(HalvedWork):
         self._inner = self._exchange(forth=True)
 
     def _exchange(self, *, forth: bool) -> Work:
-        """Start one of the two data exchanges of the sum.
+        """Start one of the two all-to-all exchanges that sum a bucket across the replica groups.
 
         If `forth` is true, the shards are sent to the ranks that compute the sums. Otherwise, those ranks
         send the sums back.

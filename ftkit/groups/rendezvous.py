@@ -73,7 +73,7 @@ class Attempt:
         sockets.hidden.add(self)
 
     def give_up(self, why: str) -> None:
-        """Abort the attempt and wait briefly for its thread to finish.
+        """Abort this attempt to form a process group, and wait briefly for its thread to finish.
 
         The thread may safely keep running afterwards, because it has no access to the caller's tensors.
         """
@@ -93,9 +93,9 @@ class Attempt:
             raise GroupError(self.given_up)
 
     def take(self) -> Session | None:
-        """Return the `Session` with the new process group, or None if none was created.
+        """Hand the newly created process group (a `Session`) to the caller, or return None if there is none.
 
-        Only the first call can return it. If the background thread finishes after that call, its process
+        All later calls return None. If the background thread creates the group only after the first call, the
         group is discarded.
         """
         with self._lock:
@@ -130,7 +130,7 @@ class Attempt:
         return max(0.001, self.deadline - time.monotonic())
 
     def extend(self, timeout_s: float) -> None:
-        """Allow the attempt `timeout_s` seconds in total, unless its limit is already higher."""
+        """Raise the total time limit for forming the group to `timeout_s` seconds. It is never lowered."""
         if timeout_s > self.timeout_s:
             self.deadline += timeout_s - self.timeout_s
             self.timeout_s = timeout_s
@@ -167,7 +167,10 @@ class Attempt:
             del error  # Avoid a reference cycle through this frame.
 
     def discard(self, why: str) -> None:
-        """Abort the attempt, and free its process group if `take` has not returned it. Thread safe."""
+        """Abort this attempt to form a process group, and free the group if it has already formed.
+
+        This method does nothing after a call of `take`. It is thread safe.
+        """
         with self._lock:
             if self._is_taken:
                 return
@@ -194,7 +197,7 @@ class Attempt:
         self.phase = f"all {self.size} ranks joined at {link.address}, but one failed while connecting"
 
     def sever_leftovers(self) -> None:
-        """Start to abort the process groups that this attempt replaces, without waiting to free them."""
+        """Start to abort the old process groups that the new group replaces. They are freed later."""
         for session in self._leftovers:
             session.sever()
 

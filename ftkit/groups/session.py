@@ -64,7 +64,7 @@ class Session(ABC):
 
     @abstractmethod
     def at_rest(self) -> bool:
-        """Return True if no pending collective is making progress, because all are blocked in the backend.
+        """Return True if all pending collectives are blocked in the backend and make no progress.
 
         After an abort, some collectives hang instead of failing. A hanging collective does not write to its
         tensors. Once this method returns True, the abort can therefore finish without waiting for them.
@@ -148,7 +148,10 @@ class Session(ABC):
         self.backend = None
 
     def wrap(self, inner: Work, *, tracked: bool) -> Work:
-        """Track an operation that has just been launched, and return the Work to give to the caller."""
+        """Wrap torch's Work for a newly launched operation, so that waiting for it raises ftkit's errors.
+
+        If `tracked` is true, the operation is also added to `pending`.
+        """
         if not tracked:
             return PeerWork(inner, self)
         self.pending.append(inner)

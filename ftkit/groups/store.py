@@ -1,4 +1,4 @@
-"""Host the store at which the members of a quorum rendezvous.
+"""Run the key-value store through which the members of a quorum find each other (the rendezvous).
 
 The store keeps the values that the members publish, separately for each rendezvous. A prefix identifies the
 rendezvous. The store notifies the members when all have joined, and when one disconnects. It deletes the
@@ -12,8 +12,9 @@ which members read from etcd. A member's hello message is `prefix rank size`. Al
 whose first item is the message type. A member sends `set key value`, `get key`, `missing` and `done`. The
 store sends `all`, `value key value`, `missing ranks`, `lost rank` and `refused why`.
 
-A client without a hello message belongs to no rendezvous. It sends a list of addresses, and the store tries
-to connect to them and reports the first failure. `ftkit.groups.reach` uses this to test an address.
+The store can also test whether a client is reachable; `ftkit.groups.reach` uses this. Such a client sends an
+empty hello message and then a list of addresses. The store tries to connect to each address, and reports the
+first failure.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ The time is long enough for TCP to resend one lost packet.
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Split `host:port` or `[v6]:port`, with or without a token; raise ConfigError for any other form."""
+    """Split `host:port` or `[v6]:port` into the host and the port.
+
+    A `#token` suffix is ignored. Any other form raises ConfigError.
+    """
     address = without_token(address)
     host, _, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
@@ -51,7 +55,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def without_token(address: str) -> str:
-    """Return an address without the store's token, so that it is safe to use in messages."""
+    """Remove the secret `#token` suffix from a store's address, so that the address is safe to log."""
     return address.partition("#")[0]
 
 

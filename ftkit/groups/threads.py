@@ -21,8 +21,8 @@ _ends = False
 class TorchThread(threading.Thread):
     """A daemon thread that may call torch, and is therefore joined when the process exits.
 
-    A target function that waits for a long time outside torch should call `process_ends` regularly, and
-    return once that is True.
+    If the thread's function waits for a long time outside torch, it should poll `process_ends()`. When that
+    returns True, the function should return, so that it does not delay the exit.
     """
 
     def __init__(self, work: Callable[[], None], name: str) -> None:

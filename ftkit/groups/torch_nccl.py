@@ -1,4 +1,4 @@
-"""Isolate the undocumented behavior of torch's NCCL groups that ftkit relies on (H7).
+"""Hold the code that relies on undocumented behavior of torch's NCCL process groups (invariant H7).
 
 torch has two classes for NCCL. From 2.15 on, the name "nccl" refers to `ProcessGroupNCCL2`, which ftkit then
 uses; 2.16 removes the older class. The following holds for both classes:
@@ -48,15 +48,15 @@ The value 1 turns the watchdog off. It also makes `wait()` block the CPU.
 ON_ERROR = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 """The name of the environment variable that controls how torch's NCCL groups react to an error.
 
-Unless the value is 0, the newer class ends the process at the first launch after an error.
+With any value other than 0, `ProcessGroupNCCL2` ends the process at the first launch after an error.
 """
 
 PATIENCE = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
 """The environment variable that sets how many seconds `ProcessGroupNCCL` waits for NCCL (default: 1800).
 
 torch reads the variable only once, in the first collective of the process. The script may run that collective
-before ftkit sets the variable, so ftkit cannot rely on it to detect failures. ftkit sets it only so that an
-abandoned initialization frees its thread and sockets sooner.
+before ftkit sets the variable, so ftkit cannot rely on it to detect failures. ftkit sets it only so that a
+thread that is still connecting to a dead peer gives up sooner and frees its sockets.
 """
 
 STORE_TAKES_LISTENER: dict[str, Any] = {} if torch.__version__ >= "2.16" else {"use_libuv": False}
@@ -87,7 +87,10 @@ class _Switch:
         leak(self._entry)
 
     def install(self) -> None:
-        """Put the buffer into the environment, with the value that the user has set or with the default."""
+        """Make the environment variable point to this object's buffer, so that it can be changed in place.
+
+        The variable keeps the value that the user has set. If it was not set, it gets torch's default.
+        """
         if _libc.getenv(self._names[0]) == ctypes.addressof(self._entry) + self._at:
             return
         given = [ctypes.string_at(value).lower() for value in map(_libc.getenv, self._names) if value]
@@ -97,7 +100,10 @@ class _Switch:
 
     @contextmanager
     def flipped(self) -> Iterator[None]:
-        """Set ftkit's value only temporarily, so that the user's own NCCL groups are not affected."""
+        """Give the environment variable the value that ftkit needs, for the duration of a `with` block.
+
+        The old value is then restored, so that the user's own NCCL groups are not affected.
+        """
         self.install()  # This does nothing unless the script has changed the variable since the setup.
         before, self._entry[self._at] = self._entry[self._at], self._ours
         try:
@@ -181,7 +187,7 @@ def why_no_handle() -> str | None:
 def formed(backend: Any) -> int | None:
     """Finish the setup of a new communicator: remove its timeout, and return its `ncclComm_t` address.
 
-    Return None if ftkit cannot call NCCL directly.
+    The result is None if ftkit cannot call NCCL directly.
     """
     if _newer_class() is not None:
         backend.set_timeout(_NEVER)

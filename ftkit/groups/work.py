@@ -39,7 +39,7 @@ class Owner(Protocol):
     aborted: str | None
     error: str | None
     released: bool
-    """Whether an abort has finished.
+    """Whether the process group has been aborted and the abort has finished.
 
     From then on, no operation can write to a tensor. It is therefore safe to stop waiting for a blocked
     operation.
@@ -173,7 +173,7 @@ class PeerWork(Work):
             self._ended.set()
 
     def is_completed(self) -> bool:
-        """Return True if the operation has ended. gloo detects that only after a call to `wait`."""
+        """Return True if the send or receive has ended. gloo reports the end only after a call of `wait`."""
         return self._inner.is_completed() or self._owner.released
 
     def source_rank(self) -> int:
@@ -255,8 +255,8 @@ class StreamWork(Work):
     def get_future(self) -> torch.futures.Future[Any]:
         """Return torch's own future for the collective.
 
-        The future counts as complete even while the GPU is still working. Waiting for it blocks only a CUDA
-        stream, not the CPU.
+        torch marks the future as complete as soon as the collective is queued, even if the GPU is still
+        working. Waiting for the future blocks only a CUDA stream, not the CPU.
         """
         return self._inner.get_future()
 
