@@ -65,7 +65,7 @@ def step_of(name: str) -> int:
     """Return the step in the name of a checkpoint."""
     found = FOLDER.fullmatch(name)
     if found is None:
-        raise ValueError(f"{name!r} is not a checkpoint's name, such as step-000000120-7f3a")
+        raise ValueError(f"{name!r} is not a checkpoint's name; a valid name looks like step-000000120-7f3a")
     return int(found[1])
 
 
@@ -236,9 +236,9 @@ def check(manifest: Manifest) -> None:
         if not FOLDER.fullmatch(folder) or not SHARD.fullmatch(file):
             raise MalformedState(f"{path[:200]!r} is not the path of a shard")
     if not all(8 <= shard.header_size <= shard.size for shard in manifest.shards.values()):
-        raise MalformedState("a shard has an impossible size")
+        raise MalformedState("the manifest records an impossible size for a safetensors file")
     if not manifest.ranks or not 0 <= manifest.time < 1e11:
-        raise MalformedState("it has no rank or an impossible time")
+        raise MalformedState("the manifest lists no ranks, or its timestamp is out of range")
     for state in manifest.ranks:
         transport.check(state.described())
         chunks = state.chunks_by_tensor()

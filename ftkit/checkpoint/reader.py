@@ -96,7 +96,9 @@ class Reader:
             if first is entry:
                 reads += self._plan(rank, entry, target.box, memory)
             elif first.block != entry.block and memory.numel() and entry.dist is None:
-                what = f"the tensor shares memory with {first.name} here, but not in the checkpoint"
+                what = (
+                    f"the tensor shares memory with {first.name} in this process, but not in the checkpoint"
+                )
                 raise StateMismatch(entry.name, what)
         devices = {read.target.device for read in reads if read.target is not None and on_device(read.target)}
         for one in devices:
@@ -153,7 +155,9 @@ class Reader:
             held = [held_box(self._entries[r][entry.name], entry) for r in holders]
             parts = cover(wanted, held, holders.index(rank))
             if parts is None:
-                raise StateMismatch(entry.name, "the stored shards do not cover the whole tensor, or overlap")
+                raise StateMismatch(
+                    entry.name, "the shards in the checkpoint overlap or do not cover the whole tensor"
+                )
             sources = [(holders[index], held[index]) for index, _ in parts]
         for source, shard in sources:
             for chunk in self._chunks[source][entry.name]:

@@ -66,7 +66,9 @@ class Storage:
         except ImportError as error:
             extra = _EXTRAS.get(self._protocol)
             advice = f"run `pip install 'ftkit[{extra}]'`" if extra else str(error)
-            raise ConfigError(f"checkpoint_dir={self.url} needs a missing package: {advice}") from error
+            raise ConfigError(
+                f"checkpoint_dir={self.url} needs a package that is not installed: {advice}"
+            ) from error
         except ValueError as error:
             raise ConfigError(
                 f"checkpoint_dir={self.url} has the unknown scheme {self._protocol!r}; use a path, or a URL "

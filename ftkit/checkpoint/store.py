@@ -351,8 +351,8 @@ def _merge(name: str, indexes: list[Index], number: int, info: dict[str, Any]) -
     expected = [(rank, ranks, writer, writers) for rank in range(ranks) for writer in range(writers)]
     if [(one.rank, one.ranks, one.writer, one.writers) for one in indexes] != expected:
         raise CheckpointError(
-            f"cannot commit the checkpoint {name}: it needs one share from each of {writers} writers for "
-            f"each of {ranks} ranks, but has {len(indexes)} shares"
+            f"cannot commit the checkpoint {name}: each of {writers} writers (replicas) must save one part "
+            f"for each of its {ranks} ranks, but {len(indexes)} parts were saved"
         )
     states = []
     for start in range(0, len(indexes), writers):

@@ -61,8 +61,15 @@ class DeprecatedManagerNames:
 
         A replica that misses a commit now always copies the state of a peer instead.
         """
-        deprecated("Manager.register_update", "remove the call; a replica that misses a commit heals")
+        deprecated(
+            "Manager.register_update",
+            "it has no effect, because a replica that misses a step now copies a peer's state; "
+            "remove the call to it",
+        )
 
     def drop_gradients(self) -> None:
         """Do nothing. The gradients of a step that was not committed are never applied anyway."""
-        deprecated("Manager.drop_gradients", "remove the call; gradients of a failed vote are never used")
+        deprecated(
+            "Manager.drop_gradients",
+            "it has no effect, because the gradients of a failed step are never used; remove the call to it",
+        )

@@ -114,11 +114,17 @@ def translate(error: grpc.RpcError, where: str) -> EtcdError:
     code = error.code()
     text = (error.details() or "").removeprefix("etcdserver: ")
     if LEARNER in text:
-        return Unsent(f"etcd at {where} is a learner, which serves no clients until it is promoted ({text})")
+        return Unsent(
+            f"etcd at {where} is a learner (a server that is still being added to its cluster), and serves "
+            f"no clients until it is promoted ({text})"
+        )
     if any(phrase in text for phrase in _STALE_TOKEN):
         if "user name is empty" in text:
             return _StaleToken(f"etcd at {where} requires authentication: set FTKIT_ETCD_USER=user:password")
-        return _StaleToken(f"etcd at {where} refused the token ({text}); check user and password")
+        return _StaleToken(
+            f"etcd at {where} refused the login token ({text}); check the user name and password in "
+            "FTKIT_ETCD_USER"
+        )
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED and "space exceeded" in text:
         return EtcdNoSpace(
             f"etcd at {where}: the database is full (NOSPACE alarm); compact it "
@@ -132,7 +138,9 @@ def translate(error: grpc.RpcError, where: str) -> EtcdError:
             f"etcd at {where} denies access ({text}); grant the user readwrite on /ftkit/<job>/"
         )
     if "authentication failed" in text:
-        return EtcdAuthError(f"etcd at {where} refused user and password ({text})")
+        return EtcdAuthError(
+            f"etcd at {where} refused user and password ({text}); check FTKIT_ETCD_USER=user:password"
+        )
     if code is grpc.StatusCode.NOT_FOUND and "lease" in text:
         return LeaseLost(f"etcd at {where}: {text}")
     if code is grpc.StatusCode.OUT_OF_RANGE:
@@ -142,7 +150,8 @@ def translate(error: grpc.RpcError, where: str) -> EtcdError:
     ):
         if "CERTIFICATE_VERIFY_FAILED" in text or "Peer name" in text:
             return EtcdAuthError(
-                f"the certificate of etcd at {where} is not trusted ({text}); check the CA file"
+                f"the certificate of etcd at {where} is not trusted ({text}); check the CA file in "
+                "FTKIT_ETCD_CA_CERT, and that the certificate is valid for this host name"
             )
         why = re.sub(r"^failed to connect to all addresses; last error: \w+: \S+: ", "", text)
         return Unsent(f"no etcd server at {where} can be reached ({why})")
@@ -425,7 +434,7 @@ class Channel:
         except EtcdError as error:
             if "authentication is not enabled" not in str(error):
                 raise
-            logger.warning("%s; user and password are not used", error)
+            logger.warning("%s; ftkit continues without the configured user name and password", error)
             token = _NO_AUTH
         with self._lock:
             if self._client is client:

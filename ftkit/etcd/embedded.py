@@ -287,7 +287,10 @@ class Embedded:
     def __enter__(self) -> Embedded:
         self.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         if self.data_dir.stat().st_uid != os.getuid():
-            raise ConfigError(f"{self.data_dir} belongs to another user; remove it")
+            raise ConfigError(
+                f"cannot start the embedded etcd, because its directory {self.data_dir} belongs to another "
+                "user; remove the directory"
+            )
         with self._locked():
             self._users = (self.data_dir / "users").open("w")
             fcntl.flock(self._users, fcntl.LOCK_SH)  # held as long as we use the server

@@ -198,5 +198,5 @@ def decode(section: str, key: str, value: bytes) -> Any:
     try:
         return _DECODERS[section].decode(value)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        logger.warning("the value of %s cannot be read and is ignored: %s", key, error)
+        logger.warning("the value of the etcd key %s cannot be read and is ignored: %s", key, error)
         return None

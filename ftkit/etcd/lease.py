@@ -108,7 +108,10 @@ class LeaseKeeper:
             return
         lost, self.id = self.id, 0
         if lost:
-            logger.warning("the etcd lease was lost; requesting a new lease")
+            logger.warning(
+                "the etcd lease was lost, so etcd has deleted this replica's registration; "
+                "requesting a new lease"
+            )
         sent = time.monotonic()
         self.id = self._etcd.grant(self._ttl_s)
         self.heard = sent

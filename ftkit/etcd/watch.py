@@ -167,7 +167,11 @@ class Watch:
             try:
                 self._session()
             except Compacted as error:
-                logger.info("the etcd watch on %s lists its keys again: %s", self.start, error)
+                logger.info(
+                    "reading all etcd keys under %s again, because changes may have been missed: %s",
+                    self.start,
+                    error,
+                )
                 self._listed = False
             except EtcdError as error:
                 if self._closed.is_set():
@@ -225,7 +229,10 @@ class Watch:
         ours = max(self._known.items(), key=lambda item: item[1][0], default=None)
         theirs = None if newest is None else (newest.key, (newest.mod_revision, newest.value))
         if ours != theirs or count != len(self._known) or revision < self.revision:
-            logger.info("the keys under %s differ from the cached ones; listing them again", self.start)
+            logger.info(
+                "the etcd keys under %s differ from this process's cached copy; reading them again",
+                self.start,
+            )
             return False
         if now:
             self.revision = revision

@@ -343,7 +343,10 @@ class BallotBox:
                 data = data[len(head) :]
             # Check the header early, because a mismatched message may be shorter than expected.
             if len(data) >= len(head) and data[:_SAME] != head[:_SAME]:
-                raise GroupError("the members are in different votes: their rounds or value formats differ")
+                raise GroupError(
+                    "the replicas are out of sync: they sent messages for different votes, "
+                    "or values of different lengths or types"
+                )
         if limit != self.timeout_s:
             net.set_timeouts(sock, recv_s=self.timeout_s)
         return body.unpack_from(data, len(head))
@@ -392,5 +395,5 @@ class BallotBox:
 def _receive(sock: socket.socket, most: int) -> bytes:
     data = sock.recv(most)
     if not data:
-        raise GroupError("a member closed its connection")
+        raise GroupError("a peer closed its connection")
     return data

@@ -193,7 +193,12 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         # If two threads abort at once, both wait for the operations to end, and one retires the session.
         drained = gently or session.drain(_DRAIN_S)
         if not drained:
-            logger.error("operations of %s were still pending %.0f s after its abort", self, _DRAIN_S)
+            logger.error(
+                "collectives of the process group %s were still pending %.0f s after the group was aborted; "
+                "they may still write to their tensors",
+                self,
+                _DRAIN_S,
+            )
         with self._lock:
             if self._session is session:
                 if drained:

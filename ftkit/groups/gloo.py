@@ -290,10 +290,11 @@ class ProcessGroupGloo(ProcessGroup):
         if hostname and interface:
             raise ConfigError("pass either `hostname` or `interface` to ProcessGroupGloo, not both")
         if not dist.is_gloo_available():
-            raise ConfigError("this build of torch has no gloo")
+            raise ConfigError("this build of torch has no gloo backend; install a build that includes gloo")
         if not sockets.supported():
             logger.warning(
-                "cannot identify gloo's sockets on this system, so aborted collectives wait for their timeout"
+                "ftkit cannot identify gloo's sockets on this system, so it cannot interrupt collectives; "
+                "after a replica fails, the others may have to wait for their timeout"
             )
         self._hostname = hostname if callable(hostname) else lambda: hostname
         self._interfaces: tuple[str, ...] = (interface,)

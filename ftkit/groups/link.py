@@ -79,7 +79,9 @@ class StoreLink:
             while key not in self._values:
                 answer = self._wait("value", self._deadline)
                 if answer is None:
-                    raise GroupError(f"{key!r} was not published in time at {self.address}")
+                    raise GroupError(
+                        f"no peer wrote the key {key!r} in time to the rendezvous store at {self.address}"
+                    )
                 self._values[str(answer[1])] = bytes(answer[2])
         return self._values[key]
 

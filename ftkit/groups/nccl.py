@@ -53,8 +53,8 @@ _INITIALIZING = (
 )
 
 _REFUSED = (
-    "NCCL refuses these replicas (invalid usage), which happens when two replicas share a GPU. Give each "
-    "replica its own GPU with ftkit launch --devices-per-group N. To share a GPU, average over gloo: "
+    "NCCL could not connect the replicas (invalid usage). This happens when two replicas share a GPU. Give "
+    "each replica its own GPU with ftkit launch --devices-per-group N. To share a GPU, average over gloo: "
     "Manager(pg=ftkit.ProcessGroupGloo())"
 )
 
@@ -115,7 +115,7 @@ class _NcclSession(Session):
                 first, since = (pending[0] if pending else None), time.monotonic()
             if launching_since is not None:  # Earlier collectives cannot be queried during a launch.
                 if time.monotonic() - launching_since > self._timeout_s:
-                    self.failed(f"a peer did not connect for it within {self._timeout_s:g} s")
+                    self.failed(f"a peer did not connect within {self._timeout_s:g} s")
             elif time.monotonic() - since > self._timeout_s:
                 self.failed(f"it did not end within {self._timeout_s:g} s")
             if self.error is not None and self.aborted is None:
@@ -157,7 +157,9 @@ class ProcessGroupNCCL(ProcessGroup):
         torch_nccl.prepare(self._init_s)
         why = torch_nccl.why_no_handle()
         if why is not None and self._device.type == "cuda":
-            logger.warning("%s; the death of a peer or a network error can therefore block for minutes", why)
+            logger.warning(
+                "%s; training can therefore hang for minutes after a peer dies or the network fails", why
+            )
 
     @property
     def device(self) -> torch.device:
@@ -176,7 +178,10 @@ class ProcessGroupNCCL(ProcessGroup):
         """
         torch.cuda.set_device(self._device)  # A new thread would otherwise use device 0.
         if not self._exclusion.wait_for_aborts(attempt.left_s()):
-            raise GroupError("a collective of an earlier quorum is still on the device; restart this process")
+            raise GroupError(
+                "cannot create a new NCCL process group, because an aborted collective of an earlier "
+                "quorum is still on the device; restart this process"
+            )
         if attempt.size > 1:
             attempt.meet()
         attempt.extend(self._init_s)

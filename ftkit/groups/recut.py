@@ -67,7 +67,9 @@ class Shares:
                 seen.update(held)
             sizes.add(tuple(size))
         if len(sizes) > 1:
-            raise GroupError("the groups do not hold the same model: their shards add up to different sizes")
+            raise GroupError(
+                "the replica groups do not hold the same model: their shards add up to different tensor sizes"
+            )
 
     def speaks(self, number: int) -> bool:
         """Return True if this rank must contribute its slice of tensor `number` to the sum.

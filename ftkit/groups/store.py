@@ -136,7 +136,7 @@ class RendezvousStore:
             return
         prefix, rank, size = msgspec.msgpack.decode(hello, type=tuple[str, int, int])
         if not 0 <= rank < size <= MOST_RANKS:
-            raise ValueError(f"rank {rank} of {size} cannot join")
+            raise ValueError(f"rank {rank} of {size} cannot join: the rank or the group size is out of range")
         room = self._rooms.setdefault(prefix, _Room(prefix, size))
         member = _Member(peer, room, rank)
         if room.size != size:
