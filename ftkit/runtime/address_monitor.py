@@ -17,7 +17,7 @@ PERIOD_S = 1.0
 _SEARCH_EVERY = 5
 """The number of periods (`PERIOD_S`) between two address lookups while a rank waits to join the job.
 
-The lookup is repeated because a changed network route may make another address the right one.
+The lookup is repeated because the best address can change when a network route changes.
 """
 
 

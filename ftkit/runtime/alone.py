@@ -44,7 +44,7 @@ class LoneKeeper(KeeperClient):
     def send(self, message: msg.ToKeeper) -> None:
         """Answer a message as the sidecar process would.
 
-        A request to join gets a member list (quorum) with only this replica group. A request to leave is
+        The answer to a join request is a quorum that has only this replica group. A request to leave is
         confirmed.
         """
         if isinstance(message, ev.Want):

@@ -1,7 +1,8 @@
 """Warn when replicas train on identical batches, or when a restarted replica repeats its data.
 
-In the first steps of each quorum, a forward hook hashes the inputs of the models. The hashes are sent with
-the vote, so the check needs no collective of its own. Later steps run without the hook.
+In the first steps of each quorum, a forward hook hashes the inputs of the models. The hashes are added to the
+small all-reduce that ends each step, so the check needs no collective of its own. Later steps run without the
+hook.
 """
 
 from __future__ import annotations
@@ -115,9 +116,9 @@ class BatchCheck:
         self._hash = zlib.crc32(data, self._hash) or 1
 
     def ballot(self, place: int) -> list[int]:
-        """Return a list of `SLOTS` integers to send with the commit vote.
+        """Return `SLOTS` integers that carry this replica's batch hash in the all-reduce that ends the step.
 
-        One item is this replica's batch hash, and the others are 0. `place` is this replica's rank.
+        One item is the hash, and the others are 0. `place` is this replica's rank.
         """
         while self._copies:
             self._hash_next()
@@ -152,8 +153,8 @@ class BatchCheck:
 class _Evidence:
     """Collects matches between batch hashes, and logs a warning once if they are convincing.
 
-    At least two distinct batches must match. One batch that does not match prevents the warning. A single
-    match proves nothing, because the only inputs of a model may be constants.
+    The warning needs matches for at least two distinct batches, and no batch without a match. A single
+    matching hash proves nothing, because a model may get the same constant input in every step.
     """
 
     def __init__(self, message: str) -> None:

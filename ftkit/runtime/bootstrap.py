@@ -32,7 +32,7 @@ from ftkit.runtime.state import StateRegistry, fingerprint
 logger = logging.getLogger(__name__)
 
 _starts = itertools.count()
-"""The number of managers that this process has created."""
+"""A counter of the `Manager` objects that this process has created."""
 
 _trainings: Counter[tuple[str, str]] = Counter()
 """How many training runs this process has completed, for each (job name, replica id) pair.
@@ -190,11 +190,11 @@ class Bootstrap:
         return self._planned_replicas
 
     def join(self, interrupted: Callable[[], bool]) -> Welcome:
-        """Become a member of the job, unless `interrupted` returns True first. Later calls cost nothing.
+        """Register this replica group with the job. Stop waiting if `interrupted` returns True.
 
         Raises:
             Left: the wait was interrupted. This is a SystemExit with code 0.
-            Overtaken: the other members have completed this training, and are in a later one.
+            Overtaken: the other replicas have finished this training run and begun the script's next one.
             FtkitError: the keeper refused the group, for example for its name, its model or its settings.
             EtcdUnavailable: etcd did not answer within `timeout`.
         """
@@ -224,7 +224,7 @@ class Bootstrap:
         _trainings[self._settings.job, self._settings.replica_id] = self.training + 1
 
     def close(self) -> None:
-        """Close the connection to the keeper, and the store."""
+        """Close the rendezvous stores and the connection to the keeper process."""
         try:
             self.keeper.close()
         except KeeperError as error:

@@ -63,7 +63,7 @@ _BROKEN_OFF = "an exception interrupted a backward pass of this replica after it
 class Collective:
     """One all-reduce.
 
-    If the all-reduce fails, neither `wait` nor the future raises. The commit vote rejects the step instead.
+    If the all-reduce fails, neither `wait` nor the future raises. Instead, the step is not committed.
     """
 
     owner: Collectives
@@ -80,7 +80,7 @@ class Collective:
     last: bool = False
     """Whether this is the last bucket of its backward pass."""
     divided_by: int = 1
-    """The number by which the caller has already divided the tensor, so that it is not divided twice.
+    """The number by which the caller has already divided the tensor. Averaging takes it into account.
 
     The number is reset to 1 after `restore`, which writes undivided gradients.
     """
@@ -102,7 +102,7 @@ class Collective:
     """
     work: Work | None = None
     handed_out: bool = False
-    """Whether the result, or the failure, has been released to the caller."""
+    """Whether the caller can stop waiting, because the result is available or the step has failed."""
     _future: Future[torch.Tensor] | None = None
     """The future of the result, which is created on demand for a CPU tensor.
 
@@ -205,7 +205,7 @@ class Collectives:
         self._calls: list[Collective] = []
         """The all-reduces that the caller has no result for yet. The list keeps their tensors alive."""
         self._unproven: deque[Work] = deque()
-        """The all-reduces whose results were handed out while the GPU may still be running them.
+        """The all-reduces that may still be running on the GPU, although the caller has stopped waiting.
 
         They can still fail, so `drain` waits for them at the end of the step.
         """
@@ -311,9 +311,9 @@ class Collectives:
                 self._hand_out(calls)
 
     def collect_later(self, call: Collective) -> None:
-        """Make the result of `call` available as soon as its all-reduce finishes, without waiting here.
+        """Arrange for the result of `call` to become available when its all-reduce finishes. Do not block.
 
-        A thread of the communication backend does that in a callback.
+        A callback on a thread of the communication backend delivers the result.
         """
         work, generation = call.work, self._generation
         if work is None or _is_ordered(call):
@@ -399,7 +399,7 @@ class Collectives:
             return all(not c.started or c.restore is not None for c in self._calls)
 
     def resume(self) -> None:
-        """Restart all reductions with the current members."""
+        """Restart the step's all-reduces among the replicas that are now in the quorum."""
         for device in {call.tensor.device for call in tuple(self._calls) if call.tensor.is_cuda}:
             torch.cuda.synchronize(device)  # another thread's stream may still compute gradients
         with self.lock:
@@ -432,7 +432,7 @@ class Collectives:
     # -- the watchdog --------------------------------------------------------------------------------
 
     def num_pending(self) -> int:
-        """Count the reductions that wait for peers.
+        """Return the number of all-reduces that are waiting for other replicas.
 
         This method does not take the lock, because a hung thread might hold the lock.
         """
@@ -453,7 +453,7 @@ class Collectives:
     # -- inside --------------------------------------------------------------------------------------
 
     def _hand_out(self, calls: list[Collective]) -> None:
-        """Complete the futures, and drop the references to the tensors."""
+        """Complete the futures of `calls`, and remove these all-reduces from the queue."""
         for call in calls:
             call.hand_out()
             if call.work is not None and _is_ordered(call):
@@ -492,9 +492,9 @@ def _is_ordered(call: Collective) -> bool:
 def _waits_in_stream(call: Collective, work: Work) -> bool:
     """Return whether `work.wait()` should be called early, before the CPU blocks on any all-reduce.
 
-    That call makes only the CUDA stream wait. A gradient bucket needs the early call only if it is reduced by
-    two collectives, because `wait` launches the second one. Without the early call, the CPU would wait for
-    the GPU twice per bucket.
+    On a GPU, `work.wait()` blocks the CUDA stream but not the CPU. Some gradient buckets are reduced by two
+    collectives, and `wait` launches the second one. Without the early call, the CPU would wait twice for such
+    a bucket. Other buckets do not need the early call.
     """
     return in_stream_order(work) and (not call.held or isinstance(work, HalvedWork))
 

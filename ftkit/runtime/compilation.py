@@ -1,7 +1,7 @@
 """Mark each `torch.compile` compilation as a known slow phase, so that it is not taken for a hang.
 
 A replica that joins later has to compile while its peers do not. This module uses undocumented callbacks of
-torch (H7).
+torch (invariant H7).
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ class Connections:
         """The attempts to create the NCCL groups of upcoming quorums in the background, by quorum id."""
         self._failed_preparations = 0
         self._newest_met = 0
-        """The id of the newest quorum for which connecting in advance has succeeded."""
+        """The id of the newest quorum to whose members this rank has connected in advance."""
         self._previous: BallotBox | None = None
         """The connection that carried the commit votes before the set of replicas changed.
 
@@ -129,7 +129,10 @@ class Connections:
     # -- the ranks of this group -----------------------------------------------------------------------
 
     def connect_group(self, store: str) -> None:
-        """Connect to this group's other ranks through `store`, once. Raises GroupError after `timeout`."""
+        """Connect to this replica group's other ranks through `store`, if not connected yet.
+
+        Raise GroupError if that takes longer than the setting `timeout`.
+        """
         settings = self._settings
         if settings.group_world_size == 1 or self.group_votes is not None:
             return
@@ -139,7 +142,7 @@ class Connections:
         self.group_votes.configure(store, f"{settings.job}/group_votes", *place, timeout_s=settings.timeout)
 
     def agree(self, words: list[int], *, timeout_s: float | None = None) -> list[int]:
-        """Return the elementwise maximum over this group's ranks. Raises GroupError if a rank has exited."""
+        """All-reduce `words` with MAX within this replica group. Raise GroupError if a rank has exited."""
         return words if self.group_votes is None else self.group_votes.highest(words, timeout_s=timeout_s)
 
     def total_in_group(self, values: list[float]) -> list[float]:
@@ -153,7 +156,7 @@ class Connections:
         return self.group_votes.totals(values)
 
     def gather(self, word: int) -> list[int]:
-        """All-gather a non-negative integer over this group's ranks. Raises like `agree`."""
+        """All-gather a non-negative integer within this group. Raise GroupError if a rank has exited."""
         return [word] if self.group_votes is None else told_by_each(self.group_votes, word)
 
     # -- the members of a quorum -----------------------------------------------------------------------
@@ -167,7 +170,9 @@ class Connections:
             self._aborted = None
 
     def meet(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
-        """Connect the vote channel to a quorum's members, unless `meet_ahead` has already done so.
+        """Open the connection over which a quorum's members agree on whether each step has succeeded.
+
+        If `meet_ahead` has already opened that connection, switch to it.
 
         Raises:
             Aborted: `abort` was called in the meantime.
@@ -253,7 +258,7 @@ class Connections:
         return is_nccl and not self.shares_device and self._failed_preparations < _PREPARATIONS
 
     def _prepare(self, votes: BallotBox, quorum: Quorum, records: Mapping[str, Record]) -> None:
-        """Create the next set of replicas' NCCL group while training continues.
+        """Create the NCCL group for the next quorum while training continues.
 
         The replicas first meet in a barrier. The group is created only if all of them can create it early.
         """
@@ -315,7 +320,7 @@ class Connections:
         self._discard(quorum_id, why)
 
     def drop_ahead(self, why: str, *, keep: int = 0) -> None:
-        """Abort and close the connections of all upcoming quorums, except the NCCL group of quorum `keep`."""
+        """Close all connections that were opened in advance. Keep only the NCCL group of quorum `keep`."""
         with self._lock:
             dropped, self._ahead = self._ahead, {}
         for votes in dropped.values():
@@ -387,7 +392,7 @@ class Connections:
         return not self.data.takes_host_tensors and self._settings.group_world_size > 1
 
     def script_waits(self) -> AbstractContextManager[None]:
-        """Mark a `with` block in which the script does not use NCCL, so that NCCL aborts are safe."""
+        """Mark a `with` block in which the script does not use NCCL. ftkit can safely abort NCCL there."""
         return self.data.script_waits() if self.shares_device else _ANY_TIME
 
     @property
@@ -492,7 +497,7 @@ class Connections:
 
 
 def told_by_each(votes: BallotBox, number: int) -> list[int]:
-    """All-gather a non-negative integer over the vote connection, and return the integers in rank order."""
+    """All-gather a non-negative integer over the connection `votes`. The result is in rank order."""
     return votes.highest([number * (rank == votes.rank) for rank in range(votes.size)])
 
 

@@ -1,7 +1,7 @@
 """Describe a replica group's sharding layout, so that groups with different layouts can train together.
 
-Two conditions must hold. The groups must have the same model before sharding. Their optimizer must also give
-the same result for an element, whichever shard holds it.
+Such groups must have the same model before sharding. Their optimizer must also update each element in the
+same way, regardless of which shard holds the element.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ def boxes_of(parameters: Sequence[torch.Tensor]) -> list[Box]:
 def cut_of(parameters: Sequence[torch.Tensor], *, alone: bool) -> str:
     """Return a hash that identifies how this rank's parameters are sharded.
 
-    An empty string means that all replica groups must use the same sharding. That is the result if a
-    DTensor's shard has no known offset. It is also the result if a group with several ranks has a parameter
-    that is not a DTensor, because such a parameter may differ between the ranks. `alone` is True if this
-    group has only one rank.
+    The hash is empty if the sharding is not fully known. All replica groups must then use the same sharding.
+    That happens if a DTensor's shard has no known offset. It also happens if a group with several ranks has a
+    parameter that is not a DTensor, because that parameter may differ between the ranks. `alone` is True if
+    this group has only one rank.
     """
     dists = [_dist(parameter) for parameter in parameters]
     if any((not alone) if dist is None else dist.offset is None for dist in dists):

@@ -1,4 +1,4 @@
-"""Hash the tensors that must be equal on all replicas, so that a vote can compare them.
+"""Hash the tensors that must be equal on all replicas, so that the replicas can detect divergence.
 
 The hash covers parameters and their optimizer state. Buffers are not covered, because they may differ. Any
 single flipped bit changes the hash. The hash is built from sums, so the memory is read only once. On a GPU,
@@ -107,9 +107,9 @@ def total(
     The caller adds the parts of all ranks of the replica group modulo `WRAP`. This function takes several
     times as long as `digest`.
 
-    `counts(parameter, tensor)` returns True if this rank should hash `tensor`, which is the parameter or a
-    part of its optimizer state. `remember(tensor, function)` returns `function(tensor)`, and may use a cached
-    result if the tensor has not changed.
+    `counts(parameter, tensor)` returns True if this rank should hash `tensor`. That tensor is the parameter
+    itself or a part of its optimizer state. `remember(tensor, function)` returns `function(tensor)`, and may
+    use a cached result if the tensor has not changed.
     """
     found = 0
     with torch.no_grad():

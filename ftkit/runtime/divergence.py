@@ -52,7 +52,7 @@ class Divergence:
         self.exempt -= parameters
 
     def report(self) -> str:
-        """List the tensors that differed in the last comparison; empty if they are not known."""
+        """Return the names of the tensors that last differed between replicas, or "" if they are unknown."""
         more = len(self._differing) - _MAX_NAMES
         return ", ".join(self._differing[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
 

@@ -107,7 +107,7 @@ class Engine:
         self.has_finished = False
         """Whether the engine is closed or closing because the script has reached the end of its training."""
         self.trainer = threading.current_thread()
-        """The thread that has joined the job."""
+        """The training thread, which is the thread that made this rank join the job."""
         self._chooses_group = pg is None
         self.peers: Peers | None = None
         self._merged = 0
@@ -121,8 +121,8 @@ class Engine:
         self.replaces_device_group = False
         """Whether LocalSGD and DiLoCo may replace the process group with a gloo group.
 
-        They need a process group that can send CPU tensors. If this attribute is False, any other process
-        group causes an error.
+        They need a process group that can send CPU tensors. If the current group cannot and this attribute is
+        False, they raise an error.
         """
         self.state.register("ftkit", self._load_counters, self._save_counters)
         with ExitStack() as opened:  # If creating a component fails, this closes the others.
@@ -286,7 +286,10 @@ class Engine:
             self.checkpoints.before_step()
 
     def save_checkpoint(self, *, wait: bool) -> bool:
-        """Write a checkpoint now if that is possible and wanted, and otherwise after the next step."""
+        """Write a checkpoint now if `wait` is set and no step is running. Otherwise schedule one.
+
+        A scheduled checkpoint is written after the next step. Return whether the state is in storage now.
+        """
         if self.checkpoints is None:
             raise ConfigError(
                 "save_checkpoint() needs a directory: pass checkpoint_dir to the Manager, set "
@@ -413,9 +416,9 @@ class Engine:
         self.step.collectives.break_off()
 
     def train_locally(self, dealer: object = None) -> Peers:
-        """Switch to local training, in which a background thread does all communication.
+        """Switch to LocalSGD or DiLoCo, which do all communication on a background thread.
 
-        `LocalSGD` and `DiLoCo` call this before the first step.
+        Both classes call this method before the first step.
         """
         given = self.connections.data
         if self.replaces_device_group and not given.takes_host_tensors:
@@ -476,7 +479,7 @@ class Engine:
         self.commits.call()
 
     def should_commit(self) -> bool:
-        """Vote on the current step, and return whether all members commit it."""
+        """Ask all replicas whether the current step has succeeded, and return True if they commit it."""
         num_buckets = self._num_buckets
         self.step.passes.end()
         if self._num_buckets > num_buckets and len(self.step_members()) > 1 and not self._warned_of_clipping:
@@ -524,7 +527,7 @@ class Engine:
             self.finish_step()
 
     def errored(self) -> Exception | None:
-        """Return the first error of this step, if any."""
+        """Return the first error of the current step, or None."""
         step = self.step
         if not (step.rank.error or step.collectives.failed):
             return None
@@ -538,9 +541,10 @@ class Engine:
         return self.step.current_step if self.peers is None else self._merged
 
     def read_step(self) -> int:
-        """Return `current_step()` for a call from the script.
+        """Return `current_step()` when the script itself asks for the step number.
 
-        The checkpoint code is told of the call, because the script may use the number to end its loop.
+        The call is recorded, because a loop that tests the step number may run one step too many after a
+        resume.
         """
         if self.checkpoints is not None:
             self.checkpoints.contents.loop.read(is_within_step=self.step.started and not self.step.committing)
@@ -688,9 +692,9 @@ class Engine:
         return isinstance(error, AlreadyFinished) and self.step.rank.holds_result
 
     def exits_at_end(self) -> bool:
-        """Return whether a `sys.exit()` call counts as the end of training.
+        """Return whether the script's `sys.exit()` call means that training is complete.
 
-        The call counts only if all data loaders are exhausted.
+        That is assumed only if all data loaders are exhausted.
         """
         if self.data_has_ended():
             return True
@@ -752,7 +756,10 @@ def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None
 
 
 def _shut_down_early(reference: weakref.ref[Engine], script: FrameType | None) -> None:
-    """Run `_shut_down` before Python joins the remaining threads at exit, since one may still be training."""
+    """Run `_shut_down` early at exit, before Python waits for the remaining threads.
+
+    Do nothing if training runs on another thread, because that thread may still be training.
+    """
     engine = reference()
     if engine is not None and engine.trainer is threading.current_thread():
         _shut_down(reference, script)

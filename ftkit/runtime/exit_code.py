@@ -40,8 +40,9 @@ def install_exit_code() -> None:
 def running_script() -> FrameType | None:
     """Return the top-level frame of the script or module (`python -m`) that this process runs.
 
-    Return None if there is no file, as in an interactive session or with `python -c`. Also return None on any
-    thread but the main one, because inspecting the frames of other threads can deadlock the interpreter.
+    The result is None if there is no script file, as in an interactive session or with `python -c`. It is
+    also None outside the main thread, because inspecting another thread's frames can deadlock the
+    interpreter.
     """
     program = vars(sys.modules["__main__"])
     frame: FrameType | None = sys._getframe()
@@ -56,8 +57,8 @@ def running_script() -> FrameType | None:
 def has_run_to_its_end(script: FrameType | None) -> bool | None:
     """Return whether the script has run to its last line. Call this during interpreter shutdown.
 
-    Return None if the script has called `sys.exit` or if the answer is unknown. `script` is an earlier result
-    of `running_script`.
+    The result is None if the script has called `sys.exit` or if the answer is unknown. `script` is an earlier
+    result of `running_script`.
     """
     if getattr(sys, "last_value", None) is not None:  # Python stores an uncaught exception there.
         return False
@@ -77,7 +78,8 @@ def has_crashed() -> bool:
 def before_thread_pools_close(function: Callable[..., None], *arguments: object) -> None:
     """Call `function` at interpreter exit, earlier than `atexit` would.
 
-    Cloud storage clients use `concurrent.futures`, which no longer accepts work when `atexit` handlers run.
+    `atexit` is too late for writing a checkpoint to cloud storage. The storage clients use
+    `concurrent.futures`, which accepts no more work by then.
     """
     importlib.import_module("concurrent.futures.thread")  # It must register first, so that it runs later.
     pid = os.getpid()

@@ -76,7 +76,7 @@ class Healer:
         """A callback that receives the finished and the total bytes of a long transfer."""
         self._lock = threading.Lock()
         self._name = ""
-        """The name of the state that is being transferred."""
+        """The name that identifies the running state transfer to the transport, or "" if there is none."""
         self._others_failed = False
         """Whether a peer failed to receive the state.
 
@@ -89,7 +89,7 @@ class Healer:
         to apply an all-reduce result that this replica already has.
         """
         self._over = 0
-        """The highest quorum id that was passed to `abort`.
+        """The id of the newest quorum that was aborted.
 
         A transfer for that quorum, or for an older one, is refused.
         """
@@ -108,8 +108,8 @@ class Healer:
         A gloo group is otherwise created later, while the replicas compute. Creating it earlier would take
         CPU time from the transfer, for which all replicas wait.
 
-        The value matters only for a planned change of the replicas, such as a join. In all other cases, the
-        creation starts before the replicas know whether a transfer is needed.
+        The value matters only for a planned membership change, such as a join. After an unplanned change, the
+        group is always created at once.
         """
         return (
             isinstance(self._transport, DistributedTransport) or not self._connections.data.takes_host_tensors
@@ -127,7 +127,7 @@ class Healer:
     def compare(self, rank: Rank) -> list[int]:
         """Check whether the replicas hold the same state, by exchanging hashes.
 
-        Return the exchanged numbers. The caller passes them to `Rank.compared`, which interprets them.
+        The result is a list of integers that encodes the hashes. `Rank.compared` interprets it.
         """
         numbers = self._exchange_digests(rank)
         if len(set(numbers[::2]) - {0}) > 1 and self._connections.shares is None:
@@ -137,7 +137,7 @@ class Healer:
         return numbers
 
     def differing(self) -> str:
-        """List the tensors that differed in the last comparison; empty if they are not known."""
+        """Return the names of the tensors that last differed between replicas, or "" if they are unknown."""
         return self._state.divergence.report()
 
     def _exchange_digests(self, rank: Rank) -> list[int]:
@@ -149,12 +149,14 @@ class Healer:
         return self._connections.votes.highest(rank.holding(digest), timeout_s=self._timeout_s)
 
     def heal(self, plan: Plan, records: Mapping[str, Record], rank: Rank) -> Progress | None:
-        """Serve or receive the state, and wait until all members hold it. Return the transfer's statistics.
+        """Send or receive the training state, and wait until all replicas have it.
+
+        Return the download's statistics, or None if this rank has downloaded nothing.
 
         Raises:
-            HealError: the state could not be received. This member is broken until it heals again (I5).
+            HealError: the transfer failed. A receiver must not train until a heal succeeds (invariant I5).
             GroupError: another member failed to heal, or disappeared.
-            JobMismatch: the state was received, but does not fit.
+            JobMismatch: the received state does not fit this replica's objects.
             ConfigError: the state cannot be sent, and no member has trained yet.
         """
         try:
@@ -253,7 +255,7 @@ class Healer:
                 raise TransportAborted(f"quorum {quorum_id} is over")
 
     def end(self) -> None:
-        """Stop serving the state."""
+        """Stop offering the training state to other replicas for download."""
         with self._lock:
             self._name = ""
         if isinstance(self._transport, HTTPTransport):
@@ -346,9 +348,9 @@ class Healer:
     def _use_group(self, quorum_id: int) -> None:
         """Make the transport send the state over the quorum's process group, if it can.
 
-        Such a transfer has no checksums. Instead, commit votes compare the replicas' states afterwards.
-        LocalSGD and DiLoCo never transfer state this way. Their votes do not compare states, and the script
-        may change the tensors during the transfer.
+        Such a transfer has no checksums. Instead, the replicas compare hashes of their states afterwards.
+        LocalSGD and DiLoCo never transfer state this way. They do not compare such hashes, and the script may
+        change the tensors during the transfer.
         """
         if not isinstance(self._transport, DistributedTransport) or self._state.beside_training:
             return
@@ -378,7 +380,10 @@ class Healer:
         rank: Rank,
         report: TransferReport,
     ) -> tuple[object, Progress]:
-        """Fetch the state, into the live tensors if possible, and return the state to load."""
+        """Download the training state, directly into this rank's tensors if possible.
+
+        Return the state to load and the download's statistics.
+        """
         own = records[rank.replica_id].cut
         sources = _largest_alike(plan.sources, records, own)
         healing = [records[r].transports[self._group_rank] for r in plan.healing if records[r].cut == own]

@@ -30,7 +30,10 @@ class HostCopy:
         return self._arrived is None or self._arrived.query()
 
     def get(self) -> torch.Tensor:
-        """Return the contiguous copy. If it has not arrived yet, wait for it, but not for later GPU work."""
+        """Wait until the copy has finished, and return it as a contiguous CPU tensor.
+
+        GPU work that was queued after the copy is not waited for.
+        """
         if self._arrived is not None and not self._arrived.query():
             self._arrived.synchronize()
         return self._copy

@@ -1,7 +1,8 @@
 """Measure how long the training thread waits for batches from torch's `DataLoader`.
 
 A loop may fetch its batch at any point of a step, and torch has no hook for that. This module therefore wraps
-one undocumented method of torch (H7). ftkit's own loaders and those of the frameworks call that method too.
+one undocumented method of torch (invariant H7). ftkit's own loaders and those of the frameworks call that
+method too.
 """
 
 from __future__ import annotations

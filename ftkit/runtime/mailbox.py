@@ -18,7 +18,7 @@ from ftkit.errors import FtkitError, KeeperError, Overtaken
 from ftkit.keeper import messages as msg
 
 QUIET_S = 1.5
-"""The gap between two heartbeats, in seconds, from which this process assumes that it was suspended.
+"""If no heartbeat arrives for this many seconds, this process assumes that it was suspended.
 
 The sidecar process (the keeper) normally sends two heartbeats per second.
 """
@@ -49,7 +49,7 @@ class Mailbox:
         self.offered = 0
         """The highest quorum id that the keeper has announced to this rank.
 
-        Quorums that this rank did not accept count too.
+        This includes the quorums that this rank did not accept.
         """
         self.welcome: msg.Welcome | None = None
         self.stored: msg.Stored | None = None
@@ -79,7 +79,7 @@ class Mailbox:
         from waiting for a heartbeat that will not come.
         """
         self._awake_since = -math.inf
-        """When this process last resumed from what looked like a suspension.
+        """The monotonic time at which this process last seemed to wake up from a suspension.
 
         That is the time of the first heartbeat after a gap of more than `QUIET_S` seconds.
         """
@@ -148,7 +148,10 @@ class Mailbox:
             self._changed.notify_all()
 
     def wait(self, until: Callable[[], object], timeout_s: float | None = None) -> None:
-        """Wait for a condition or a timeout. Other code that makes the condition true must call `wake`."""
+        """Wait until `until()` is true, for at most `timeout_s` seconds.
+
+        The condition is checked again only when a message arrives or `wake` is called.
+        """
         with self._changed:
             self._changed.wait_for(until, timeout_s)
 

@@ -28,9 +28,9 @@ logger = logging.getLogger(__name__)
 REPORT_S = 0.25
 """The seconds between two regular reports to the keeper."""
 _FIRST_EXCHANGE = 2
-"""The number of the commit vote at which a new set of replicas first exchanges its step times.
+"""After a membership change, the replicas first exchange their step times after this many steps.
 
-The first vote would be too early, because the cost of regrouping is added to the totals only after that vote.
+One step would be too few, because the time lost to the change is recorded only after the first step.
 """
 
 
@@ -67,24 +67,24 @@ class Meter:
         """The fraction of all ranks that are in this replica group, such as 0.25 for 2 of 8."""
         self._channel: object = None
         self._votes_left = 0
-        """A countdown of the commit votes until the replicas next exchange their times.
+        """The number of steps left until the replicas next exchange their step times.
 
-        All replicas count alike, so they add their times to the same vote. The countdown restarts when the
-        votes move to a new connection. `_channel` is the current connection.
+        All replicas count down together, so they exchange their times in the same step. The countdown
+        restarts when the replicas switch to a new connection. `_channel` is the current connection.
         """
         self._is_agreed = False
-        """Whether this replica's time totals are up to date for the whole job.
+        """Whether this replica has current totals of how the whole job has spent its time.
 
         They are outdated on a replica that has just copied its state from a peer, until the replicas next
         exchange their times.
         """
         self._uncounted: list[tuple[list[float], Sequence[int]]] = []
-        """The recent steps that have not been added to the totals yet.
+        """The times of recent steps that have not been added to the job's time totals yet.
 
         Each entry has two parts: this rank's times, and the times of the slowest rank in this replica group.
         """
         self._step = 0
-        """The number of the last step that the totals include."""
+        """The number of the last step whose time is included in the job's time totals."""
         self._committed = self._steps = 0
         self._data_s = self._compute_s = self._wait_s = self._recovery_s = 0.0
         self._committed_at = self._report_at = 0.0
@@ -112,7 +112,7 @@ class Meter:
     # -- the vote ------------------------------------------------------------------------------------
 
     def ballot(self) -> list[int]:
-        """Return the timing data to add to the next commit vote, encoded as integers.
+        """Return this rank's step times as integers, to be sent with the all-reduce that ends the step.
 
         The replicas exchange their times only every few steps, so the list is usually empty.
         """
@@ -136,7 +136,7 @@ class Meter:
         return self._ledger.words(votes.rank) + own
 
     def group_words(self) -> list[int]:
-        """Return two times of this rank's current step, in microseconds.
+        """Return two durations that this rank has measured in the current step, in microseconds.
 
         The first is the time spent loading data. The second is the time spent loading data and computing. The
         caller all-reduces both with MAX within the replica group, which gives the times of the slowest rank.

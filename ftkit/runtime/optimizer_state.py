@@ -1,7 +1,7 @@
 """Inspect optimizers, create their state before the first step, and load state without rounding it.
 
-The optimizer of a joining replica is empty. If its state is created first, the peers' state can be received
-in place, without a second copy.
+The optimizer of a joining replica is empty. Creating its state tensors in advance lets the replica download
+the peers' values directly into them, without a second copy.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ class Replica(Protocol):
         """Average the gradients that were accumulated in this step without being averaged."""
 
     def state_dict(self) -> object:
-        """Return the wrapper's metadata that all replicas must share, to be sent to a joining replica."""
+        """Return the wrapper's metadata, which is sent to joining replicas so that all have the same."""
 
     def remove(self) -> None:
         """Remove the hooks and stop averaging."""
@@ -110,7 +110,7 @@ class Passes:
         A rank gets such a batch when there are fewer samples than ranks.
         """
         self.gathered = (0, 0)
-        """Describes the result of the last `all_gather`, as a pair.
+        """The size of the last `all_gather` result, and this replica's position in it.
 
         The first item is the total number of rows. The second is the index at which this replica's own rows
         start.
@@ -130,7 +130,7 @@ class Passes:
         self.computes = True
         """Whether this step computes gradients.
 
-        It is False for a step in which the replicas only vote on committing.
+        It is False for an empty step, in which the replicas only agree on whether to commit.
         """
 
     def add_replica(self, replica: Replica, end: Callable[[], None]) -> None:
@@ -204,13 +204,13 @@ class Passes:
         self.by_hand = accumulates
 
     def end_backward(self) -> None:
-        """Record that the backward pass of a forward pass is complete."""
+        """Record that backpropagation through one forward pass has finished."""
         self.num_ended += 1
         if self._has_several_passes:
             self.timer.open_gap()
 
     def skip_gradients(self) -> None:
-        """Record that this step only votes and computes no gradients."""
+        """Record that this step computes no gradients. The replicas only agree on whether to commit it."""
         self.computes = False
 
     def add_position(self, position: int) -> None:

@@ -1,7 +1,7 @@
 """The operations that the background thread of LocalSGD and DiLoCo uses: join, all-reduce and vote.
 
-In local training, each synchronization round is one step of the manager. No such step is in progress between
-two rounds.
+With these algorithms, `Manager` counts each synchronization round as one step. Between two rounds, it has no
+step in progress.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _IN_FLIGHT = 3
 """How many all-reduces may run at the same time."""
 
 _HOURS_S = 1e6
-"""How long the ranks of a replica group wait for each other between synchronization rounds.
+"""How many seconds the ranks of a replica group wait for each other between synchronization rounds.
 
 A dead rank is still detected immediately.
 """
@@ -63,8 +63,8 @@ class Peers:
         self.apply_round: Callable[[], bool] = lambda: False
         """A callback that applies the result of the last synchronization to this replica's parameters.
 
-        It is needed when the other replicas have committed the result, but a failure kept this replica from
-        learning that. The callback returns False if this replica does not have the result.
+        A failure can keep this replica from learning that the other replicas have committed that result. The
+        callback then lets it catch up. The callback returns False if this replica does not have the result.
         """
         self.checkpoints = quorums.checkpoints
         self._step = step
@@ -74,7 +74,7 @@ class Peers:
         self._join_job = join_job
         self._quorum_timeout_s = settings.quorum_timeout
         self._attempted = BROKEN
-        """The version that the parameters get if the most recently started synchronization succeeds."""
+        """The version that the parameters will have if the latest synchronization is committed."""
         self._awaits = self._stopped = False
         self.has_ended = False
         """Whether the background thread has stopped."""
@@ -112,8 +112,8 @@ class Peers:
         The state comes from a replica that has already trained. `old` is True on such a replica, and `new` is
         True on a replica that has just joined.
 
-        `ask` runs the script's save or load function on the training thread. Training pauses only for that
-        call. If the copy fails, a warning is logged and training continues.
+        `ask` runs the script's save or load function on the training thread. Training pauses only while that
+        function runs. If the copy fails, a warning is logged and training continues.
         """
         quorums, inner = self._step.quorums, self.inner
         quorum, names, healer = quorums.quorum, self.members(), quorums.healer
@@ -173,7 +173,7 @@ class Peers:
         return self._step.quorums.enterable() is not None
 
     def must_leave(self) -> bool:
-        """Return True if this replica must leave now, even if too few replicas remain for a quorum."""
+        """Return whether this replica must leave the job now, without waiting for its peers to regroup."""
         return self._rank.leaves_now(time.monotonic())
 
     def end_quorum(self, why: str) -> None:
@@ -210,7 +210,7 @@ class Peers:
         self._step.signalled = self._step.signalled or "another rank of the group leaves"
 
     def stop(self, *, finished: bool) -> None:
-        """Interrupt all waits for peers, because training has ended here. Any thread may call this."""
+        """Stop waiting for peers, because this replica has stopped training. Any thread may call this."""
         quorums, why = self._step.quorums, "training has ended"
         if not finished and self._connections.group_votes is not None:
             self._stopped = True
@@ -322,9 +322,9 @@ class Peers:
     def settle(self, version: Version) -> bool:
         """Try to catch up to `version` without a download, and return True on success.
 
-        A failure can keep this replica from learning that a synchronization was committed. A commit needs
-        this replica's vote, so the replica must have finished the all-reduce. It therefore has the result,
-        and only needs to apply it.
+        A failure can keep this replica from learning that a synchronization was committed. The others commit
+        only after this replica has confirmed that its all-reduce finished. It therefore has the result, and
+        only needs to apply it.
         """
         whole = self._rank.version != BROKEN  # otherwise a state transfer has started to overwrite the state
         if not whole or version != self._attempted or not self.apply_round():

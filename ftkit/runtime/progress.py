@@ -43,7 +43,8 @@ class ProgressReporter:
     def pending(self, num: int, *, blocked: bool = False) -> None:
         """Record that `num` collectives are waiting for other replicas.
 
-        `blocked` means that one of them has waited for a long time. Waiting is then not mistaken for a hang.
+        `blocked` means that one of them has waited for a long time. The keeper then knows that this rank is
+        waiting, not hanging.
         """
         self._now.pending, self._now.blocked = num, blocked
         self._write()
@@ -89,7 +90,7 @@ class ProgressReporter:
         self._write()
 
     def healed(self, num_bytes: int, version: Version) -> None:
-        """Record that the state of `version` was received from peers."""
+        """Record that this rank has received the training state `version` from its peers."""
         self._now.version = version
         self._now.bytes_healed += num_bytes
         self._go_on()

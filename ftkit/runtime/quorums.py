@@ -49,7 +49,7 @@ from ftkit.runtime.unchanged.copy_ahead import CopyAhead
 logger = logging.getLogger(__name__)
 
 LAST_WORD_S = 2.0
-"""How many seconds a rank waits for a last message. The limit applies in two situations.
+"""The timeout in seconds for two short waits that occur when a process exits.
 
 When another rank closes its connections, this rank waits for the sidecar process to report why. At shutdown,
 the replicas wait for each other, so that all of them receive the last commit vote.
@@ -69,19 +69,16 @@ The limit leaves time to exit within the 30 s that schedulers usually allow afte
 """
 
 JUST_NOW_S = 0.3
-"""A time window in seconds, used to decide whether slow replicas have caused a failure.
-
-They are blamed if a collective was still in a long wait for them this shortly before the failure.
-"""
+"""A failure is blamed on slow replicas if it occurs within this many seconds of a long wait for them."""
 
 LOOK_AROUND_S = 1.0
 REPORT_WAIT_S = 10.0
 
 REACH_S = 1.0
-"""How long a host may take to answer a probe. This allows for one retransmitted packet."""
+"""How many seconds a host gets to answer a connection test. This allows for one retransmitted packet."""
 
 REPROBE_S = 5.0
-"""How often a member that waits for a quorum probes the hosts that did not answer."""
+"""The seconds between two connection tests of unreachable hosts, while this rank waits for a quorum."""
 
 
 class Quorums:
@@ -147,14 +144,14 @@ class Quorums:
         clears them.
         """
         self.quorum: Quorum | None = None
-        """The last quorum whose rendezvous succeeded. Its members take part in the current step."""
+        """The quorum that this rank last connected to. These replicas take part in the current step."""
         self._form: Callable[[], None] | None = None
         """The postponed call that creates the process group for gradients.
 
         It is set to None when the call is made, so that the group is created only once.
         """
         self._reported_quorum = 0
-        """The id of the last quorum that `settled` has reported. It prevents a second report."""
+        """The id of the last quorum that `settled` has reported to the keeper. Each is reported only once."""
         self.error: Exception | None = None
         """The error of the last quorum that failed."""
         self.blocked_since: float | None = None
@@ -199,7 +196,7 @@ class Quorums:
     def fail(
         self, error: Exception, *, quorum_id: int = 0, own: bool = False, left_out: bool = False
     ) -> bool:
-        """Record that a quorum has ended with `error`, and return True unless that was already known.
+        """Record that a quorum has failed with `error`. Return True if this is the first such report.
 
         A `quorum_id` of 0 means the current quorum.
         """
@@ -275,8 +272,8 @@ class Quorums:
     def _take(self, offer: ev.Offer, *, follows: bool) -> bool:
         """Accept an announced set of replicas (quorum) if it is usable. Return True if so.
 
-        `follows` says that the new quorum directly replaces a running one. It is then accepted only if this
-        rank is still in a quorum. Otherwise it is accepted only if this rank is in no quorum.
+        With `follows=True`, this rank must still be in a quorum, which the new one will replace. With
+        `follows=False`, this rank must not be in a quorum.
         """
         with self._lock:
             if follows == (self.rank.quorum is None) or not self.rank.offer(offer.quorum):
@@ -328,7 +325,7 @@ class Quorums:
             self.progress.return_to_script()
 
     def take_salvage_wait(self) -> float:
-        """Return the seconds spent waiting for replicas to regroup in mid-step, since the previous call."""
+        """Return and reset the seconds spent waiting for a new quorum in the middle of a step."""
         seconds, self._salvage_wait_s = self._salvage_wait_s, 0.0
         return seconds
 
@@ -373,7 +370,7 @@ class Quorums:
         """Stop this rank because another rank of its group has exited.
 
         Raises:
-            FtkitError: with the keeper's information about that rank.
+            FtkitError: the other rank has failed. The message has the cause if the keeper reported one.
             Left: the group was asked to leave.
         """
         mailbox = self.mailbox
@@ -620,15 +617,15 @@ class Quorums:
         self.mailbox.wait(lambda: self.mailbox.gone or self.mailbox.fatal, self.settings.lease_ttl)
 
     def record(self, kind: str, **detail: object) -> None:
-        """Record an event of the timeline at the current quorum and step."""
+        """Add an event to the timeline, labeled with the current quorum id and step."""
         quorum = self.rank.quorum
         self._timeline.record(kind, 0 if quorum is None else quorum.id, self.rank.version.step, **detail)
 
     def fence(self) -> str | None:
         """Return the reason why this replica must not commit a step, or None if it may commit.
 
-        The reason is always that etcd has not answered for longer than `outage_grace`. The job may have
-        replaced this replica in that time (I3).
+        A replica must not commit if etcd has been silent for longer than `outage_grace`. The job may have
+        replaced the replica in that time (invariant I3).
         """
         silence = self.mailbox.silence_s()
         if silence <= self.settings.outage_grace:

@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 
 class Salvager:
-    """A background thread that tries to save the current step when another replica dies.
+    """A background thread that tries to finish the current step when another replica dies.
 
     It connects to the remaining replicas and redoes the step's all-reduces. The training thread keeps
     computing meanwhile.
@@ -51,7 +51,7 @@ class Salvager:
 
     @property
     def busy(self) -> bool:
-        """Whether the thread is handling a failure, or has one in its queue."""
+        """Whether the recovery thread is handling a failure, or has one in its queue."""
         return self._news.unfinished_tasks > 0
 
     def wait_idle(self) -> None:

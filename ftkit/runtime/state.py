@@ -43,9 +43,9 @@ A replica that loads the state uses the description to reproduce changes such as
 _PLACES = {"last_epoch", "base_values"}
 """The keys that identify a state dict as that of a torch or timm learning rate scheduler."""
 _MISFITS = (LookupError, TypeError, ValueError, AttributeError)
-"""The exception types that suggest a received state does not match this replica's objects.
+"""The exception types that a load callback raises if a received state does not fit its object.
 
-torch's modules raise a RuntimeError in that case, which is checked separately.
+torch's modules raise RuntimeError instead. `StateRegistry.load` recognizes that error by its message.
 """
 
 
@@ -85,7 +85,7 @@ class StateRegistry:
         self.before_save: list[Callable[[], None]] = []
         """The callbacks that run before the training state is saved, to make its parts consistent."""
         self.in_callback = False
-        """Whether one of the script's callbacks is saving or loading a part."""
+        """Whether one of the script's callbacks is saving or loading a part of the training state."""
         self.received = False
         """Whether this replica has just loaded the state of another replica.
 
@@ -98,22 +98,22 @@ class StateRegistry:
         """
 
     def register(self, name: str, load: Load, save: Save) -> None:
-        """Add a part under a name that is not in use yet."""
+        """Add a part to the training state, with its load and save functions. `name` must be unused."""
         if name in self._parts:
             raise FtkitError(f"the state part {name!r} is registered already; choose another name")
         self._parts[name] = (load, save)
 
     @property
     def names(self) -> list[str]:
-        """The names of all parts."""
+        """The names of all registered parts of the training state."""
         return sorted(self._parts)
 
     def take(self, name: str) -> tuple[Load, Save] | None:
-        """Remove a part, and return it if it existed."""
+        """Unregister a part of the state. Return its load and save functions, or None if it is unknown."""
         return self._parts.pop(name, None)
 
     def save(self) -> dict[str, object]:
-        """Return the live state of all parts, sorted by name. Tensors are not copied."""
+        """Return the training state as a dict of its parts, sorted by name. Tensors are not copied."""
         for settle in self.before_save:
             settle()
         for model in () if self.beside_training else self._models.values():
@@ -172,7 +172,7 @@ class StateRegistry:
         must pass the same value (invariant H5). By default, this rank computes the value on its own.
 
         Raises:
-            JobMismatch: the state does not fit, and a retry would not change that.
+            JobMismatch: the state does not fit this replica's objects. A retry would fail too.
         """
         if not isinstance(state, Mapping) or set(state) - {_STRUCTURE} != set(self._parts):
             have = sorted(set(state) - {_STRUCTURE}) if isinstance(state, Mapping) else type(state).__name__
@@ -219,8 +219,8 @@ class StateRegistry:
         Some scripts make structural changes while loading, including changes that ftkit cannot reproduce.
         This call must come before ftkit restores the structure, or such a change would be applied twice.
 
-        With other scripts, the call is expected to fail, so errors are ignored. The callbacks get copies of
-        the state's dicts and lists, because they may remove entries.
+        If the script makes no such changes, loading fails at this point, so errors are ignored. The callbacks
+        get copies of the state's dicts and lists, because they may remove entries.
         """
         with self._calling():
             for name in sorted(self._parts):
@@ -349,7 +349,7 @@ class StateRegistry:
         return min(found, key=lambda device: device.index or 0)
 
     def layout(self) -> tuple[str, ...]:
-        """Describe the models as lines of text, which must be the same on all replicas.
+        """Return a description of the models as lines of text. All replicas must have the same lines.
 
         The lines say how gradients are sent. They also list the parameters that each model had when it was
         registered.

@@ -88,7 +88,7 @@ class TrainingStep:
         If a replica dies, that value is wrong for the remaining ones. They must then repeat the whole step.
         """
         self._num_questions = 0
-        """The number of `_ask_those_left` calls since the last step began."""
+        """How many collectives the script has run between steps, counted since the last step began."""
         self._is_behind = False
         """Whether the other replicas have already begun the next step, while this rank has not.
 
@@ -137,8 +137,8 @@ class TrainingStep:
     def _gate(self, current: Callable[[], bool] = lambda: True) -> bool:
         """Return whether the script may use the averaged gradients of a backward pass.
 
-        It may if all ranks of this replica group have received their averages. Once a rank uses them, the
-        all-reduce cannot be redone after a failure. So either all ranks use the averages, or none does.
+        The result is True only if all ranks of this replica group have received their averages. The ranks
+        must decide together, because the all-reduce cannot be redone once any rank has used the result.
 
         This runs on the thread that waited for the last average. The callback `current` returns whether the
         averages are still valid.
@@ -283,7 +283,7 @@ class TrainingStep:
         return 1 if self._bound else max(self.num_replicas(), 1)
 
     def share(self) -> float:
-        """Return this member's weight in the step's averages."""
+        """Return this replica's weight in the current step's weighted averages."""
         return 1 / max(self.num_replicas(), 1) if self._weight is None else self._weight
 
     def reduce(self, call: Collective) -> Collective:
@@ -488,7 +488,7 @@ class TrainingStep:
         return committed
 
     def _decide(self) -> bool:
-        """Vote with the other replicas and within this group, and return whether the step is committed."""
+        """Return whether to commit the step. All replicas, and all ranks within each, must agree to it."""
         times = self.meter.ballot()
         saving = [] if self._checkpoints is None else self._checkpoints.ballot()
         reduced = self._cast(times + saving)
@@ -530,7 +530,8 @@ class TrainingStep:
         """Send this rank's vote on the step, and return the combined votes of all replicas.
 
         A vote is a list of integers, and the lists are all-reduced with MAX. Return None if the step had
-        already failed, or if the exchange fails. `more` is appended to the vote, and does not affect it.
+        already failed, or if the exchange fails. `more` holds extra integers that travel in the same
+        all-reduce, but do not affect the decision.
         """
         rank = self.rank
         if rank.error or self.collectives.failed:
@@ -569,7 +570,7 @@ class TrainingStep:
         self.quorums.healer.step_ended()
 
     def count_batches(self) -> None:
-        """Add the batches of a committed step to the count."""
+        """Add one batch per replica to `batches_committed`, after a committed step."""
         self.batches_committed += self.num_replicas()
 
     @property
@@ -586,7 +587,7 @@ class TrainingStep:
         self.quorums.healer.close()
 
     def close(self, *, finished: bool, ended: bool, saves: bool) -> None:
-        """Wait until the peers have read the last commit vote, and then leave the job.
+        """Wait until the peers know whether the last step was committed, and then leave the job.
 
         `ended` means that training is complete. With `finished`, this replica also marks the job as finished
         in etcd. With `saves`, it writes a checkpoint if no other replica continues training.

@@ -1,6 +1,7 @@
-"""Publish a timeline with one event per quorum, abort, state transfer and first commit, but not per step.
+"""Publish a timeline of events such as new quorums, aborts and state transfers.
 
-Subscribers are called on the thread on which the event happened, so they must return quickly.
+Ordinary steps produce no events. Subscribers are called on the thread on which the event happened, so they
+must return quickly.
 """
 
 from __future__ import annotations

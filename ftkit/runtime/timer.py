@@ -97,7 +97,7 @@ class StepTimer:
         return before
 
     def end_wait(self, before: int | None) -> None:
-        """Record that the collective has ended."""
+        """Stop counting time as waiting. `before` is the result of `begin_wait`."""
         if before is not None and self._use == _WAIT:
             now = monotonic()
             self._spent[_WAIT] += now - self.since
@@ -147,8 +147,7 @@ class StepTimer:
     def take(self) -> list[float]:
         """Return the seconds spent in each `Use` since the previous call, and reset the counters.
 
-        The timer may still be counting the wait for the commit vote. In that case, it returns to counting
-        compute time.
+        If the current category is `Use.WAIT`, the timer also switches back to `Use.COMPUTE`.
         """
         now, spent = monotonic(), self._spent
         spent[self._use] += now - self.since

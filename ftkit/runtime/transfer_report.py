@@ -15,8 +15,8 @@ LONG_S = 1.0
 WARN_S = 10.0
 """The longest pause between two progress lines in the log, in seconds.
 
-Once a transfer has run for this long, its progress lines also become warnings. By default, Python hides log
-lines below that level, and a script that prints nothing for so long looks hung.
+Once a transfer has run for this long, its progress is logged as warnings. Python hides lower log levels by
+default, so the script would otherwise look hung.
 """
 
 

@@ -14,7 +14,7 @@ PATIENCE = 100
 The limit is needed because the script may never return to its first optimizer.
 """
 ALONE = 20
-"""How many optimizer steps a joining replica waits if only the first of several optimizers has stepped.
+"""For how many optimizer steps a join is delayed while only one of several optimizers has stepped.
 
 This limit is lower than `PATIENCE`, because such a script may never alternate between its optimizers. It may
 be training two models one after the other.
@@ -43,7 +43,7 @@ class Turns:
         self._knows_top = False
         """Whether the training loop has ever returned to its first optimizer after using another one."""
         self.optimizers: WeakSet[object] = WeakSet()
-        """The optimizers that do not share their training step with another optimizer.
+        """The optimizers that each run a training step of their own, like the two optimizers of a GAN.
 
         The set holds only weak references.
         """
@@ -60,9 +60,10 @@ class Turns:
         `_place` describes how a position is represented.
         """
         self._goes_on: dict[tuple[int, int], int] = {}
-        """For each position in the training loop, the last time that an iteration continued past it.
+        """For each position in the training loop, when an iteration last continued past that position.
 
-        The time is counted in commit votes (`_num_votes`). `_place` describes how a position is represented.
+        The values are counts of optimizer steps (`_num_votes`). `_place` describes how a position is
+        represented.
         """
         self._num_votes = self._waits = 0
 

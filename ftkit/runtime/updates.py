@@ -1,9 +1,9 @@
-"""Let all optimizers that get gradients from the same backward pass share one step and one commit vote.
+"""Let all optimizers that get gradients from the same backward pass share one training step.
 
-The first `optimizer.step()` call runs the vote. Another optimizer reuses the result if its `step()` is called
-before the next training step begins, which means that there are no new gradients. Each optimizer applies its
-own update when the script calls it. Peers receive state only at the beginning of a step, so they never see a
-partial update.
+In the first `optimizer.step()` call, the replicas vote on whether to commit the step. The other optimizers
+reuse that decision until new gradients begin the next training step. Each optimizer applies its own update
+when the script calls it. Peers receive state only at the beginning of a step, so they never see a partial
+update.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ class Voter(Protocol):
     """The part of `ftkit.Manager` that this module uses."""
 
     def should_commit(self) -> bool:
-        """Vote on the current step."""
+        """Return whether all replicas agree to commit the current step."""
 
     def finish_step(self, error: BaseException | None = None) -> None:
-        """Record that the update was applied, or that it failed."""
+        """Record that the optimizer update was applied, or that it failed with `error`."""
 
 
 class StepRecord(Protocol):
@@ -67,18 +67,18 @@ class Updates:
         self._passes = passes
         self._wrappers: list[weakref.ref[Wrapper]] = []
         self._shares: weakref.WeakKeyDictionary[Wrapper, bool] = weakref.WeakKeyDictionary()
-        """For each optimizer, whether it has ever reused another optimizer's commit vote.
+        """For each optimizer, whether it has ever shared a training step that another optimizer committed.
 
         An optimizer has no entry until its behavior has been observed.
         """
         self._is_open = False
         self.last_voted_in: int | None = None
-        """The value of `Passes.step` at the last commit vote."""
+        """The value of `Passes.step` when the replicas last decided whether to commit a step."""
         self.committed = False
-        """The result of the last vote."""
+        """Whether the replicas have agreed to commit the last step."""
         self._stepped: list[torch.optim.Optimizer] = []
         self._expected: list[Wrapper] = []
-        """The optimizers that are expected to reuse the last commit vote, but have not stepped yet."""
+        """The optimizers that are still expected to apply an update in the last training step."""
 
     def add(self, wrapper: Wrapper) -> None:
         """Register an optimizer. Only a weak reference is kept."""
@@ -92,7 +92,7 @@ class Updates:
 
     @property
     def is_between_steps(self) -> bool:
-        """Whether an optimizer has voted, and no step has begun since."""
+        """Whether an `optimizer.step()` call has ended the last training step, and no new one has begun."""
         return self._is_open and self.last_voted_in == self._passes.step
 
     @property
@@ -110,14 +110,14 @@ class Updates:
             wrapper.mark_averaged()
 
     def has_stepped(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Return whether `optimizer` has already stepped with the result of the last commit vote."""
+        """Return whether `optimizer.step()` was already called for the last training step."""
         return optimizer in self._stepped
 
     def vote(self, optimizer: torch.optim.Optimizer, voter: Voter) -> bool:
         """Return whether `optimizer` may update its parameters.
 
-        Reuse the last commit vote if another optimizer ran that vote for the same gradients. Otherwise run a
-        new vote.
+        The replicas vote on committing the step. If another optimizer has already run that vote for the same
+        backward pass, its result is reused.
         """
         if len(self._wrappers) == 1:  # Most scripts have one optimizer, which needs no bookkeeping.
             self._is_open = False
@@ -162,9 +162,9 @@ class Updates:
             voter.finish_step(error)
 
     def _is_fed(self, wrapper: Wrapper) -> bool:
-        """Return whether an optimizer is expected to reuse the last commit vote.
+        """Return whether an optimizer is expected to share the training step that another one has ended.
 
-        That is the case if the optimizer has gradients and is not known to run its own votes.
+        That is the case if the optimizer has gradients and is not known to run training steps of its own.
         """
         shares = self._shares.get(wrapper)
         if shares is False or (shares and not self.committed):  # A lost step may have left no gradients.

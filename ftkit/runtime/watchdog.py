@@ -26,7 +26,7 @@ ALERT_S = 0.02
 PARTED_S = 0.3
 """After how many seconds of waiting the watchdog checks for mismatched collectives.
 
-For example, this rank may wait for gradients while another replica waits for a vote.
+For example, this rank may wait for gradients while another replica is already ending its step.
 """
 
 BLOCKED_S = 0.5
@@ -106,8 +106,8 @@ class Watchdog:
     def _let_go_on(self) -> None:
         """Leave the job if this replica has finished LocalSGD or DiLoCo training and is holding up its peers.
 
-        A finished replica leaves when another replica keeps training, or when the quorum ends. It does not
-        leave earlier, because a replica that restarts into an empty job would train again from the beginning.
+        A finished replica leaves only when another replica keeps training, or when the quorum ends. If it
+        left earlier, a restarting replica could find the job empty and train again from the beginning.
         """
         step, quorums = self._step, self._step.quorums
         if step.has_ended and (step.rank.error or quorums.connections.votes.is_missed(ALL)):
@@ -141,9 +141,10 @@ class Watchdog:
         return f"the lease of {', '.join(suspects)} has expired and the collective makes no progress"
 
     def _out_of_step(self) -> str | None:
-        """Return a reason to abort if one replica waits for a vote while another waits for gradients.
+        """Return a reason to abort if the replicas are waiting in different collectives, or else None.
 
-        This happens when the script takes different steps on different replicas.
+        For example, one replica waits for gradients while another is already ending its step. This happens
+        when the script takes different code paths on different replicas.
         """
         reductions, connections = self._step.collectives, self._step.quorums.connections
         votes, since = connections.votes, connections.votes.waiting_since()

@@ -31,7 +31,7 @@ from ftkit.runtime.checkpoints.membership import Membership
 logger = logging.getLogger(__name__)
 
 PROOF_S = 0.5
-"""For how many seconds a replica may rely on a check that it is still part of the job.
+"""For how many seconds a replica may assume that it is still in the job after it has checked that.
 
 A replica needs such a check before it completes or deletes a checkpoint.
 """
@@ -63,9 +63,9 @@ class Directory:
 
 @dataclass(frozen=True, kw_only=True)
 class Assignment:
-    """The description of one checkpoint that is to be written, such as its name and who writes it.
+    """The plan for writing one checkpoint, including its name and the replicas that write it.
 
-    All replicas that write a part of the checkpoint use the same description.
+    All replicas that write a part of the checkpoint use the same plan.
     """
 
     name: str

@@ -85,7 +85,7 @@ class Checkpointer:
         prevents a second attempt to save the same state.
         """
         self._requested = BROKEN
-        """The last version that the script has saved with `save_checkpoint`."""
+        """The version of the training state that the script last saved with `save_checkpoint`."""
         self._voting_since = 0.0
         self._discards = False
         """Whether the first step after a resume must be discarded.
@@ -94,7 +94,7 @@ class Checkpointer:
         `before_vote`.
         """
         self._discarded_at = 0
-        """The step of the loaded checkpoint, if the first step after loading it has just been discarded.
+        """The step number of the loaded checkpoint if the step after the resume was discarded, or else 0.
 
         The value is reset to 0 when the script begins another step. See `before_vote`.
         """
@@ -184,10 +184,10 @@ class Checkpointer:
 
     @property
     def _leads(self) -> bool:
-        """Whether this rank performs the checkpoint tasks that only one rank in the job may perform.
+        """Whether this is the one rank in the job that does the checkpoint directory's housekeeping.
 
-        An example is renewing the job's claim on the directory. These tasks go to rank 0 of the first replica
-        that already has the newest state.
+        For example, it renews the job's lock on the directory. This rank is rank 0 of the first replica that
+        already has the newest state.
         """
         plan = self._rank.plan
         is_first = plan is not None and plan.sources[0] == self._settings.replica_id
@@ -201,7 +201,7 @@ class Checkpointer:
             self._claim.keep(None)
 
     def prepare(self, *, may_block: bool) -> bool:
-        """Load or save a checkpoint before training starts, if the replicas have agreed to do so in `met`.
+        """Load or save a checkpoint before training starts, if the method `met` has decided so.
 
         Return True if this rank's status may have changed. The caller must then synchronize the status of the
         group's ranks again.
@@ -291,7 +291,7 @@ class Checkpointer:
             self._quorums.fail(Aborted("the script may have reached its end at the step of the checkpoint"))
 
     def ballot(self) -> list[int]:
-        """Return the integers about checkpoints that this rank adds to the vote at the end of a step.
+        """Return this rank's checkpoint status as integers, for the all-reduce that ends a step.
 
         They say whether this rank wants a checkpoint, is still writing one, or has failed to write one.
         """
@@ -315,7 +315,7 @@ class Checkpointer:
     # -- saving at once --------------------------------------------------------------------------------
 
     def save(self, reason: Reason) -> bool:
-        """Write the current state unless it is stored already. Return whether it is in storage now.
+        """Write a checkpoint of the current state if there is none yet. Return whether one exists now.
 
         All ranks of the group must call this method together, while the state does not change.
         """

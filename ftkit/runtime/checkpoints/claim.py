@@ -1,7 +1,7 @@
 """Keep two jobs from using one checkpoint directory.
 
-A running job claims the directory: one of its replicas rewrites the file `owner.json` every few seconds. A
-new job refuses to use the directory if that file keeps changing.
+A running job holds a lock (a claim) on the directory: one of its replicas rewrites the file `owner.json`
+every few seconds. A new job refuses to use the directory if that file keeps changing.
 
 The file holds a number called the token, and each start of a job chooses a higher token. A replica that finds
 a higher token than its own is left over from an earlier run, and must not write.
@@ -47,7 +47,7 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Claim:
-    """A job's right to write to its checkpoint directory."""
+    """A job's lock on its checkpoint directory, which keeps other jobs from writing there."""
 
     def __init__(self, store: CheckpointStore, job: str) -> None:
         self._store = store
@@ -84,7 +84,7 @@ class Claim:
         return max(by_time, 0 if owner is None else owner.token + 1)
 
     def wait_until_free(self) -> None:
-        """Wait until it is clear that the previous user of the directory has stopped.
+        """Wait until the job that last used the checkpoint directory has stopped.
 
         Raises:
             CheckpointDirInUse: another job is running in the directory.
@@ -102,7 +102,7 @@ class Claim:
                 raise self._in_use(now)
 
     def check(self) -> None:
-        """Raise `CheckpointDirInUse` if a job that started later has claimed the directory."""
+        """Raise `CheckpointDirInUse` if a newer job has taken over the checkpoint directory."""
         owner = self._read()
         if owner is not None and owner.token > self.token:
             raise self._in_use(owner)
@@ -111,7 +111,7 @@ class Claim:
         """Rewrite `owner.json` to show that this job is still using the directory.
 
         Raises:
-            CheckpointDirInUse: a job that started later has claimed the directory.
+            CheckpointDirInUse: a newer job has taken over the directory.
         """
         self.check()
         self._write(time.time())

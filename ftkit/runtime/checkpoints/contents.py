@@ -147,14 +147,13 @@ class Contents:
 
     @staticmethod
     def covers(checkpoint: Checkpoint, version: Version, reason: Reason) -> bool:
-        """Return whether the existing `checkpoint` makes it unnecessary to save the state `version`.
+        """Return whether `checkpoint` is recent enough that the state with `version` need not be saved.
 
         A checkpoint of the same or a later version is normally enough. `reason` says why the caller wants to
         save.
 
-        The exception is a checkpoint of the same version from `save_checkpoint`. The script may have changed
-        its state after that call, for example by stepping a scheduler. ftkit's automatic saves therefore
-        still run.
+        An automatic save still runs if the script wrote the same version with `save_checkpoint`. The script
+        may have changed its state after that call, for example by stepping a scheduler.
         """
         # The script may change its state after `save_checkpoint`, for example by stepping a scheduler.
         is_early = checkpoint.info.get("reason") == Reason.REQUESTED.value and reason is not Reason.REQUESTED

@@ -39,14 +39,14 @@ class LoopWatch:
         Normally this is certain once the script has begun the next step. However, `zero_grad()` also begins a
         step, and some loops call it at the end of their body, before they test their condition.
 
-        Such a loop gives itself away by reading the step number in the middle of a step. Observing this takes
-        up to two completed steps, and the value is False until then.
+        ftkit recognizes such a loop because it reads the step number in the middle of a step. The value is
+        False for such a loop. It is also False for the first two steps, which are needed to recognize one.
         """
         return self._has_begun and self._commits > 1 and not self._reads_within_steps
 
     @property
     def relies_on_old_step(self) -> bool:
-        """Whether the script may have begun its step based on the step number from before a resume.
+        """Whether the script may have begun a step because it read the step number before the resume.
 
         This is assumed if the script has both read the step number and begun a step. For example, the script
         may have entered its loop only because `current_step()` still returned 0.

@@ -69,7 +69,7 @@ class Membership:
         The peers could have continued without this replica. To rule that out, etcd or a successful step must
         have confirmed its membership recently.
 
-        Pass `is_last=True` if no peer in `quorum` will train again. An older confirmation is then enough.
+        Pass `is_last=True` if no peer in `quorum` will train again. The confirmation then need not be recent.
         """
         settings = self._quorums.settings
         own = quorum.seat(settings.replica_id)

@@ -59,7 +59,7 @@ class Resumer:
         """
         quorums.copy_ahead.has_checkpoint = lambda: self._newest() > BROKEN
         self._compared = BROKEN
-        """The last state version for which this rank found no newer usable checkpoint.
+        """The version that the in-memory state had when this rank last checked for a newer checkpoint.
 
         `resume` sets this value, so that `is_outdated` need not list the checkpoints again for the same
         version.
@@ -88,7 +88,7 @@ class Resumer:
         return max(found)
 
     def resume(self, version: Version, *, leads: bool) -> None:
-        """Claim the checkpoint directory for this job, and load the newest checkpoint.
+        """Lock the checkpoint directory for this job, and load the newest checkpoint.
 
         `version` identifies the state that the replicas have in memory. Nothing is loaded if that state is at
         a later step than the checkpoint.

@@ -36,7 +36,7 @@ _POLL_S = 0.1
 
 
 class Saver:
-    """Writes the checkpoints of one rank. No method raises an error because of storage."""
+    """Writes the checkpoints of one rank. Storage errors are logged, not raised."""
 
     def __init__(
         self, directory: Directory, quorums: Quorums, contents: Contents, schedule: Schedule
@@ -125,7 +125,7 @@ class Saver:
     # -- in the background -----------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin the periodic checkpoint that all members have agreed on."""
+        """Start writing a periodic checkpoint in the background. All replicas have agreed that it is due."""
         writers = self.holders() if self._schedule.is_shared else self.holders()[:1]
         self._schedule.begin(time.monotonic())
         self.stop()

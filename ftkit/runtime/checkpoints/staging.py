@@ -4,8 +4,8 @@ Large parameters and optimizer tensors normally change only in the optimizer ste
 background during the forward and backward passes. Everything else, such as buffers, is copied immediately.
 
 Some scripts do change parameters within a step, for example those of a teacher model. A background copy of
-such a tensor may be inconsistent. This module detects the change, and the checkpoint is taken again. This
-time, the tensor is copied immediately.
+such a tensor may be inconsistent. This module detects the change, and the checkpoint is retried. The retry
+copies that tensor immediately.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Describe a module that was created during training as plain data, and build a copy of it without pickle.
+"""Copy an `nn.Module` that was created during training to another replica, without pickle.
 
-The description, called a blueprint, holds the module's ordinary attributes. For safety, building the copy
+The module is sent as a blueprint, which is a dict of its ordinary attributes. For safety, building the copy
 imports nothing and calls no constructor. The module's class must already be loaded. It must come from
 torch.nn, from the script, or from a package that the model already uses.
 """
@@ -99,7 +99,7 @@ def build(kind: str, blueprint: Blueprint, packages: Collection[str]) -> nn.Modu
 
 
 def set_attributes(module: nn.Module, blueprint: Blueprint) -> None:
-    """Give a module the ordinary attributes in a blueprint."""
+    """Set a module's plain Python attributes from `blueprint`, a result of `blueprint_of`."""
     attributes = dict(blueprint["values"])
     for name, (kind, member) in blueprint["enums"].items():
         attributes[name] = _loaded_class(enum.Enum, kind)[member]

@@ -33,7 +33,7 @@ suffix has the shape of the tensor that the hook computes.
 
 
 def describe_hook(hook: object) -> HookSpec | None:
-    """Describe a forward pre-hook of pruning, `weight_norm` or `spectral_norm`. Return None for others."""
+    """Return the `HookSpec` of a pruning, `weight_norm` or `spectral_norm` hook, or None for other hooks."""
     if isinstance(hook, prune.BasePruningMethod):
         return HookSpec(PRUNE, hook._tensor_name)  # the mask holds the result of all pruning so far
     if isinstance(hook, WeightNorm):
@@ -82,7 +82,7 @@ def match(module: nn.Module, hooks: list[HookSpec], parametrized: list[str]) -> 
 def _drop_load_hooks(module: nn.Module, name: str) -> None:
     """Remove the load hook that `remove_spectral_norm` leaves behind.
 
-    That hook would make `load_state_dict` reject a state dict without spectral norm.
+    That hook would make `load_state_dict` demand the spectral norm's tensors, which no longer exist.
     """
     for key, wrapped in list(module._load_state_dict_pre_hooks.items()):
         owner = getattr(getattr(wrapped, "hook", wrapped), "fn", None)

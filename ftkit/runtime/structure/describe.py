@@ -129,7 +129,7 @@ class Description:
         return specs
 
     def _send_changed(self, name: str, declared: Declared, module: nn.Module, spec: ModuleSpec) -> bool:
-        """Add those tensors of a module to `self.values` that a newly started replica may not have.
+        """Find the module's tensors that a newly started replica may lack, and add them to `self.values`.
 
         Return True if a parameter is new or has changed its shape.
         """

@@ -13,7 +13,7 @@ from ftkit.runtime.structure.specs import join, spec_of
 
 
 def layout_of(name: str, model: nn.Module) -> list[str]:
-    """Return `name shape dtype` for each parameter, as it was before any pruning or parametrization.
+    """Return one line `name shape dtype` for each parameter, ignoring any pruning or parametrization.
 
     Buffers are not listed, because training may add and resize them.
     """

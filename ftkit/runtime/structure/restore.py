@@ -282,7 +282,7 @@ class Restoration:
         return self._take(number, orphan)
 
     def _is_from_another_script(self, optimizer: torch.optim.Optimizer, spec: OptimizerSpec) -> bool:
-        """Return whether the local optimizer has extra parameter groups because it comes from another script.
+        """Return whether the local optimizer's extra parameter groups show that the peer runs another script.
 
         Extra groups are normal if the peer has removed a group of model parameters during training. Any other
         extra group means that the scripts differ, so `load_state_dict` should refuse the peer's state.

@@ -21,7 +21,7 @@ class TensorSpec(msgspec.Struct, array_like=True):
     is_plain: bool
     """Whether this is an ordinary dense tensor. A joining replica cannot create any other kind.
 
-    Examples are tensor subclasses, sparse tensors and quantized tensors.
+    The value is False for tensor subclasses, sparse tensors and quantized tensors, for example.
     """
 
 
@@ -89,7 +89,7 @@ def is_plain(tensor: torch.Tensor) -> bool:
 
 
 def spec_of(tensor: torch.Tensor) -> TensorSpec:
-    """Describe a tensor."""
+    """Return a tensor's shape, dtype and other metadata, without its values."""
     dtype = str(tensor.dtype).removeprefix("torch.")
     on_host = tensor.device.type == "cpu"
     return TensorSpec(shape_of(tensor), dtype, tensor.requires_grad, on_host, is_plain(tensor))

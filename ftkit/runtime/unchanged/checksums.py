@@ -27,7 +27,7 @@ from ftkit.runtime.unchanged.writes import WriteWatch, inner_pages, shared_mappi
 from transport.state.manifest import DEFAULT_CHUNK, checksum
 
 REST = 3
-"""After each bit of work, `reread` sleeps this many times as long as the work took.
+"""The ratio of sleeping time to working time while `reread` verifies the cached checksums.
 
 With a value of 3, it uses at most a quarter of a CPU core.
 """
@@ -57,7 +57,7 @@ class _Entry:
     `ftkit.runtime.digest` uses this sum to check that all replicas have equal weights.
     """
     later: list[int] = field(default_factory=list, compare=False)
-    """A list that holds the result that `Checksums.remember` has cached for this tensor, if there is one."""
+    """The value that `Checksums.remember` has cached for this tensor, as a list of zero or one items."""
 
 
 class Checksums:
@@ -85,7 +85,7 @@ class Checksums:
     def pieces(self, memory: torch.Tensor, piece_bytes: int) -> Sequence[bytes] | None:
         """Return the cached checksums of a contiguous tensor, one for every `piece_bytes` bytes.
 
-        Return None if the cache has no valid checksums. The caller must then hash the tensor itself.
+        The result is None if the cache has no valid checksums. The caller must then hash the tensor itself.
         """
         entry = self._current(memory) if piece_bytes == self._piece_bytes else None
         return None if entry is None else entry.pieces
@@ -93,7 +93,7 @@ class Checksums:
     def total(self, tensor: torch.Tensor) -> int | None:
         """Return the cached sum of a tensor's memory, read as 8-byte integers.
 
-        Return None if the cache has no valid sum. The caller must then compute the sum itself.
+        The result is None if the cache has no valid sum. The caller must then compute the sum itself.
         """
         entry = self._current(tensor)
         self.has_served_digest |= entry is not None
@@ -189,7 +189,7 @@ class Checksums:
                     self._entries[region.key] = self._read(region, buffer, stop=stop)
 
     def reread(self) -> None:
-        """Read all tensors again, slowly, and forget the checksums that no longer match the memory."""
+        """Hash all cached tensors again, with pauses, and drop the cached checksums that no longer match."""
         self.has_served_digest, buffer = False, new_buffer(self._piece_bytes)
         self._closed.wait(FIRST_REST_S)
         for key, entry in list(self._entries.items()):
@@ -212,7 +212,7 @@ class Checksums:
         return _Entry(region, edges, tuple(pieces), (total + 2**63) % 2**64 - 2**63)
 
     def forget(self) -> None:
-        """Forget all checksums, so that the next comparison reads the memory itself."""
+        """Empty the cache, so that all tensors are hashed again when the replicas next compare them."""
         self._entries = {}
 
     def close(self) -> None:

@@ -48,7 +48,7 @@ The checks run while this replica waits to join.
 
 
 class CopyAhead:
-    """Downloads the tensors that do not change to one rank of a new replica.
+    """Downloads frozen tensors for one rank of a new replica, before that replica joins the job.
 
     Less data then remains to be sent when the replica joins and the other replicas have to wait.
     """
@@ -80,7 +80,8 @@ class CopyAhead:
         """Whether this rank must load a checkpoint or receive a peer's state before it trains.
 
         This is set if a download has overwritten some of the rank's tensors, and no peer is left to send the
-        rest. The rank then reports itself as untrained, although its initial state is no longer intact.
+        rest. The rank then reports itself as untrained, so that the job resumes from a checkpoint. It must
+        not train from its partly overwritten state.
         """
         self.source_seen_at = -math.inf
         """The monotonic time at which a replica with the current state last answered."""
@@ -140,8 +141,8 @@ class CopyAhead:
     def _copy(self, survey: Survey) -> bool:
         """Make one attempt to copy the unchanged tensors from a training replica.
 
-        Return False if the transfer has failed, so that the caller can try again. Return True if it has
-        succeeded, or if there is no replica to copy from.
+        Return False only if the transfer has failed and should be retried. Having no replica to copy from is
+        not a failure.
         """
         source = self._choose_source()
         if source is None:

@@ -1,7 +1,8 @@
 """Weak references to the memory of tensors.
 
-A weak reference does not stop the script from freeing a tensor. A background thread can read the memory
-through the reference, even while the script changes or frees the tensor.
+A weak reference does not stop the script from freeing a tensor. A background thread can safely read the
+memory through the reference. If the script has freed that memory, the read raises `OSError` instead of
+crashing.
 """
 
 from __future__ import annotations
@@ -49,10 +50,10 @@ class Region:
 
     @classmethod
     def of(cls, tensor: torch.Tensor) -> Region | None:
-        """Return the region that a plain tensor occupies.
+        """Return a weak reference to the memory that a dense tensor occupies.
 
-        Return None if the tensor is smaller than `MIN_BYTES`. Also return None if its elements have gaps
-        between them, as in `tensor[::2]`.
+        The result is None if the tensor is smaller than `MIN_BYTES`, or has gaps between its elements, as
+        `tensor[::2]` does.
         """
         if tensor.nbytes < MIN_BYTES or not is_gapless(tensor.shape, tensor.stride()):
             return None
@@ -78,7 +79,7 @@ class Region:
         return self._storage() is not None
 
     def memory(self) -> torch.Tensor | None:
-        """Return the memory as a flat uint8 tensor, or None if it no longer exists."""
+        """Return this region's bytes as a flat uint8 tensor, or None if the storage was freed or moved."""
         storage = self._storage()
         if storage is None:
             return None

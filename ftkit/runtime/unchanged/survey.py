@@ -30,7 +30,7 @@ from transport.threadpool import Task, ThreadPool
 logger = logging.getLogger(__name__)
 
 MIN_TOTAL = 16 << 20
-"""The minimum total size of a rank's large tensors, in bytes, at which ftkit looks for unchanged ones.
+"""ftkit looks for unchanged tensors only if a rank's large tensors add up to this many bytes.
 
 A smaller amount is not worth copying before a replica joins.
 """
@@ -53,9 +53,10 @@ class _Candidate:
     surprises: int = 0
     """How often the tensor looked unchanged and was hashed, but was then written to."""
     skips: int = 0
-    """For how many more checks the tensor is treated as changing, even if it looks unchanged.
+    """How many more searches for unchanged tensors skip this tensor, even if it looks unchanged.
 
-    The wait grows with `surprises`. A tensor that changes now and then is therefore not hashed over and over.
+    This number grows with `surprises`. A tensor that changes now and then is therefore not hashed over and
+    over.
     """
 
 
@@ -200,8 +201,8 @@ class Survey:
     def _offer(self, regions: dict[str, Region], *, force: bool) -> None:
         """Tell the transport which tensors new replicas may download.
 
-        Every update makes the waiting spare replicas check their copies again. An unchanged list is therefore
-        skipped. Set `force` to send it anyway, because one of the listed tensors has been written to.
+        Every update makes the waiting spare replicas check their copies again. The same list is therefore not
+        sent twice. Set `force` to send it anyway, after a write to one of the listed tensors.
         """
         names = {region.key: name for name, region in reversed(regions.items())}  # tied weights count once
         offered: dict[str, object] = {name: key for key, name in names.items()}
