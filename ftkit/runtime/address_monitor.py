@@ -72,4 +72,6 @@ class AddressMonitor:
         except (ConfigError, OSError) as error:
             if str(error) != self._problem:
                 self._problem = str(error)
-                logger.warning("this replica waits for its host to get an address again: %s", error)
+                logger.warning(
+                    "this host has no usable network address, so this replica waits for one: %s", error
+                )

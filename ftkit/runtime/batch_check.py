@@ -38,7 +38,7 @@ _DEPTH = 4
 """How deeply tensors may be nested in the arguments of a model."""
 
 _IDENTICAL = (
-    "this replica and another one train on identical batches, so the second one adds nothing. The likely "
+    "this replica and another one train on identical batches, so one of them is wasted. The likely "
     "cause is a DistributedSampler or a seed that depends on the torch.distributed rank, which is 0 of 1 in "
     "every replica. Use ftkit.DataLoader, or call manager.seed() before you draw data (docs/porting.md)"
 )

@@ -228,6 +228,6 @@ class Bootstrap:
         try:
             self.keeper.close()
         except KeeperError as error:
-            logger.debug("the keeper had already exited: %s", error)
+            logger.debug("could not disconnect from the keeper process, which has already exited: %s", error)
         for store in filter(None, (self.store, self._local_store)):
             store.close()

@@ -280,7 +280,11 @@ class Connections:
             why = first_line(error)
             if not isinstance(error, Aborted):
                 self._failed_preparations += 1
-                logger.warning("could not prepare the NCCL group of quorum %d: %s", quorum.id, why)
+                logger.warning(
+                    "could not create the NCCL group for the next quorum (id %d) in the background: %s",
+                    quorum.id,
+                    why,
+                )
             votes.abort(why)  # a joining replica must not wait for this member
             self._discard(quorum.id, why)
             if isinstance(error, GroupError):

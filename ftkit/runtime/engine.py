@@ -65,7 +65,8 @@ _AVERAGED_LATE = (
 )
 _IN_BACKWARD = (
     "optimizer-in-backward is not supported: it updates parameters during the backward pass, before the "
-    "replicas have averaged the gradients and voted. Call optimizer.step() after backward()"
+    "replicas have averaged the gradients and agreed that the step succeeded. Call optimizer.step() "
+    "after backward()"
 )
 
 
@@ -422,7 +423,10 @@ class Engine:
         """
         given = self.connections.data
         if self.replaces_device_group and not given.takes_host_tensors:
-            logger.info("local training averages over gloo, not over %s", type(given).__name__)
+            logger.info(
+                "LocalSGD and DiLoCo average CPU tensors, so they use gloo instead of %s",
+                type(given).__name__,
+            )
             self.connections.data = self.default_group()
             given.close()
         if self.joined or self.peers is not None:
@@ -463,8 +467,9 @@ class Engine:
         """
         if self.peers is not None:
             raise FtkitError(
-                "the script began a manager step or reduced a tensor, but LocalSGD and DiLoCo do all "
-                "communication on a thread of their own; remove that call from the training loop"
+                "the script began a step or an all-reduce through the Manager, but LocalSGD and DiLoCo "
+                "communicate on a thread of their own. Remove calls such as manager.start_step() and "
+                "manager.allreduce() from the training loop"
             )
 
     def note_merge(self, step: int, *, saves: bool = False, healed: bool = False) -> None:
@@ -554,7 +559,7 @@ class Engine:
         """Raise an error if the job has not been joined yet."""
         if self.step.quorums.quorum is None:
             how = "call manager.join()" if self.peers is None else "enter the context of LocalSGD or DiLoCo"
-            raise FtkitError(f"the members are not known before the job is joined: {how} first")
+            raise FtkitError(f"this replica has not joined the job, so its peers are unknown: {how} first")
 
     def step_members(self) -> tuple[str, ...]:
         """Return the ids of the replica groups that began the current step, in rank order.

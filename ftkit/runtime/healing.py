@@ -358,7 +358,10 @@ class Healer:
             data = self._connections.formed()
             rank, size = data.rank, data.size
         except GroupError as error:  # another quorum will follow, and need not repeat the heal
-            logger.warning("the live state is sent over HTTP only: %s", first_line(error))
+            logger.warning(
+                "the process group is unavailable, so the training state is sent over HTTP: %s",
+                first_line(error),
+            )
             return
         group = Group(
             data,
@@ -402,7 +405,11 @@ class Healer:
                 with self._state.checksums.scanned_ahead():
                     state = fetch(into, reuse=True)
             except StateMismatch as error:
-                logger.info("receiving into new tensors, which `load_state_dict` may take: %s", error)
+                logger.info(
+                    "the peer's state does not match this replica's tensors, so it is received into new "
+                    "tensors and passed to `load_state_dict`: %s",
+                    error,
+                )
                 state = fetch(None)
         elif isinstance(transport, HTTPTransport):
             shards = list(zip(*(records[r].transports for r in sources), strict=True))
@@ -411,7 +418,8 @@ class Healer:
             )
         else:
             raise ConfigError(
-                "this transport cannot receive the state of a group with another sharding layout"
+                "this transport cannot receive the state of a group with another sharding layout; use the "
+                "default HTTP transport, or shard all replica groups in the same way"
             )
         assert report.last is not None, "a transport reports the end of a fetch"
         return state, report.last

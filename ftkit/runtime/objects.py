@@ -67,7 +67,7 @@ class StateObjects:
         if set(state) != set(self.by_name):
             raise ValueError(
                 f"the received state has the objects {sorted(state)}, but this replica has "
-                f"{sorted(self.by_name)}"
+                f"{sorted(self.by_name)}; all replicas must register the same names in `state`"
             )
         for name, item in self.by_name.items():
             saved = state[name]

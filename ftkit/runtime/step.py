@@ -454,7 +454,11 @@ class TrainingStep:
         if is_between_steps:
             totals = self._in_group(partial(self._connections.total_in_group, totals))
         if totals[1] != tag * totals[0]:
-            logger.warning("the replicas average different metrics; this replica has %s", ", ".join(names))
+            logger.warning(
+                "the metrics were not averaged, because the replicas passed different metrics; this "
+                "replica has %s. Pass the same metric names on all replicas",
+                ", ".join(names),
+            )
             return dict(metrics)
         sums = dict(zip(names, totals[3:], strict=True))
         return {name: sums[name] / totals[2] if totals[2] else math.nan for name in metrics}

@@ -62,4 +62,4 @@ class Timeline:
             try:
                 fn(event)
             except Exception:
-                logger.exception("a timeline subscriber failed on %s", kind)
+                logger.exception("a timeline subscriber failed on the event %s; training continues", kind)

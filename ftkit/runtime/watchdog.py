@@ -158,9 +158,9 @@ class Watchdog:
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "this replica computes gradients while others vote or average metrics, so all replicas "
-                "repeat the step. A replica that joins restarts its loops, so derive loop counters from "
-                "shared state such as current_step(). To skip a batch, skip it before its backward pass "
-                "(docs/data.md)"
+                "this replica computes gradients while others end the step or average metrics, so all "
+                "replicas repeat the step. There are two common causes. If a joining replica restarts a "
+                "loop counter, derive that counter from current_step(). If the script skips a batch, skip "
+                "it before its backward pass (docs/data.md)"
             )
         return "the replicas are at different points in their scripts"

@@ -69,7 +69,7 @@ def test_loops_that_are_out_of_step_do_not_stall(
     first, second = replicas(2, run, timeout=3 * DEADLINE_S)
     assert first == second
     assert "the result is this replica's own" in caplog.text
-    assert "derive loop counters from shared state" in caplog.text
+    assert "derive that counter from current_step()" in caplog.text
 
 
 @pytest.mark.parametrize("in_step", [True, False])

@@ -188,7 +188,7 @@ class Attempt:
             if self._is_allowed():
                 self._store.discard(self.assignment.name)
         except CheckpointError as error:
-            logger.debug("the files of %s are left for a later cleanup: %s", self.assignment.name, error)
+            logger.debug("could not delete the incomplete checkpoint %s: %s", self.assignment.name, error)
 
     @property
     def cannot_be_shared(self) -> bool:

@@ -339,7 +339,9 @@ class Checkpointer:
                         "save_checkpoint() failed, because another rank of this replica group has exited or "
                         "did not call it. Call it on all ranks, without checking is_checkpoint_writer()"
                     ) from error
-                logger.warning("no checkpoint was written, because a rank has exited: %s", first_line(error))
+                logger.warning(
+                    "no checkpoint was written, because another rank has exited: %s", first_line(error)
+                )
                 return False
         self._requested = rank.version if reason is Reason.REQUESTED else BROKEN
         return True

@@ -149,7 +149,9 @@ class Claim:
                 if is_member():
                     self._write(at)
         except (StorageError, CheckpointDirInUse) as error:  # The next checkpoint reports the error.
-            logger.debug("could not renew the claim on %s: %s", self._store.url, error)
+            logger.debug(
+                "could not update this job's lock on the checkpoint directory %s: %s", self._store.url, error
+            )
 
     def close(self, *, release: bool = False) -> None:
         """Stop rewriting `owner.json`.

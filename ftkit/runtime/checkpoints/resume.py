@@ -171,7 +171,11 @@ class Resumer:
         except StateMismatch as error:
             if checkpoint.ranks != ranks:  # Only live tensors tell which slices this rank needs.
                 raise
-            logger.info("reading into new tensors, which `load_state_dict` may take: %s", error)
+            logger.info(
+                "the checkpoint does not match this replica's tensors, so it is read into new tensors "
+                "and passed to `load_state_dict`: %s",
+                error,
+            )
             return self._store.read(checkpoint, None, rank=rank, ranks=ranks)
 
     def _agree(self, flag: bool) -> bool:

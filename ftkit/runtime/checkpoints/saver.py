@@ -164,7 +164,11 @@ class Saver:
         if previous is not None:
             previous.join()
         if changed:
-            logger.info("%s changed within a step, so the checkpoint is taken again", min(changed))
+            logger.info(
+                "the tensor %s changed within a step while a checkpoint was copying it, so the "
+                "checkpoint will be retried",
+                min(changed),
+            )
             self._unstable |= changed
         if not (changed or attempt.error) and attempt.write():
             outcome = attempt.complete(self._settings.heal_timeout)
@@ -174,7 +178,7 @@ class Saver:
             attempt.discard()
         if outcome is Outcome.LATE:
             attempt.error = CheckpointError(
-                f"the other replicas' parts did not appear in {self._directory.store.url} within "
+                f"the other replicas' checkpoint files did not appear in {self._directory.store.url} within "
                 "heal_timeout. All replicas must see the same checkpoint_dir"
             )
         self._conclude(attempt, outcome, began)
@@ -272,7 +276,7 @@ class Saver:
         if attempt.cannot_be_shared and len(attempt.assignment.writers) > 1:
             return self._agree(Outcome.LATE)
         if outcome is Outcome.LATE and len(attempt.assignment.writers) == 1:
-            attempt.error = CheckpointError("etcd did not confirm that this replica is still a member")
+            attempt.error = CheckpointError("etcd did not confirm that this replica is still in the job")
         self._conclude(attempt, outcome, began)
         return self._agree(outcome)
 

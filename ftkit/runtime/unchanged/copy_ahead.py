@@ -130,7 +130,10 @@ class CopyAhead:
                 if not self._stopping:
                     self._copy(survey)
         except Exception:
-            logger.exception("copying ahead has failed; the heal will send everything that is missing")
+            logger.exception(
+                "could not download the unchanged tensors in advance; this replica will receive them "
+                "when it joins the job"
+            )
         finally:
             self._prepared()
 
@@ -167,7 +170,11 @@ class CopyAhead:
                 )
         except TransportError as error:
             if not self._stopping:
-                logger.info("could not copy ahead from %s: %s", name, first_line(error))
+                logger.info(
+                    "could not download the unchanged tensors from %s before joining: %s",
+                    name,
+                    first_line(error),
+                )
                 self._failures, self._source = self._failures + 1, ""
             return False
         self._failures, self.source_seen_at = 0, time.monotonic()

@@ -118,7 +118,11 @@ class Survey:
             self.frozen = _if_large([r for p, r in self._parameters() if not p.requires_grad])
             self._note(self._state.save())
         except Exception as error:  # a heal reports the error if it persists
-            logger.debug("could not save the state before joining, so nothing is copied ahead: %r", error)
+            logger.debug(
+                "could not collect the training state, so this replica downloads no tensors before it "
+                "joins: %r",
+                error,
+            )
 
     def saved(self, state: object) -> None:
         """Look for large tensors in a training state that was just saved, and update `regions`.
