@@ -45,7 +45,7 @@ class Overtaken(FtkitError):
     """
 
     def __init__(self, message: str, user_data: dict[str, str] | None = None) -> None:
-        """Keep the `user_data` that one of the peers passed to its `Manager`."""
+        """Create the error. `user_data` is what one of the peers passed as `Manager(user_data=...)`."""
         super().__init__(message)
         self.user_data = user_data or {}
 
@@ -125,14 +125,14 @@ class GroupOver(SystemExit):
 
 
 class StepFailed(FtkitError):
-    """A step failed `max_retries` times in a row; the message names the member to blame if there is one."""
+    """A step failed `max_retries` times in a row; the message names the replica at fault, if known."""
 
 
 class StateDiffers(FtkitError):
     """This replica's state was replaced after it diverged from its peers, and has now diverged again."""
 
     def __init__(self, replica_id: str, tensors: str = "") -> None:
-        """Name the tensors that differ, if they are known, and the likely causes."""
+        """Build a message that lists the likely causes and, if they are known, the tensors that differ."""
         differing = f"Tensors that differ: {tensors}. " if tensors else ""
         super().__init__(
             f"{replica_id} diverged from its peers twice in a row, although it healed in between. "

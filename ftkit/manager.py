@@ -54,9 +54,10 @@ class Manager(DeprecatedManagerNames):
 
     Args:
         pg: the process group for the gradients; the default is NCCL for a model on a GPU, and otherwise gloo.
-        load_state_dict: loads what `state_dict` has returned on a healthy peer. Both callbacks run between
-            steps on the training thread, and may use collectives within the replica group. With LocalSGD or
-            DiLoCo, they cover the state other than the model, which a joining replica receives from one peer.
+        load_state_dict: a function that loads the result of a peer's `state_dict` callback. Both callbacks
+            run between steps on the training thread, and may use collectives within the replica group. With
+            LocalSGD or DiLoCo, the callbacks handle only the state other than the model, and a joining
+            replica receives that state from one peer.
         state_dict: returns the live state without copying it, as nested dicts and lists of tensors and
             numbers.
         state: the objects that a joining replica receives from its peers, by name. Any object with
@@ -159,9 +160,9 @@ class Manager(DeprecatedManagerNames):
         """Average or sum a tensor over the replicas, in place and asynchronously.
 
         With `should_quantize`, the tensor is sent as 8-bit integers (True or "int8") or as "int4". The result
-        has the methods `wait()` and `get_future()`. On a GPU, waiting blocks only the device. After the first
-        error in a step, the call does nothing and does not raise; the vote then fails and the step is
-        repeated.
+        has the methods `wait()` and `get_future()`. On a GPU, `wait()` blocks the CUDA stream but not the
+        CPU. Once an error has occurred in a step, this call does nothing and does not raise. All replicas
+        then repeat the step.
 
         Raises:
             ConfigError: the tensor is in host memory, but the process group is NCCL.
@@ -189,8 +190,8 @@ class Manager(DeprecatedManagerNames):
         If a replica fails between steps, the remaining replicas average without it. If a replica fails within
         a step, the call returns the caller's numbers unaveraged, and the step is repeated.
 
-        Replica groups with several ranks can average after a failure between steps only if every rank calls
-        this method with `by_all_ranks=True`. Otherwise they also get their numbers back unaveraged.
+        In a replica group with several ranks, call this method on every rank with `by_all_ranks=True`.
+        Otherwise a failure between steps also makes the call return the numbers unaveraged.
         """
         self._engine.refuse_in_local_training()
         self._engine.finish_update()
@@ -215,7 +216,10 @@ class Manager(DeprecatedManagerNames):
         self._engine.step.set_weight(w)
 
     def should_commit(self) -> bool:
-        """Vote with the other replicas on committing the step. If the result is True, apply the update."""
+        """Agree with the other replicas on whether the step succeeded, and return True if it did.
+
+        The caller must update the parameters only if the result is True.
+        """
         return self._engine.should_commit()
 
     def finish_step(self, error: BaseException | None = None) -> None:
@@ -230,7 +234,7 @@ class Manager(DeprecatedManagerNames):
     def report_error(self, e: Exception, *, at_once: bool = True) -> None:
         """Mark the current step as failed, so that all replicas repeat it.
 
-        With `at_once`, the replicas abort the step immediately instead of at the commit vote.
+        With `at_once`, the replicas abort the step immediately. Otherwise they discard it when it ends.
         """
         self._engine.step.report_error(e, at_once=at_once)
 
@@ -244,9 +248,9 @@ class Manager(DeprecatedManagerNames):
         `ftkit status` shows the name of the section. Time in a section named "data" is reported as data
         loading. Time in a section named "checkpoint" or "saving" is reported as checkpointing.
 
-        The argument `timeout` replaces the usual limits of hang detection. The replica is killed after that
-        many seconds without progress, and not before. Without the argument, the limit is ten times the
-        manager's `timeout` setting. That default limit applies only if peers are waiting for this replica.
+        The argument `timeout` replaces the usual limits of hang detection. The replica is then killed only
+        after `timeout` seconds without progress. Without the argument, the limit is ten times the manager's
+        `timeout` setting, and applies only while peers are waiting for this replica.
 
         Sections may be nested. An inner section without `timeout` keeps the outer limit.
 
@@ -354,9 +358,9 @@ class Manager(DeprecatedManagerNames):
         """Seed torch, `random` and numpy (if imported) differently on each rank, and return the seed.
 
         The seed depends only on `base`, the `replica_id` and the rank within the group, so it is the same in
-        every run. Call this after the model is built. A restarted replica draws the same numbers again unless
-        `base` changes, so use `manager.seed(base + manager.start_step())`. Use a separate generator for
-        numbers that must be equal on all replicas.
+        every run. Call this after the model is built. With a constant `base`, a restarted replica repeats its
+        earlier random numbers. To avoid that, call `manager.seed(base + manager.start_step())`. Use a
+        separate generator for numbers that must be equal on all replicas.
         """
         name = f"{base}/{self.settings.group_rank}/{self.replica_id}".encode()
         seed = int.from_bytes(hashlib.blake2b(name, digest_size=8).digest(), "big") >> 1
@@ -376,8 +380,8 @@ class Manager(DeprecatedManagerNames):
         may be passed in place of what they wrap. The state of this manager's `DataLoader` is always
         transferred, whether or not the loader is passed.
 
-        The replicas also compare the parameters of the registered modules and the state of the registered
-        optimizers.
+        To detect divergence, the replicas also compare the parameters of the registered modules and the state
+        of the registered optimizers.
 
         Raises:
             ConfigError: an object lacks `state_dict` or `load_state_dict`, a name is in use, or this replica
@@ -423,8 +427,8 @@ class Manager(DeprecatedManagerNames):
         that replica must make the call. A storage error is logged, and the result is False.
 
         With `wait=False`, the call returns False at once, and all replicas write the checkpoint in the
-        background after the next committed step. The same happens within a step, in a hook, and with LocalSGD
-        or DiLoCo.
+        background after the next committed step. The call always behaves like this within a step, in a hook,
+        and with LocalSGD or DiLoCo.
 
         Raises:
             ConfigError: `checkpoint_dir` is not set.
@@ -432,7 +436,7 @@ class Manager(DeprecatedManagerNames):
         return self._engine.save_checkpoint(wait=wait)
 
     def state_dict(self) -> dict[str, int]:
-        """Return the manager's own counters, for a checkpoint."""
+        """Return the quorum id and the numbers of committed steps and batches, for a checkpoint."""
         self._engine.finish_update()
         step = self._engine.step.current_step
         version = self._engine.step.rank.version
@@ -457,16 +461,19 @@ class Manager(DeprecatedManagerNames):
         """Call `fn()` or `fn(step)` after each committed update, for example to write logs.
 
         Do not change replicated state in `fn`. If `fn` has a required parameter, it receives
-        `current_step()`. The same rule applies to the other step hooks.
+        `current_step()`. `on_abort`, `on_vote` and `on_heal` pass the step number in the same way.
         """
         self._engine.commits.add(fn)
 
     def on_abort(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` each time the commit vote fails and the step is discarded."""
+        """Call `fn()` or `fn(step)` each time a step fails and is discarded."""
         self._engine.aborts.add(fn)
 
     def on_vote(self, fn: Hook) -> None:
-        """Call `fn()` or `fn(step)` just before each commit vote. If `fn` raises, no vote is cast."""
+        """Call `fn()` or `fn(step)` in each step, just before the replicas agree on whether it succeeded.
+
+        If `fn` raises an exception, this replica does not take part in that agreement.
+        """
         self._engine.before_votes.add(fn)
 
     def on_heal(self, fn: Hook) -> None:

@@ -3,9 +3,9 @@
     from ftkit.torchft import DistributedDataParallel, DistributedSampler, Manager, Optimizer
     from ftkit.torchft import PGTransport, ProcessGroupGloo, ProcessGroupNCCL
 
-This module defines only what differs from ftkit; docs/torchft.md compares the two name by name. It also
-stands in for torchft's submodules, as in `from ftkit.torchft.local_sgd import DiLoCo`. A name that has no
-counterpart can be imported, but raises an error when it is called.
+This module defines only what differs from ftkit; docs/torchft.md compares the two name by name. Imports from
+torchft's submodules work too, as in `from ftkit.torchft.local_sgd import DiLoCo`. A torchft name that ftkit
+does not implement can be imported, but calling it raises an error.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ _MISSING = {
     "PureDistributedDataParallel": "use DistributedDataParallel, or `ftkit.replicate`",
     "ft_init_device_mesh": _MESH,
 }
-"""The names that can be imported but not used, each with its alternative."""
+"""The torchft names that ftkit does not implement, each with the advice for its error message."""
 
 
 def __getattr__(name: str) -> Any:
@@ -191,7 +191,10 @@ class Manager(ours.Manager):
         """
 
     def should_commit(self, timeout: object = None) -> bool:
-        """Vote on committing the step. `timeout` is ignored in favor of the manager's own timeout."""
+        """Agree with the other replicas on whether the step succeeded, and return True if it did.
+
+        The argument `timeout` is ignored. The manager's `timeout` setting applies instead.
+        """
         return super().should_commit()
 
     def set_state_dict_fns(self, load_state_dict: Load, state_dict: Save) -> None:
@@ -259,7 +262,7 @@ class DistributedSampler(TorchSampler[Any]):
 
 
 def HTTPTransport(timeout: object = None, num_chunks: int = 0) -> str:  # noqa: N802  # It is a class in torchft.
-    """Make a joining replica receive its state over HTTP.
+    """Return the `transport` setting with which a joining replica receives its state over HTTP.
 
     The state arrives in chunks from all peers, and must arrive within `heal_timeout`.
     """
@@ -267,8 +270,9 @@ def HTTPTransport(timeout: object = None, num_chunks: int = 0) -> str:  # noqa: 
 
 
 def PGTransport(pg: ProcessGroup, *_: object, **__: object) -> str:  # noqa: N802  # It is a class in torchft.
-    """Make a joining replica receive its state over the process group that carries the gradients.
+    """Return the `transport` setting that sends state to a joining replica over the process group.
 
-    Whatever that process group fails to deliver is fetched over HTTP.
+    This is the process group that carries the gradients. Any state that it fails to deliver is fetched over
+    HTTP.
     """
     return "pg"

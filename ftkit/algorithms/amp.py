@@ -62,7 +62,7 @@ class GradScaler(torch.amp.GradScaler):
         """Return whether the replicas agreed to apply the last training step.
 
         A commit hook normally records that decision. With several optimizers, however, the hook does not run
-        until the last optimizer has stepped. So this method also checks the vote itself.
+        until the last optimizer has stepped. This method therefore also reads the decision directly.
         """
         updates = self._passes.updates
         return self._committed or (updates.is_incomplete and updates.committed)
@@ -81,13 +81,13 @@ class GradScaler(torch.amp.GradScaler):
             self.load_state_dict(state)
 
     def unscale_(self, optimizer: torch.optim.Optimizer) -> None:
-        """Average any remaining gradients and then unscale them, so that all replicas see the same values."""
+        """Finish averaging the gradients, and then unscale them, so that all replicas see the same values."""
         self._passes.end()
         super().unscale_(optimizer)
         self._passes.updates.mark_averaged()
 
     def step(self, optimizer: torch.optim.Optimizer, *args: Any, **kwargs: Any) -> float | None:
-        """Call the optimizer's `step`, which holds the commit vote and updates the parameters.
+        """Call the optimizer's `step`, which updates the parameters if the replicas commit the step.
 
         The update is skipped if the averaged gradients contain an infinity or NaN.
         """
@@ -97,7 +97,7 @@ class GradScaler(torch.amp.GradScaler):
         return result
 
     def update(self, new_scale: float | torch.Tensor | None = None) -> None:
-        """Adjust the scale as torch does, unless the step was not committed."""
+        """Adjust the loss scale as torch does. After a failed step, keep the scale unchanged."""
         if (self._lost or not self._is_committed()) and self.is_enabled():
             new_scale = self.get_scale()  # This clears the records but keeps the scale and growth count.
         self._lost = False

@@ -60,7 +60,7 @@ class Mark(NamedTuple):
 def marks_of(tensors: Sequence[torch.Tensor], known: KnownSum) -> list[Mark]:
     """Return a fingerprint of each buffer, for detecting later changes.
 
-    Each buffer is read in full to compute its checksum, unless `known` has a cached sum for it.
+    `known` supplies cached checksums. A buffer without a cached checksum is read in full.
     """
     found = zip(tensors, checksums(tensors, known), strict=True)
     return [Mark(tensor, tensor.shape, _stamp(tensor), checksum) for tensor, checksum in found]
@@ -82,7 +82,7 @@ class BufferTable:
         return any(self._tables)
 
     def slots(self) -> dict[str, Slot]:
-        """Return the buffers as they are now."""
+        """Return the model's current buffers by name, each with the module that owns it."""
         return {
             prefix + key: Slot(module, key, tensor)
             for prefix, module, table in self._owners
@@ -95,8 +95,8 @@ class BufferTable:
 class Backup:
     """Copies of some of a model's buffers, taken before the first forward pass of a training step.
 
-    A forward pass can change buffers, such as BatchNorm's statistics. If the step fails, the copies undo
-    that.
+    A forward pass can change buffers, such as BatchNorm's statistics. If the step fails, the buffers are
+    restored from these copies.
     """
 
     def __init__(self, slots: Mapping[str, Slot], *, unknown: Set[nn.Module] = frozenset()) -> None:
@@ -114,8 +114,8 @@ class Backup:
     def restore(self) -> None:
         """Restore the buffers from the copies.
 
-        A module may initialize or resize a buffer and record that in a Python attribute. Such a module is not
-        restored, because its buffers would no longer match that attribute.
+        A module may initialize or resize a buffer and record that in a Python attribute. The buffers of such
+        a module are not restored, because they would no longer match that attribute.
         """
         doubtful = set(self._unknown)
         for (module, key, _), copy in self._copies:
@@ -151,12 +151,12 @@ class ExtraStates:
         self._copies: dict[nn.Module, object] = {}
 
     def save(self, step: int) -> None:
-        """Copy the modules' extra states, unless they were already copied in `step`."""
+        """Back up the result of each module's `get_extra_state()`, at most once per training step."""
         if self._modules and step != self._step:
             self._step, self._copies = step, {m: deepcopy(m.get_extra_state()) for m in self._modules}
 
     def restore(self, step: int) -> None:
-        """Put the states back if they were saved in this step."""
+        """Restore each module's extra state from the backup, if `save` was called for the same `step`."""
         copies, self._copies = self._copies, {}
         for module, state in copies.items() if step == self._step else ():
             module.set_extra_state(state)

@@ -1,13 +1,13 @@
 """Keep a model's buffers equal to those of the first replica, as DDP's `broadcast_buffers` does.
 
 DDP broadcasts all buffers before a forward pass. This module sends only the buffers that change. It sends
-them before the commit vote of every step, so that an evaluation needs no collective. Buffers that a training
+them at the end of every training step, so that an evaluation needs no collective. Buffers that a training
 forward pass may read are also sent before that forward pass.
 
 All replicas must agree on which buffers change. They find out by comparing checksums of all buffers, which is
 called a *review*. A review takes place in the first steps, periodically, and whenever a replica requests one.
-The replicas exchange such requests before each broadcast. While no buffer changes, there is no broadcast, and
-the request is sent as one extra element of the last gradient bucket. A joining replica receives the result of
+Such requests are exchanged before each broadcast. If no buffer is known to change, there is no broadcast, so
+a request travels as one extra element of the last gradient bucket. A joining replica receives the result of
 the last review with the rest of the state.
 """
 
@@ -39,11 +39,12 @@ FIRST_STEPS = 2
 REVIEW_EVERY = 100
 """The number of steps between periodic checks of which buffers change.
 
-These checks find writes that went unnoticed, and stop the broadcast of buffers that no longer change.
+These checks find changes that the quick check in each step has missed. They also stop the broadcast of
+buffers that no longer change.
 """
 
 _BACKUP_BYTES = 64 * 2**20
-"""The most memory, in bytes, to spend on backing up buffers as a precaution.
+"""The memory limit, in bytes, for backups of buffers that may or may not change during a step.
 
 In the first steps, for example, it is not known yet which buffers change. Buffers that are known to change
 are always backed up, and do not count toward this limit.
@@ -60,7 +61,7 @@ _ALIGN = 16
 
 
 class _Layout(NamedTuple):
-    """The shape and dtype of a changing buffer, on which all replicas have agreed."""
+    """The shape and dtype of a buffer that is broadcast. They are the same on all replicas."""
 
     shape: torch.Size
     dtype: torch.dtype
@@ -80,10 +81,10 @@ class _Knowledge:
     """Fingerprints of this replica's buffers, taken when the replicas last compared their buffers.
 
     A buffer that no longer matches its fingerprint has changed since then. Each replica has its own
-    fingerprints. The fields above are the same on all replicas.
+    fingerprints, whereas `is_active`, `age` and `changing` are the same on all replicas.
     """
     has_peer_surprise: bool = False
-    """Whether a buffer that is considered constant had already changed on the peer that sent the state.
+    """Whether this replica healed from a peer on which a supposedly constant buffer had changed.
 
     This replica received only the new value, so it cannot detect the change itself. The flag is cleared when
     the replicas next compare their buffers.
@@ -118,7 +119,7 @@ class Buffers:
         self._has_guessed = False
         self._failed_guesses = 0
         self.is_due = True
-        """Whether the next training forward pass is preceded by a broadcast."""
+        """Whether the buffers are broadcast before the next training forward pass."""
         self._message: _Message | None = None
         self._mismatched: set[str] = set()
 
@@ -130,13 +131,13 @@ class Buffers:
             self._known = replace(self._known, is_active=self._table.has_any())
 
     def set_broadcasts(self, enabled: bool) -> None:
-        """Turn the broadcast on or off; all members must do so in the same step."""
+        """Turn the broadcast of buffers on or off. All replicas must call this in the same step."""
         if enabled != self.broadcasts:
             self.broadcasts = enabled
             self._known = self._before = _Knowledge(self._table.has_any())
 
     def set_due(self, due: bool) -> None:
-        """Decide whether the next training forward pass is preceded by a broadcast."""
+        """Set whether the buffers are broadcast before the next training forward pass."""
         self.is_due = due
 
     def tensors(self) -> list[torch.Tensor]:
@@ -195,15 +196,16 @@ class Buffers:
         return not all(name in slots and _layout(slots[name]) == layout for name, layout in changing.items())
 
     def note_flag(self, is_flagged: Flag) -> None:
-        """Store the flag from a gradient all-reduce that says whether any replica wants to compare buffers.
+        """Store a flag that says whether any replica wants to compare buffers.
 
-        The flag is not read until the end of the step. Reading it now would make the CPU wait for the GPU.
+        The flag arrives with a gradient all-reduce, but is not read until the end of the step. Reading it now
+        would make the CPU wait for the GPU.
         """
         self._enter_step()
         self._flags.append(is_flagged)
 
     def before_vote(self) -> None:
-        """Copy the first replica's buffers to all other replicas, before the step's commit vote."""
+        """Copy the first replica's buffers to all other replicas, just before the step is committed."""
         self.is_due = True
         if not (self._known.is_active or self._table.has_any()):
             return
@@ -225,7 +227,7 @@ class Buffers:
         self._known = replace(self._known, age=known.age + 1)
 
     def roll_back(self) -> None:
-        """Restore the buffers, and what is known about them, after a failed step."""
+        """After a failed step, restore the buffers and the record of which buffers change."""
         self.is_due, self._message = True, None  # an aborted collective may still write to the message
         self._extra_states.restore(self._engine.passes.step)
         if self._step != self._engine.passes.step:
@@ -239,10 +241,10 @@ class Buffers:
     # -- healing -------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any] | None:
-        """Return the description of the changing buffers that a joining replica needs.
+        """Return the record of which buffers change during training, for a joining replica.
 
-        The description includes their names, shapes and dtypes, but not their values. Return None if buffers
-        are not broadcast.
+        The record has the names, shapes and dtypes of these buffers, but not their values. It is None if
+        buffers are not broadcast.
         """
         if not self.broadcasts:
             return None
@@ -389,7 +391,7 @@ class Buffers:
 
 
 class _Message:
-    """The flat memory for one broadcast of buffers.
+    """A flat tensor into which a model's buffers are packed for a broadcast.
 
     The broadcast is implemented as an integer all-reduce in which all replicas except the first send zeros.
     """

@@ -31,9 +31,10 @@ def clip_grad_norm_(
 ) -> torch.Tensor:
     """Scale the averaged gradients so that their norm is at most `max_norm`, and return the original norm.
 
-    All ranks of all groups must call this between the backward pass and `step`. Gradients that are not
-    averaged yet are averaged first. In a pipeline, each rank passes the parameters of its own stages. If the
-    stages are not run by one of torch's schedules, pass the pipeline's mesh as `stages`.
+    All ranks of all replica groups must call this between the backward pass and `optimizer.step()`. If the
+    gradients have not been averaged over the replicas yet, this function does that first. In a pipeline, each
+    rank passes the parameters of its own stages. If the stages are not run by one of torch's schedules, pass
+    the pipeline's mesh as `stages`.
 
     Raises:
         RuntimeError: `error_if_nonfinite` is set and the norm is NaN or infinite; all ranks raise it.

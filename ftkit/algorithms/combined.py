@@ -13,7 +13,7 @@ from ftkit.runtime.optimizer_state import load_optimizer_state, needs_closure, p
 
 
 class CombinedOptimizer(torch.optim.Optimizer):
-    """An optimizer that steps several optimizers in order, each of which has its own parameters."""
+    """An optimizer that steps several other optimizers in order. They must not share parameters."""
 
     def __init__(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
         # The constructor of the base class is not called, because the members own all groups and state.

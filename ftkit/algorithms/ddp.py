@@ -36,9 +36,9 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
     """A replacement for torch's DDP that averages over the replica groups of the current quorum.
 
     A forward pass in training mode starts the step. If a step fails, `.grad` keeps this replica's own
-    gradients, and the vote prevents the optimizer from using them.
+    gradients, and `ftkit.Optimizer` skips the update.
 
-    Buffers are broadcast from the first member, and `SyncBatchNorm` layers synchronize over the replicas.
+    Buffers are broadcast from the first replica, and `SyncBatchNorm` layers synchronize over the replicas.
     The wrapper does not broadcast the model when it is created: replicas receive the state when they join.
     docs/options.md lists every argument and method of torch's DDP, and whether it is supported.
 
@@ -47,7 +47,8 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         module: the model of this replica.
         ddp_args: the positional arguments of torch's DDP that follow `module`.
         should_quantize: send gradients as 8-bit integers (True or "int8") or as "int4". All replicas must use
-            the same value. Rounding errors are not compensated. It helps over a network, not within one host.
+            the same value. Rounding errors are not compensated. Quantization saves time over a network, but
+            not within one host.
         bucket_cap_mb: the size of a gradient bucket in MiB.
         find_unused_parameters: if True, a parameter that no replica has used in a step gets no gradient;
             otherwise it gets zeros. A parameter that any replica has used is averaged on all replicas.
@@ -161,7 +162,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     @property
     def broadcast_buffers(self) -> bool:
-        """Whether buffers are broadcast; all replicas must assign this in the same step."""
+        """Whether buffers are broadcast. To change the value, set it on all replicas in the same step."""
         return self._options.syncs_buffers if self._replica is None else self._replica.buffers.broadcasts
 
     @broadcast_buffers.setter

@@ -1,8 +1,8 @@
 """Find the parameters that a model's forward pass modifies, and allow them to differ between replicas.
 
-A forward pass modifies parameters in an `Embedding` with `max_norm`, in data-dependent initialization and in
-a moving average, for example. Such parameters differ between ranks under torch's DDP too. ftkit checks that
-all replicas have the same state (invariant I10), and must exclude these parameters from that check.
+Examples are an `Embedding` with `max_norm`, data-dependent initialization, and a moving average of weights.
+Such parameters differ between ranks under torch's DDP too. ftkit checks that all replicas have the same state
+(invariant I10), and must exclude these parameters from that check.
 
 Writes are detected by comparing each parameter's version counter before and after every forward pass. A write
 through `.data` does not change the counter, so checksums are compared too. Because checksums are expensive,
@@ -52,7 +52,7 @@ class ForwardWrites:
         """
         self._step = self._num_steps = 0
         self.is_thorough = False
-        """Whether the current step runs the expensive checks.
+        """Whether this step runs the expensive checks for parameters that the forward pass modifies.
 
         These checks compare parameter checksums before and after the forward pass. They also look for
         parameters that the forward pass has replaced with new objects.
@@ -110,7 +110,7 @@ class ForwardWrites:
         return True
 
     def _was_copied_ahead(self, parameter: torch.Tensor) -> bool:
-        """Return whether this replica cached the parameter's checksums as a frozen tensor while joining."""
+        """Return whether the parameter is a frozen tensor whose checksums were cached during the join."""
         is_plain = type(parameter) is nn.Parameter and parameter.layout is torch.strided
         return is_plain and self._engine.state.checksums.tracks(parameter)
 
@@ -118,7 +118,7 @@ class ForwardWrites:
         return dict(zip(parameters, checksums(parameters, self._engine.state.checksums.total), strict=True))
 
     def roll_back(self) -> None:
-        """After a failed step, restore the parameters that the forward pass was known to modify."""
+        """After a failed step, restore the parameters that the forward pass is known to modify."""
         backups, self._backups = self._backups, {}
         for parameter, backup in backups.items():
             if self._step == self._engine.passes.step and parameter.shape == backup.shape:
@@ -133,7 +133,7 @@ class ForwardWrites:
         return sorted(name for parameter, name in self._names.items() if parameter in exempt)
 
     def load_state_dict(self, names: Iterable[str]) -> None:
-        """Allow the parameters that a peer's `state_dict` names to differ between replicas."""
+        """Allow the named parameters to differ between replicas. `names` comes from a peer's `state_dict`."""
         wanted = set(names)
         self.add(parameter for parameter, name in self._names.items() if name in wanted)
 

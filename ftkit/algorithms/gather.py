@@ -47,14 +47,14 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
     All replicas must call this at the same places of a step. They may have different numbers of rows.
     Training minimizes the average of the replicas' losses, with exact gradients. Each replica may therefore
     compute the loss of the whole batch, as above, or only of its own part: `images[own]` against all `texts`.
-    At the end of the data, a rank whose batch is only a filler adds no rows. If a member dies, each survivor
-    gets copies of its own rows as the result, and the step is repeated.
+    At the end of the data, a rank may have no samples left and get a filler batch. Such a rank adds no rows.
+    If a replica dies, each survivor gets copies of its own rows as the result, and the step is repeated.
 
     Args:
         manager: the manager of this rank.
         x: the rows of this rank, of any dtype.
         mesh: the ranks of this replica group that have different samples, as for `ftkit.DataLoader`. Without
-            it, a rank gathers only from its counterparts in the other groups.
+            a mesh, a rank gathers only from the ranks that have the same index in the other groups.
 
     Raises:
         ConfigError: the replica groups shard the model differently, as groups of different sizes do.
@@ -120,10 +120,7 @@ def _gather_in_group(x: torch.Tensor, mesh: DeviceMesh) -> Gathered:
 
 
 def _collect(x: torch.Tensor, lengths: Sequence[int], place: int) -> tuple[torch.Tensor, int]:
-    """Copy `x` into a zero tensor that has room for the rows of all ranks.
-
-    Returns that tensor and the row at which `x` starts.
-    """
+    """Return a zero-padded copy of `x` with room for the rows of all ranks, and the row where `x` starts."""
     rows, start = x.new_zeros(sum(lengths), *x.shape[1:]), sum(lengths[:place])
     rows[start : start + len(x)] = x.detach()
     return rows, start

@@ -1,7 +1,8 @@
 """Copy gradients into flat buckets and copy the averages back, for plain parameters and for shards.
 
-`Parameter.grad` keeps this group's own gradients until all averages have arrived. They can therefore be
-reduced again after a peer dies, and they remain in place if the step fails. This module installs no hooks.
+`Parameter.grad` keeps this group's own gradients until all averages have arrived. The all-reduce can
+therefore be repeated after a peer dies, and a failed step leaves the gradients unchanged. This module
+installs no hooks.
 """
 
 from __future__ import annotations
@@ -132,7 +133,10 @@ class Bucket:
         """
 
     def fill(self, divisor: int = 1) -> torch.Tensor:
-        """Copy in this group's gradients, divided by `divisor`; a missing gradient becomes zeros."""
+        """Copy this replica group's gradients into the flat tensor, and return that tensor.
+
+        Each gradient is divided by `divisor`. A missing gradient becomes zeros.
+        """
         if not self._is_free:
             self._flat = flat = torch.empty(self._size, dtype=self._dtype, device=self._device)
             self.views = [flat.as_strided(size, stride, offset) for size, stride, offset in self._layout]
@@ -278,7 +282,8 @@ def hand_out(
 ) -> Flag:
     """Wait for all buckets to be averaged, and store the averages in the parameters' `.grad`.
 
-    If the step has failed, all gradients stay unchanged (invariant H3). Returns the flag of the last bucket.
+    If the step has failed, all gradients stay unchanged (invariant H3). The result is a function that tells
+    whether any replica has set the last bucket's `flag`.
     """
     for average in averages:
         average.wait()
@@ -297,7 +302,7 @@ def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torc
     Use this in a third-party training loop whose model cannot be wrapped or given hooks.
     `DistributedDataParallel` and `replicate` are faster, because they average during the backward pass. All
     replicas must pass the same parameters. A replica that has no gradient for a parameter contributes zeros.
-    If the step fails, the gradients stay unchanged and the vote rejects the step.
+    If the step fails, the gradients stay unchanged and the step is not committed.
     """
     given = [parameters] if isinstance(parameters, torch.Tensor) else parameters
     engine, trained = engine_of(manager), list(dict.fromkeys(p for p in given if p.requires_grad))

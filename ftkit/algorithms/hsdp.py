@@ -1,4 +1,4 @@
-"""Provide `replicate` and `fully_shard`, which average a possibly sharded model's gradients over groups."""
+"""Provide `replicate` and `fully_shard`, which average a model's gradients over the replica groups."""
 
 from __future__ import annotations
 
@@ -24,16 +24,17 @@ def replicate(
     bucket_bytes: int = BUCKET_BYTES,
     **ddp_options: Any,
 ) -> Replica:
-    """Make each backward pass average the gradients over the replica groups before it returns.
+    """Install hooks so that each backward pass averages the gradients over the replica groups.
 
     Within its group, the model may be parallelized in any way that leaves plain parameters or DTensors: with
-    `fully_shard`, with `parallelize_module`, or as pipeline stages. Call this function afterwards. A
-    parameter that one group's loss does not depend on contributes zeros. If a step fails, `.grad` keeps this
-    group's own gradients.
+    `fully_shard`, with `parallelize_module`, or as pipeline stages. Parallelize the model before you call
+    this function. If a group's loss does not depend on a parameter, that group contributes a zero gradient.
+    If a step fails, `.grad` keeps this group's own gradients.
 
-    The module's forward pass starts the step. A pipeline schedule also starts it, and averages when it ends.
-    FSDP2's `set_requires_all_reduce(False)` and `set_requires_gradient_sync(False)` accumulate gradients, as
-    `no_sync()` does. Activation checkpointing must be non-reentrant (`use_reentrant=False`).
+    The module's forward pass starts the step. In a pipeline, the schedule's `step()` starts the step, and
+    averages the gradients before it returns. FSDP2's `set_requires_all_reduce(False)` and
+    `set_requires_gradient_sync(False)` accumulate gradients, as `no_sync()` does. Activation checkpointing
+    must be non-reentrant (`use_reentrant=False`).
 
     Args:
         manager: the manager of this rank.
@@ -67,8 +68,8 @@ def replicate(
 def _items_of_lists(module: nn.Module) -> list[nn.Module]:
     """Return the submodules that `fully_shard` shards separately by default.
 
-    These are the items of each outermost `nn.ModuleList`, such as the blocks of a transformer. A list that is
-    itself an item of such a list is replaced by its own items.
+    These are the items of each outermost `nn.ModuleList`, such as the blocks of a transformer. A `ModuleList`
+    directly inside another `ModuleList` is flattened.
     """
     found: list[nn.Module] = []
     for part in module.children():

@@ -37,7 +37,7 @@ class Inventory:
         The order of this dict decides how gradients are grouped into buckets.
         """
         self.registered: list[torch.Tensor] = []
-        """The parameters in the order of their registration, which does not depend on sharding."""
+        """The parameters in the order of `model.parameters()`. This order does not depend on sharding."""
         self.groups: dict[torch.Tensor, list[ShardGroup]] = {}
         """Maps each parameter to a list of FSDP2 parameter groups.
 

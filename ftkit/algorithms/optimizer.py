@@ -1,8 +1,8 @@
 """Wrap an optimizer so that all replicas apply its update or none does.
 
-`zero_grad` begins a training step, and `step` ends it. In `step`, the replicas first vote on whether to
-commit the step. If the vote succeeds, the optimizer updates the parameters and the schedulers advance. If it
-fails, nothing changes, and the next `zero_grad` discards the gradients.
+`zero_grad` begins a training step, and `step` ends it. In `step`, the replicas first agree on whether the
+step succeeded. If it did, the optimizer updates the parameters and the schedulers advance. Otherwise nothing
+changes, and the next `zero_grad` discards the gradients.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def step_schedule(scheduler: Scheduler) -> bool:
 
 
 class _StepLost(Exception):
-    """Signals that the replicas have voted to discard the current training step.
+    """Signals that the replicas have decided to discard the current training step.
 
     A hook raises this exception inside a method of the wrapped optimizer. The method then stops before it
     applies the update.
@@ -85,8 +85,8 @@ class Optimizer(torch.optim.Optimizer):
     All attributes and methods, such as `param_groups`, `state` and the step hooks, are those of the wrapped
     optimizer, so a scheduler may be built on either object. Clip gradients before `step`, as usual.
 
-    Several optimizers that one backward pass feeds share one step and one vote, whether they are wrapped
-    separately or passed as a list.
+    If several optimizers get their gradients from the same backward pass, their updates are committed
+    together as one step. Such optimizers may be wrapped separately or passed as a list.
 
     For mixed precision, use `ftkit.GradScaler`. An infinity in one replica's gradients appears in the
     average, so all replicas skip the update. The step still counts as committed.
@@ -94,8 +94,10 @@ class Optimizer(torch.optim.Optimizer):
     Args:
         manager: the manager of this replica.
         optimizer: the optimizer to wrap, or a list of optimizers of disjoint parameters.
-        schedulers: schedulers that advance after each committed update; their state is healed.
-        name: distinguishes the schedulers of several optimizers in the replicated state.
+        schedulers: schedulers that advance after each committed update; a joining replica receives their
+            state.
+        name: the name under which the schedulers' state is registered. Give each optimizer that has
+            schedulers a different name.
     """
 
     # With this flag, torch's GradScaler calls `step` even after an overflow. A replica that skipped the call
@@ -130,7 +132,8 @@ class Optimizer(torch.optim.Optimizer):
         self._averaged_in = 0
         """The last training step in which this optimizer ran its own gradient all-reduce.
 
-        It needs one for parameters outside the models that ftkit has wrapped, because no hook averages those.
+        That all-reduce covers the parameters outside the models that ftkit has wrapped, because no hook
+        averages their gradients.
         """
         self._averages: dict[torch.Tensor, tuple[TensorWeakRef, int]] | None = None
         """The gradient tensors that this optimizer has already averaged, with their version counters.
@@ -215,8 +218,8 @@ class Optimizer(torch.optim.Optimizer):
         A joining replica receives its peers' state during this call. Before the call, `current_step()` may
         therefore differ between replicas.
 
-        Several optimizers may share a step. While this optimizer still has to apply its update for such a
-        step, the call does not begin a new step.
+        Several optimizers may share a step. If another optimizer has applied its update but this one has not,
+        the call does not begin a new step.
         """
         begins = not self._saves_or_loads()
         if begins and self._updates.is_incomplete:
@@ -235,11 +238,11 @@ class Optimizer(torch.optim.Optimizer):
         return step
 
     def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
-        """Hold the commit vote, and if it succeeds, update the parameters and advance the schedulers.
+        """Update the parameters and advance the schedulers, if the replicas agree that the step succeeded.
 
-        An optimizer from `torch.optim` other than LBFGS evaluates `closure` once, before the vote. For any
-        other optimizer with a closure, see `step_with_rollback`. Further arguments are passed to the wrapped
-        optimizer's `step`.
+        For the optimizers in `torch.optim` except LBFGS, `closure` is evaluated once, before the replicas
+        agree. For any other optimizer, a call with a closure goes to `step_with_rollback`. Further arguments
+        are passed to the wrapped optimizer's `step`.
 
         Raises:
             ConfigError: this method is called within a backward pass.
@@ -273,8 +276,8 @@ class Optimizer(torch.optim.Optimizer):
         """Step the wrapped optimizer with `run(closure)`, and undo the update unless it is committed.
 
         This method is for optimizers such as LBFGS and SAM, which change the parameters between calls of the
-        closure. The replicas can vote on such a step only after the update. To undo the update, the method
-        keeps one copy of the parameters and of the optimizer's state.
+        closure. The replicas can decide whether such a step succeeded only after the update. To undo the
+        update, the method keeps one copy of the parameters and of the optimizer's state.
 
         The optimizer sees the loss averaged over the replicas, so it takes the same decisions on every
         replica.
@@ -324,8 +327,8 @@ class Optimizer(torch.optim.Optimizer):
     def _call_with_vote(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a method of the wrapped optimizer, such as SAM's `second_step`.
 
-        The method may step an inner optimizer. In that case, the replicas first vote on whether to commit the
-        training step.
+        The method may step an inner optimizer. In that case, the replicas first agree on whether to commit
+        the training step.
         """
         if self._engine.in_state_callback():
             return method(*args, **kwargs)

@@ -50,7 +50,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass
 class _Pass:
-    """The bookkeeping for the running backward pass: which gradients are ready, and which were sent."""
+    """The record of the running backward pass: which gradients are ready, and which were sent."""
 
     number: int
     averages: bool
@@ -70,7 +70,7 @@ class _Pass:
 
 
 class Replica:
-    """Averages the gradients of one model, or of one rank's pipeline stages; see `replicate`."""
+    """Averages the gradients of one model, or of one rank's pipeline stages, over the replica groups."""
 
     def __init__(
         self,
@@ -121,7 +121,7 @@ class Replica:
         The replicas compare these descriptions, to make sure that they all use the same options.
         """
         self._cut: dict[tuple[bool, bool], list[Bucket]] = {}
-        """The gradient buckets, cached for each situation in which they were needed.
+        """A cache of the model's gradient buckets.
 
         The key is a pair of booleans: whether the replica groups shard the model differently, and whether the
         last bucket has an extra element for a flag.
@@ -131,7 +131,7 @@ class Replica:
         self.came: int | None = None
         self.syncs_gradients, self._has_told = True, False
         self._owes_in = 0
-        """The training step that has local gradients which still need to be averaged, or 0.
+        """The training step whose gradients still need to be averaged, or 0 if there is no such step.
 
         For example, a backward pass under `no_sync` leaves such gradients.
         """
@@ -584,8 +584,8 @@ class Replica:
     def _count_users(self) -> tuple[dict[int, torch.Tensor], torch.Tensor | None]:
         """Count the replicas that have a gradient for each trained parameter, with one all-reduce.
 
-        Return a pair. The first item maps an index to each parameter that has no gradient on this replica.
-        The second item holds the counts, or is None if the step has failed.
+        The result is a pair. The first item holds the parameters that have no gradient on this replica, by
+        index. The second item holds the counts, or is None if the step has failed.
         """
         trained = list(self._names)
         missing = {index: p for index, p in enumerate(trained) if p.grad is None}
@@ -604,7 +604,7 @@ class Replica:
         self._pass, self._held_back = None, False
 
     def end(self) -> None:
-        """Average any gradients that are still only accumulated, after the step's last backward pass.
+        """After the step's last backward pass, average any gradients that have not been averaged yet.
 
         Other replica groups may be waiting for these gradients.
         """

@@ -1,6 +1,7 @@
 """Average sparse gradients, such as those of `nn.Embedding(sparse=True)`, and keep them sparse.
 
-The replicas first agree on the rows that any of them has used, and then average only those rows.
+The replicas first find out which rows have a gradient on at least one replica, and then average only those
+rows.
 """
 
 from __future__ import annotations

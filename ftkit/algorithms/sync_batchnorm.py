@@ -1,8 +1,9 @@
 """Make `torch.nn.SyncBatchNorm` normalize with the statistics of all replicas' batches, on any device.
 
-Each layer sums its moments over the replicas in the forward pass, and sums their gradients in the backward
-pass. Like `all_gather`, a layer therefore waits for other replica groups in the middle of the computation,
-which ftkit otherwise avoids (invariant H1). A step in which a replica dies is repeated.
+In the forward pass, each layer all-reduces its batch statistics over the replicas. In the backward pass, it
+all-reduces the gradients of those statistics. Like `all_gather`, a layer therefore waits for other replica
+groups in the middle of the computation, which ftkit otherwise avoids (invariant H1). A step in which a
+replica dies is repeated.
 """
 
 from __future__ import annotations
@@ -76,10 +77,10 @@ class SyncBatchNorms:
         return (y if layer.bias is None else y + layer.bias.view(shape)).to(x.dtype)
 
     def _sum(self, moments: torch.Tensor) -> torch.Tensor | None:
-        """Sum the moments over all ranks of all replicas.
+        """Sum the batch statistics in `moments` over all ranks of all replicas.
 
-        Return None if the step has failed or no rank has a sample. As in torch's layer, the CPU waits for the
-        GPU once.
+        The result is None if the step has failed or no rank has a sample. The call makes the CPU wait for the
+        GPU once, as torch's SyncBatchNorm does.
         """
         engine = self._engine
         if self._manager.settings.group_world_size > 1 and dist.is_initialized():
@@ -109,8 +110,8 @@ class SyncBatchNorms:
         """Combine the replicas' gradients of the batch statistics, in the backward pass.
 
         The result is the weighted sum of `grad` over the replicas, divided by this replica's own weight. The
-        weights are those of the gradient average. The division is needed because that average later
-        multiplies this replica's gradients by its weight again.
+        weights are those of the gradient average. The division is needed because averaging the parameters'
+        gradients later applies this replica's weight again.
         """
         share = self._engine.share()
         total = grad * share
@@ -186,7 +187,7 @@ def _moments(x: torch.Tensor) -> torch.Tensor:
 
 
 def _unless_empty(moments: torch.Tensor) -> torch.Tensor | None:
-    """Return the moments, or None if they cover no sample."""
+    """Return the batch statistics in `moments`, or None if they were computed from an empty batch."""
     return moments if moments[-1] else None
 
 

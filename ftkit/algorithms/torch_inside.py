@@ -54,8 +54,8 @@ def watch_backward(output: object, begun: Callable[[], None], ended: Callable[[]
     """Register two callbacks for the backward pass through the output of a forward pass.
 
     `begun` is called when the backward pass reaches the output. `ended` is called when the backward pass
-    finishes without an error. Each is called once per pass. Return False if no tensor in the output can
-    receive a gradient.
+    finishes without an error. Each is called once per pass. The result is False if no tensor in the output
+    can receive a gradient.
     """
     if torch.compiler.is_dynamo_compiling():
         return _watch_uncompiled(output, begun, ended)
@@ -102,7 +102,7 @@ def outside_compiler(fn: Callable[P, T]) -> Callable[P, T]:
 def accumulates_all_gradients() -> bool:
     """Return True in a plain `backward()` call, which accumulates into every parameter's `.grad`.
 
-    Returns False inside `autograd.grad` and `backward(inputs=...)`.
+    The result is False inside `autograd.grad` and `backward(inputs=...)`.
     """
     return bool(_torch.autograd._is_checkpoint_valid())
 
@@ -189,7 +189,7 @@ def creates_state() -> bool:
 
 
 def is_compiled() -> bool:
-    """Return True if compiled autograd is enabled, which skips the hooks on FSDP's parameters."""
+    """Return True if compiled autograd is enabled. It does not call the hooks on FSDP's parameters."""
     config = sys.modules.get("torch._dynamo.config")
     return bool(getattr(config, "compiled_autograd", False))
 
@@ -260,7 +260,8 @@ class ScheduleStep:
         self.trains = bool(schedule._has_backward)
         """Whether this call runs backward passes.
 
-        It does not if the schedule has no loss function, or if the call comes from the schedule's `eval`.
+        The value is False if the schedule has no loss function, or if the call comes from the schedule's
+        `eval`.
         """
         self.is_last = bool(options.get("finalize_gradients", True))
         """Whether FSDP2 reduces the gradients in this call.
@@ -272,7 +273,7 @@ class ScheduleStep:
 
 
 class ModuleHook:
-    """A module hook that does nothing in a copy of the module, including a pickled copy."""
+    """A module hook that stays with the original module. In a copied or pickled module, it does nothing."""
 
     def __init__(self, call: Callable[..., object] = lambda *_: None) -> None:
         self._call = call

@@ -5,10 +5,10 @@ new position after a step. It depends only on the previous position, and on whic
 the step. This module does not depend on datasets, workers or tensors; the arithmetic is in
 `ftkit.data.stream`.
 
-A script may leave out a batch on one replica only. The other replicas would then wait for that replica's
-gradient, so the step is aborted and all replicas repeat it. All replicas must also learn which samples are
-skipped permanently. They exchange that information in the first step of each quorum, because every aborted
-step is followed by a new quorum.
+On one replica, a script may fetch a batch and not train on it. The other replicas would then wait for that
+replica's gradient, so the step is aborted and all replicas repeat it. All replicas must also learn which
+samples are skipped permanently. They exchange that information in the first step of each quorum, because
+every aborted step is followed by a new quorum.
 """
 
 from __future__ import annotations
@@ -109,12 +109,12 @@ class Cursor:
         have the same counter, the script ran no backward pass between them.
         """
         self._num_forwards = 0
-        """The count of forward passes at the time when the script received its latest micro-batch.
+        """How many forward passes had run when the script received its latest micro-batch.
 
         If the count has grown since then, the script has run the model again.
         """
         self.lost = False
-        """Whether the current step must be repeated because of this replica's data.
+        """Whether the current step must be repeated because this replica has left out a batch.
 
         This happens if the script skips a batch, or receives a batch and does not train on it.
         """
@@ -188,11 +188,11 @@ class Cursor:
 
     @property
     def finished(self) -> bool:
-        """Whether every sample of the stream has been committed."""
+        """Whether the committed steps have used up all samples of all epochs."""
         return self.place.ended(self.stream.total)
 
     def draw(self) -> Draw | None:
-        """Begin a step unless one is in progress, and return this rank's share of the next global batch.
+        """Return this rank's samples from the next global batch, and begin a step if none is in progress.
 
         Several calls in one step (gradient accumulation) return consecutive batches. If a step is not
         committed, the same samples are drawn again and split among the new quorum's replicas. At the end of
@@ -372,10 +372,10 @@ class Cursor:
         self._habit = habit
 
     def _note_failure(self) -> None:
-        """Count one more batch that the script received but did not train on.
+        """Record that the script received a batch but did not train on it.
 
-        At first, this only logs a warning. After `_TRIES` failures in a row, the samples are skipped for
-        good.
+        At first, this only logs a warning. After `_TRIES` failures in a row, the samples are skipped
+        permanently.
         """
         self._num_failed += 1
         indices = [i for draw in self.draws for i in self.stream.indices(draw.mine)]
@@ -393,10 +393,10 @@ class Cursor:
         self._together = _ANY  # if it happens again immediately, it is the script's normal behavior
 
     def _check(self) -> None:
-        """Look for dropped batches just before the replicas vote on whether to commit the step.
+        """Just before the commit, check that the script has trained on every batch of the step.
 
-        A dropped batch makes the vote fail. The replicas also compare their new data positions in the vote,
-        and any difference makes it fail.
+        If it has not, the step fails. The step also fails if the replicas have reached different positions in
+        the data.
         """
         if self._after is not None:
             # The hash of a tuple of numbers is the same in all processes.
@@ -415,7 +415,7 @@ class Cursor:
         """Abort the step if the script throws away gradients in the middle of accumulating them.
 
         This replica would need another backward pass to replace the gradients. The other replicas would not
-        join that all-reduce, because they are already voting on the step.
+        join that all-reduce, because they are already waiting to commit the step.
         """
         if self._accumulates and self.draws and not self._voted:
             self.lost = True
@@ -465,11 +465,11 @@ class Cursor:
     # -- the replicated state --------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, object]:
-        """Return the position in the stream together with the stream's definition."""
+        """Return the position in the data, with the dataset length, `shuffle`, `seed` and `batch_size`."""
         return self.stream.state_dict(self.place, self.batch_size)
 
     def load_state_dict(self, state: Any) -> None:
-        """Load a saved position, or raise `JobMismatch` if it belongs to a different stream."""
+        """Load a saved data position. Raise `JobMismatch` if the dataset length or the shuffling differs."""
         self.place = self.stream.place_of(state, self._name)
         if state.get("batch_size") != self.batch_size:
             logger.warning(

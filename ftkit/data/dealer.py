@@ -83,14 +83,15 @@ class Dealer:
         self._num_done = 0
         """How many of the drawn samples this replica is no longer responsible for.
 
-        Each of these samples has either contributed to the global parameters or been given back.
+        Each of these samples has either contributed to the global parameters, or was released to be drawn
+        again after a model reset.
         """
         self._before = 0
         self._marks = [0] * num_fragments
         """For each part of the model, how many samples had been drawn when that part was last averaged.
 
         The count is taken when the part is copied. Failed synchronizations do not count. The smallest entry
-        tells how many samples have reached every part of the shared model.
+        is the number of samples whose updates have been averaged for the whole model.
         """
         # The round in progress.
         self._snapshot = (0, 0)
@@ -99,7 +100,7 @@ class Dealer:
     # -- called by the loader --------------------------------------------------------------------------
 
     def open(self, stream: Stream, *, batch_size: int, group_rank: int, group_world_size: int) -> Dealer:
-        """Start reading `stream`. Raises `ConfigError` if a stream is already open."""
+        """Start reading a DataLoader's samples. Raise `ConfigError` if another loader is already attached."""
         if self._stream is not None:
             raise ConfigError(
                 "local training supports one ftkit.DataLoader; use torch's DataLoader for any other data"
@@ -176,15 +177,16 @@ class Dealer:
         """
 
     def state_dict(self) -> dict[str, object]:
-        """Return the job's position in the stream, in the format that synchronous training uses, too."""
+        """Return the job's position in the data. Synchronous training saves it in the same format."""
         assert self._stream is not None, "only a loader calls this, after open()"
         return self._stream.state_dict(self.place, self.batch_size)
 
     def load_state_dict(self, state: object) -> None:
-        """Load a saved position before the first round; raise `JobMismatch` if it is from another stream.
+        """Load a saved position in the data. Call this before local training begins.
 
         If `DiLoCo.load_state_dict` has already loaded an assignment of samples, that assignment is kept,
-        because it is more precise than the position.
+        because it is more precise than the position. A different dataset length, `shuffle` or `seed` raises
+        `JobMismatch`.
         """
         assert self._stream is not None, "only a loader calls this, after open()"
         place = self._stream.place_of(state, "data")
@@ -244,7 +246,7 @@ class Dealer:
     # -- a round, on the round thread --------------------------------------------------------------------
 
     def asks(self) -> bool:
-        """Return True if the job assigns samples to its replicas, but this replica has none.
+        """Return True if the job uses ftkit's DataLoader, but no samples are assigned to this replica.
 
         A replica that has just joined is in this state. It needs a synchronization before it can train.
         """
@@ -253,8 +255,8 @@ class Dealer:
     def agree(self, words: Sequence[int]) -> bool:
         """Check that this replica reads the same stream of samples as the other replicas.
 
-        `words` identifies the stream of the job. A replica that reads no stream passes the check. Returns
-        whether any replica reads a stream.
+        `words` is a fingerprint of the job's data settings. A replica without ftkit's DataLoader always
+        passes the check. The result is True if any replica uses that loader.
         """
         if self._stream is not None and list(words) != self.words():
             raise JobMismatch(

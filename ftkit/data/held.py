@@ -44,7 +44,7 @@ class Deal:
     """
 
     place: StreamPosition = field(default_factory=StreamPosition)
-    """The position up to which samples have been assigned.
+    """The position in the data up to which samples have been assigned to replicas.
 
     `place.holes` lists earlier samples that were given back and must be assigned again.
     """

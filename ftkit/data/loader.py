@@ -1,8 +1,9 @@
-"""Give each replica its share of a stream of samples, so that each sample is used once despite faults.
+"""Divide a dataset among the replicas, so that each sample is used once per epoch despite faults.
 
-All replicas share one position in the stream, which advances only when a step is committed (see
-`ftkit.data.cursor`). A step that was not committed gets the same samples again, split among the current
-replicas. `ftkit.data.stream` computes the split, and `ftkit.data.prefetch` loads batches in advance.
+The samples of all epochs form one sequence, the stream. All replicas share one position in it, and that
+position advances only when a step is committed (see `ftkit.data.cursor`). A step that was not committed gets
+the same samples again, split among the current replicas. `ftkit.data.stream` computes the split, and
+`ftkit.data.prefetch` loads batches in advance.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ def _check_torch_options(owner: str, options: dict[str, object]) -> None:
 
 
 class MicroBatches:
-    """The batches of one step, which are loaded one at a time; `len()` returns their number.
+    """The batches of one training step. They are loaded one at a time, and `len()` counts them.
 
     The wrapped model accumulates the gradients locally and averages their sum in the backward pass of the
     last batch, so the script does not need `no_sync()`.
@@ -105,7 +106,7 @@ class _Iteration(Iterator[Any]):
 
 
 class DataLoader:
-    """Iterate over this replica's batches, which worker processes can prefetch.
+    """A data loader that divides the samples of each step among the replicas that are alive.
 
     Each iteration begins a step and yields its batch. If the step fails, the same samples are yielded again,
     split among the current replicas. The loop ends when all epochs have been trained on. Calling `iter()` in
@@ -121,8 +122,8 @@ class DataLoader:
                 (model(batch).mean() * loader.loss_scale).backward()
             optimizer.step()
 
-    A batch that gets no backward pass counts as left out (see below). However, a script may pass several
-    batches to the model together if it does so in every step.
+    A batch that is not followed by a backward pass counts as left out (see below). The exception is a script
+    that combines several batches into one backward pass in every step.
 
     With `global_batch_size`, each committed step has exactly that many samples for any number of replicas.
     With fewer replicas, each replica takes more batches. If a replica dies, the survivors repeat the step
@@ -157,8 +158,9 @@ class DataLoader:
         name: distinguishes the loaders of one job.
         accumulate: batches per replica and step, whose gradients are summed before they are averaged.
         global_batch_size: samples of all replicas together in each step.
-        torch_options: the other options of torch's DataLoader and DistributedSampler. A value that describes
-            what this loader does anyway is accepted, and any other value raises `ConfigError`.
+        torch_options: the other options of torch's DataLoader and DistributedSampler. Each option accepts
+            only the value that matches this loader's behavior, such as `drop_last=False`. Any other value
+            raises `ConfigError`.
     """
 
     _gives_up = True
@@ -290,7 +292,7 @@ class DataLoader:
     def __len__(self) -> int:
         """Return the number of iterations over all epochs, or over one epoch if `epochs` is None.
 
-        The result is computed for the number of replicas in the current step. Before the first step it is
+        The result is computed for the number of replicas in the current step. Before the first step, it is
         computed for `expected_replicas`, so that all replicas get the same length for their learning rate
         schedules. With `global_batch_size`, the result does not depend on the number of replicas.
         """
@@ -337,7 +339,7 @@ class DataLoader:
 
     @property
     def finished(self) -> bool:
-        """Whether all epochs have been committed."""
+        """Whether the job has finished training on all epochs."""
         return self._cursor.finished
 
     @property
@@ -355,16 +357,16 @@ class DataLoader:
         return self._cursor.draws[-1].loss_scale if self._cursor.draws else 1.0
 
     def state_dict(self) -> dict[str, object]:
-        """Return the position in the stream, for a checkpoint."""
+        """Return the job's position in the data, for a checkpoint."""
         return self._cursor.state_dict()
 
     def load_state_dict(self, state: object) -> None:
-        """Move to the position that a checkpoint has stored."""
+        """Continue from the position in the data that `state_dict` has saved."""
         self._cursor.load_state_dict(state)
 
 
 class DistributedSampler(DataLoader):
-    """A `batch_sampler` for torch's DataLoader that gives each sample to one replica, once.
+    """A `batch_sampler` for use with torch's DataLoader. Each sample goes to exactly one replica.
 
     Drawing a batch from the sampler begins the training step, because samples can be assigned only when the
     step's replicas are known. The sampler therefore does not allow prefetching and needs `num_workers=0`.

@@ -1,8 +1,9 @@
 """Load batches ahead of their step in torch's worker processes.
 
 The prefetcher predicts the next batches by assuming that the membership stays the same and that every step
-commits. It returns a batch only if that is exactly the requested one. After a wrong prediction it drops the
-batches in flight and requests the right ones. It depends on neither the manager nor the cursor.
+commits. It returns a prefetched batch only if the batch has exactly the requested samples. After a wrong
+prediction it drops the batches in flight and requests the right ones. This module depends on neither
+`Manager` nor `ftkit.data.cursor`.
 """
 
 from __future__ import annotations
@@ -42,8 +43,9 @@ class WorkerInit:
     """Make a worker exit when its training process dies, then run the user's `worker_init_fn`.
 
     A forked worker inherits the sockets of the training process. These sockets stay open as long as the
-    worker lives. The other replicas and the keeper process would then consider the connections of a killed
-    training process alive. torch's own watchdog is too slow to prevent that, because it needs a few seconds.
+    worker lives. If the training process were killed, the other replicas and the keeper would therefore not
+    see its connections close. torch's own watchdog is too slow to prevent that, because it needs a few
+    seconds.
     """
 
     def __init__(self, user_init: Callable[[int], object] | None) -> None:

@@ -1,11 +1,11 @@
-"""Compute which samples of an endless stream a replica takes in a step.
+"""Compute which samples a replica takes in a step. The samples of all epochs form one stream.
 
 This module is pure: it has no manager, I/O or clock. A position counts samples from the start of training,
 and the epoch is `position // length`. A global batch is a run of consecutive positions and may span epochs,
 so all batches but the last are full for any number of replicas.
 
-A step may be committed by fewer replicas than began it. The samples of the missing replicas become *holes* in
-the range that has been trained on, and the following steps take them first.
+If a replica dies during a step, the others may commit the step without it. Its samples then become *holes* in
+the range that has been trained on. The following steps take the samples in these holes first.
 
 If a rank's samples for a step do not fit into its memory at once, they are divided into `Part`s. All ranks
 have the same number of parts.
@@ -35,7 +35,7 @@ def mixed(*numbers: int) -> int:
 
 
 def num_positions(spans: Iterable[Span]) -> int:
-    """Count the positions in some half-open ranges."""
+    """Return the total number of samples in the given `(start, stop)` ranges."""
     return sum(stop - start for start, stop in spans)
 
 
@@ -162,7 +162,7 @@ class StreamPosition:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Draw:
-    """The samples that all replicas together take in one go, and the rule for dividing them.
+    """One global batch: the samples that all replicas take together, and how they are divided.
 
     For example, take 3 replica groups of 2 ranks each, where each rank loads one batch of 8 samples:
 
@@ -252,8 +252,8 @@ class Draw:
     def following(self) -> Draw | None:
         """Return the next global batch, assuming that the step commits and the replicas stay the same.
 
-        Returns None at the end of the stream. The second-to-last batch is made one sample smaller if the last
-        batch would otherwise have only one sample.
+        The result is None at the end of the data. The second-to-last batch is made one sample smaller if the
+        last batch would otherwise have only one sample.
         """
         if self.after.ended(self.total):
             return None
@@ -297,7 +297,7 @@ class Part:
 
     @property
     def loaded(self) -> tuple[Span, ...]:
-        """The positions to load for this micro-batch, normally `mine`.
+        """The ranges of samples to load for this micro-batch. Normally these are the ranges in `mine`.
 
         If `mine` is empty, filler samples of zero weight are loaded, so that the rank still runs a forward
         and a backward pass.
@@ -321,7 +321,7 @@ class Part:
     def following(self) -> Part | None:
         """Return the next micro-batch, assuming that the step commits and the replicas stay the same.
 
-        Returns None at the end of the stream.
+        The result is None at the end of the data.
         """
         if not self.is_last:
             return Part(self.draw, self.number + 1)
@@ -364,7 +364,7 @@ class Stream:
         return found
 
     def state_dict(self, place: StreamPosition, batch_size: int) -> dict[str, object]:
-        """Return a position in this stream together with the stream's definition, for a checkpoint."""
+        """Return the data position `place` and the settings that fix the sample order, for a checkpoint."""
         return {
             **msgspec.to_builtins(place),
             "length": self.length,
@@ -374,7 +374,10 @@ class Stream:
         }
 
     def place_of(self, state: object, name: str) -> StreamPosition:
-        """Return the position in a saved state, or raise `JobMismatch` if it is from another stream."""
+        """Return the data position that is saved in `state`.
+
+        `JobMismatch` is raised if the state was saved with a different dataset length, `shuffle` or `seed`.
+        """
         if not isinstance(state, dict) or not isinstance(state.get("position"), int):
             raise JobMismatch(f"the state of {name!r} is not a position in a stream: {state!r:.200}")
         for key, mine in (("length", self.length), ("shuffle", self.shuffle), ("seed", self.seed)):

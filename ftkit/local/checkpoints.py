@@ -1,8 +1,8 @@
 """Save and restore the script's own state in checkpoints of LocalSGD and DiLoCo.
 
 An example of the script's own state is the inner optimizer. Such state differs between the replicas. A
-checkpoint stores the state of only one replica, and all replicas resume with that state. A replica that joins
-a running job gets its state from one peer in the same way.
+checkpoint stores the state of only one replica, and all replicas resume with that state. Similarly, a replica
+that joins a running job receives this state from one peer.
 
 Checkpoints are read and written by the background thread that synchronizes the replicas (the round thread).
 However, the script's callbacks must run on the training thread (invariant L6). This module passes the state

@@ -53,21 +53,23 @@ class DiLoCo:
             divide the parameters among them. A step of the last optimizer completes an inner step.
         outer_optimizer: a new torch optimizer over the model's parameters, or one per fragment. None selects
             SGD with lr 0.7 and a Nesterov momentum that grows to 0.9 in the first 27 rounds.
-        sync_every: the number of inner steps in which each fragment is averaged once.
+        sync_every: each fragment is averaged once every `sync_every` inner steps.
         backup_device: accepted for torchft compatibility; the global parameters are always in host memory.
-        pin_memory: whether to pin that host memory if there is a CUDA device.
+        pin_memory: whether to keep the global parameters in pinned memory if there is a CUDA device.
         use_bucketization: accepted for torchft compatibility; ftkit always uses buckets.
         bucket_cap_mb: the size of a bucket in MiB.
         should_quantize: send 8-bit integers (True or "int8") or 4-bit integers ("int4"). The quantization
             error is sent in later rounds.
-        fragment_sync_delay: the number of inner steps between the snapshot and the merge, which overlap with
-            communication. None allows as many as needed, so training never waits for a slower replica.
+        fragment_sync_delay: how many inner steps training continues between copying a fragment (the snapshot)
+            and writing the averaged result into the model (the merge). None allows as many steps as needed,
+            so training never waits for a slower replica.
         fragment_update_alpha: the weight, from 0 to 1, that a merge gives to the replica's local parameters.
         num_fragments: the number of fragments of about equal size into which the model is split.
         keep_overlap: whether to keep the updates made between snapshot and merge. False selects the rule of
             the Streaming DiLoCo paper.
-        schedulers: learning rate schedulers, which ftkit steps after each inner step, except for the extra
-            steps of a faster replica. All replicas, including new ones, thus follow the same schedule.
+        schedulers: learning rate schedulers that ftkit steps after each inner step. If a fast replica takes
+            extra inner steps in a round, those do not advance the schedulers. All replicas, including new
+            ones, thus follow the same schedule.
     """
 
     _averages = False
@@ -133,7 +135,7 @@ class DiLoCo:
         self._timer, self._meter = self._engine.timer, self._engine.step.meter
         self._meter.train_locally(holds_up=fragment_sync_delay is not None)
         self._timed = [module for module in modules if not isinstance(module, torch.jit.ScriptModule)]
-        """The modules whose forward pass shows that the script has fetched a batch."""
+        """The modules that get a forward pre-hook to measure data loading, which ends at the forward pass."""
         self._round_thread = RoundThread(self._peers, self._round, num_fragments=len(fragments))
         self._round_thread.inner.counter = (self._resume_at, lambda: self.local_step)
         self._rounds: Handover[Place] = self._round_thread.handover
@@ -152,7 +154,7 @@ class DiLoCo:
         self._taken = 0
         """The value of `_done` when the model's weights were last copied for averaging.
 
-        It moves to `_sent` once that synchronization has succeeded.
+        The value is stored in `_sent` once that synchronization has succeeded.
         """
         self._merge_at = 0
         """The inner step at which the result of the current synchronization is merged into the model.
@@ -162,7 +164,7 @@ class DiLoCo:
         self._waits = False
         """Whether training blocks at `_merge_at` until the result has arrived."""
         self._syncing = 0
-        """The number of rounds that `sync` is still waiting for."""
+        """The number of synchronization rounds that a call of `sync()` is still waiting for."""
         self._needs_round = False
         """Whether this replica has used up its samples and needs a round to be assigned new ones."""
         self._resumed_at: int | None = None
@@ -207,8 +209,8 @@ class DiLoCo:
     ) -> None:
         """Stop local training.
 
-        The manager remains a member of the job for now. The membership ends when the manager is shut down, or
-        when the other replicas start their next synchronization round.
+        This replica stays in the job until its manager is shut down, or until the other replicas start their
+        next synchronization round.
         """
         while self._hooks:
             self._hooks.pop().remove()
@@ -244,7 +246,7 @@ class DiLoCo:
         self._timer.open_gap()
 
     def _waiting(self) -> AbstractContextManager[None]:
-        """Return a context manager that reports its block as a wait for the peers or for a quorum."""
+        """Return a context manager that counts the time in its block as waiting for peers or for a quorum."""
         return self._timer.spend(Use.WAIT if self._rounds.in_quorum else Use.QUORUM)
 
     @property
@@ -450,7 +452,7 @@ class DiLoCo:
     # -- methods for user scripts ------------------------------------------------------------------
 
     def sync(self) -> None:
-        """Average every fragment now. All replicas must call this, between two inner steps."""
+        """Synchronize the whole model now. All replicas must call this method, between two inner steps."""
         self._syncing = self._schedule.num_fragments
         try:
             self._look_in()
@@ -458,13 +460,16 @@ class DiLoCo:
             self._syncing = 0
 
     def _wait_for_round(self) -> None:
-        """Wait for the next round, which assigns new samples to this replica."""
+        """Wait until the next synchronization round assigns new samples to this replica."""
         self._needs_round = True
         self._look_in()
 
     @contextmanager
     def global_parameters(self) -> Iterator[None]:
-        """Put the global parameters into the model inside a `with` block, for evaluation or export."""
+        """Load the weights that all replicas share into the model for the duration of a `with` block.
+
+        Use this for evaluation or export. The replica's own weights are restored afterwards.
+        """
         self._hold_global()
         reshard(self._modules)
         tensors = [local(t.detach()) for fragment in self._global.fragments for t in fragment.tensors]
@@ -527,7 +532,7 @@ class DiLoCo:
         self._resume_at(int(saved["local_step"]))
 
     def _whole_model(self) -> nn.Module:
-        """Return the module that consists of all fragments, whose keys name the weights in a checkpoint."""
+        """Return a module that contains the whole model. Checkpoints use the keys of its state dict."""
         if len(self._modules) == 1:
             return self._modules[0]
         tensors = {*self._modules.parameters(), *self._modules.buffers()}

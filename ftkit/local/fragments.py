@@ -1,4 +1,4 @@
-"""Split a model into fragments that are averaged together, and schedule the round for each fragment.
+"""Split a model into parts (fragments) that are averaged separately, and decide when each is averaged.
 
 The result depends only on the model and the settings, not on the manager. The round number therefore
 identifies the same fragment on every replica (invariant L5), including a replica that joins late.
@@ -122,7 +122,7 @@ def fragments_of(
     If `model` is a list, each module becomes one fragment. Otherwise the model is split into `num_fragments`
     parts of similar size.
 
-    Only the parameters in `trained`, which belong to the inner optimizers, are averaged. Floating-point
+    `trained` lists the parameters of the inner optimizers. No other parameters are averaged. Floating-point
     buffers go into the first fragment. Buffers that cannot be averaged, such as attention masks, are left
     out.
     """

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Generic, NamedTuple, TypeVar
 
 AHEAD = 2
-"""How many optimizer steps in the future an event from the background thread is scheduled.
+"""The delay, in optimizer steps, before the training thread handles an event from the background thread.
 
 All ranks of a group must handle the event in the same step. This margin lets them keep training while they
 agree on that step.
@@ -71,7 +71,7 @@ class Handover(Generic[Place]):
     """
 
     def __init__(self, agree: Callable[[int], int] | None, wake: Callable[[], None]) -> None:
-        """Create the channel.
+        """Create the mailbox between the two threads.
 
         `agree` returns the maximum of a number over the ranks of the group, and is None for a single rank.
         `wake` makes the round thread check for a request.
@@ -105,7 +105,7 @@ class Handover(Generic[Place]):
         updates.
         """
         self.place: Place | None = None
-        """The outcome of the last round or state transfer."""
+        """The outcome of the last synchronization round or state transfer."""
         self.error: BaseException | None = None
         """The exception that stopped the round thread."""
         self.errand: Callable[[], None] | None = None
@@ -255,7 +255,7 @@ class Handover(Generic[Place]):
         self.state = State.REDUCING
 
     def committed(self, place: Place) -> None:
-        """Record that the round has been committed."""
+        """Record that the synchronization round has succeeded. `place` is its outcome."""
         self.state, self.place, self.wanted = State.DONE, place, max(0, self.wanted - 1)
 
     def asked(self, errand: Callable[[], None]) -> None:
@@ -277,7 +277,7 @@ class Handover(Generic[Place]):
         return not self._news and self._request is not None
 
     def take_request(self) -> Request:
-        """Remove and return the pending request."""
+        """Remove and return the training thread's pending request to synchronize."""
         request, self._request = self._request, None
         assert request is not None, "a request is pending"
         return request

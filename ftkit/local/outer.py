@@ -1,8 +1,9 @@
 """Store the global parameters G, which are equal on all replicas, and apply the outer optimizer to them.
 
-This module implements, for one replica, the formulas of DiLoCo (arXiv 2311.08105), Streaming DiLoCo
-(2501.18512) and the merge that keeps unsent updates (2605.20866). The caller runs the all-reduce. x are the
-model's local parameters, and w is a replica's weight.
+This module implements one replica's part of DiLoCo (arXiv 2311.08105) and Streaming DiLoCo (2501.18512). When
+a round's result is merged into the model, updates that were not sent yet are kept (2605.20866). The caller
+runs the all-reduce. In the formulas, x is the model's local parameters, and w is a replica's weight in the
+average.
 
     d  = G - s                     this replica's pseudo-gradient; s is its snapshot of x
     D  = sum(w q) / sum(w)         the mean over the replicas; q is the part of d that was sent
@@ -115,7 +116,7 @@ class GlobalParameters:
         masks.
         """
         self._unnamed: list[torch.Tensor] = []
-        """The remaining tensors of the model, such as buffers that are not persistent."""
+        """The model's tensors that are not in its state dict, such as non-persistent buffers."""
         self._buffers: list[tuple[torch.Tensor, torch.Tensor]] = []
         """The buffers that are not averaged, each paired with a copy.
 
@@ -185,7 +186,7 @@ class GlobalParameters:
 
     @torch.no_grad()
     def take_rest(self) -> None:
-        """Copy the received buffers that are not averaged into the model, after joining a quorum.
+        """After joining a quorum, load the peers' values for the buffers that are never averaged.
 
         Frozen parameters need no copy, because they are received directly into the model.
         """
@@ -279,7 +280,7 @@ class GlobalParameters:
 
     @torch.no_grad()
     def contribute(self, fragment: int, share: float) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return two tensors: this replica's pseudo-gradient times the weight `share`, and the unscaled one.
+        """Return this replica's update (pseudo-gradient) twice: multiplied by `share`, and unscaled.
 
         The caller all-reduces the first tensor in place. If the caller quantizes what it sends, it must
         overwrite the second tensor with the values that it really sent.
@@ -349,9 +350,9 @@ class GlobalParameters:
     # -- healing and checkpoints ---------------------------------------------------------------------
 
     def live_state(self) -> dict[str, object]:
-        """Return the state that a joining replica or `checkpoint_dir` receives. The tensors are not copied.
+        """Return the state to send to a joining replica or to write to `checkpoint_dir`, without copying it.
 
-        It holds the shared weights, the state of the outer optimizer, and the tensors that are never
+        The state holds the shared weights, the state of the outer optimizer, and the tensors that are never
         averaged. Each tensor carries its sharding, so a group with another number of ranks can load it.
         """
         optimizer = None if self.optimizer is None else self.optimizer.live_state()
@@ -399,10 +400,14 @@ def _copy_all(targets: Sequence[torch.Tensor], given: Sequence[torch.Tensor], wh
 
 
 class Nesterov:
-    """SGD with Nesterov momentum and one rounding per operation: `b = mu b + D; G -= lr (D + mu b)`.
+    """The default outer optimizer of DiLoCo: SGD with Nesterov momentum.
 
-    In round n = 0, 1, … of a fragment, mu is n / (n + 3), as in Nesterov's original method, and at most
-    `momentum`. The first updates of a run all point in the same direction, so full momentum would overshoot.
+    The update is `b = mu b + D; G -= lr (D + mu b)`, for global parameters G, their gradient D and the
+    momentum buffer b. Each operation rounds once, so all processors get the same result.
+
+    In round n = 0, 1, … of a fragment, mu is `min(momentum, n / (n + 3))`. The ramp comes from Nesterov's
+    original method. The first updates of a run all point in the same direction, so full momentum would
+    overshoot.
     """
 
     def __init__(self, parameters: GlobalParameters, *, lr: float = 0.7, momentum: float = 0.9) -> None:
@@ -415,7 +420,7 @@ class Nesterov:
 
     @torch.no_grad()
     def step(self, fragment: int, gradient: torch.Tensor) -> None:
-        """Update a fragment with a flat gradient, which is overwritten."""
+        """Update the global parameters of one part of the model. The flat `gradient` is overwritten."""
         momentum = min(self.momentum, self._rounds[fragment] / (self._rounds[fragment] + 3))
         self._rounds[fragment] += 1
         flat = (self._values[fragment], self._moments[fragment], gradient)
@@ -527,7 +532,7 @@ class GivenOptimizer:
             load_optimizer_state(optimizer, given)
 
     def live_state(self) -> object:
-        """Return the same as `state_dict`, but with the sharding of each parameter on its state tensors."""
+        """Return the same as `state_dict`, but with each state tensor sharded like its parameter."""
         states = []
         for optimizer in self._optimizers:
             state = dict(optimizer.state_dict())

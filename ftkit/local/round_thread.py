@@ -26,8 +26,7 @@ logger = logging.getLogger(__name__)
 PARTING_S = 10.0
 """How many seconds a leaving replica searches for peers that can receive its last updates.
 
-After the search, the leaving replica and those peers finish their current optimizer steps. The limit does not
-apply to these steps.
+The limit does not include the time that the replicas then need to finish their current optimizer steps.
 """
 
 Place = TypeVar("Place")
@@ -65,7 +64,7 @@ class Round(Protocol[PlaceOf]):
         """
 
     def meet(self, peers: Peers) -> None:
-        """Wait until all replicas have arrived at the round. Raises GroupError."""
+        """Wait until all replicas are ready to synchronize. Raise `GroupError` if communication fails."""
 
     def reduce(self, peers: Peers) -> None:
         """All-reduce the update in the snapshot over the replicas.
@@ -96,7 +95,7 @@ class Round(Protocol[PlaceOf]):
 
 
 class RoundThread(Generic[Place]):
-    """The background thread that runs rounds. The training thread starts and closes it."""
+    """The background thread that synchronizes the replicas. The training thread starts and stops it."""
 
     def __init__(self, peers: Peers, round_: Round[Place], *, num_fragments: int = 1) -> None:
         self._peers = peers
@@ -174,10 +173,10 @@ class RoundThread(Generic[Place]):
         self._healed, self._stage = True, State.RESTING
 
     def settle(self) -> bool:
-        """Complete a synchronization that was interrupted during its commit vote.
+        """Complete a synchronization that was interrupted while the replicas were committing it.
 
-        The manager calls this after learning that the vote did succeed. The result of the all-reduce is then
-        applied to the shared weights. Returns False if there is no result to apply.
+        The manager calls this after learning that the synchronization was committed. The result of the
+        all-reduce is then applied to the shared weights. Returns False if there is no result to apply.
         """
         if self._stage is not State.REDUCING:
             return False
@@ -241,7 +240,7 @@ class RoundThread(Generic[Place]):
         return under_way or self._closed or self._must_hand_over() or may_go
 
     def _leave_quorum(self) -> None:
-        """Tell the training thread that the quorum has ended, so that it need not wait for the next one.
+        """Tell the training thread that the quorum has ended, so it can keep training while a new one forms.
 
         If this replica has been asked to leave the job, also request one last synchronization for each part
         of the model. Its recent training is then not lost.
@@ -300,8 +299,8 @@ class RoundThread(Generic[Place]):
     def _attempt(self) -> None:
         """Try once to average the model with the other replicas.
 
-        The replicas wait for each other, all-reduce their updates, and vote on whether to commit. If that
-        fails, this method returns and the main loop tries again.
+        The replicas wait for each other, all-reduce their updates, and agree on whether the attempt
+        succeeded. If that fails, this method returns and the main loop tries again.
         """
         if self._stage is State.RESTING:
             self._begin()

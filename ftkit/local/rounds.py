@@ -1,8 +1,8 @@
 """The work of one DiLoCo round, which runs on a background thread concurrently with training.
 
-The training thread sets the weight of this replica's snapshot before the round, and merges the result into
-the model afterwards. A lock prevents the training thread from reading the global parameters while a round
-updates them.
+Before the round, the training thread sets how much this replica counts in the average. Afterwards, it merges
+the round's result into the model. A lock prevents the training thread from reading the global parameters
+while a round updates them.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ class Place:
     It is empty if this replica did not take part and received the result from another replica.
     """
     inner_steps: int
-    """The job's official count of optimizer steps up to this synchronization.
+    """The job-wide count of optimizer steps up to this synchronization.
 
-    The count follows the schedule. A fast replica may have taken more steps, which are not counted.
+    The count is derived from `sync_every`. A fast replica may have taken more steps, which are not counted.
     """
     scheduled: bool
-    """Whether this was a regular synchronization, because some replica had taken enough steps for one."""
+    """Whether this synchronization was due according to `sync_every` on at least one replica."""
     asked_for: bool
     """Whether all replicas had requested the round by calling `sync`."""
     sound: bool
@@ -91,7 +91,7 @@ class FragmentRound:
         (invariant L5).
         """
         self.inner_steps = 0
-        """The job's official count of optimizer steps, as of the last completed synchronization.
+        """The job-wide count of optimizer steps, as of the last completed synchronization.
 
         Each scheduled synchronization adds its planned interval. Extra steps of fast replicas are not
         counted.
@@ -108,7 +108,7 @@ class FragmentRound:
         DataLoader, it is the number of steps.
         """
         self.scheduled = False
-        """Whether this is a regular synchronization, because some replica has taken enough steps for one."""
+        """Whether this synchronization is due according to `sync_every` on at least one replica."""
         self.asked_for = False
         """Whether all replicas have requested the round by calling `sync`."""
         self.stream: list[int] = [0, 0]
@@ -142,7 +142,7 @@ class FragmentRound:
         return self._schedule.fragment(self.number)
 
     def place(self, version: Version) -> Place:
-        """Return the outcome of the last round or state transfer."""
+        """Return the outcome of the last synchronization round or state transfer."""
         flags = self.scheduled, self.asked_for, self.sound
         return Place(self.number, version, self._members, self.inner_steps, *flags, self._dealer.dealt)
 
@@ -168,7 +168,7 @@ class FragmentRound:
         self._global.take(self.fragment)
 
     def prepare(self, peers: Peers) -> None:
-        """Convert the snapshot into this replica's pseudo-gradient."""
+        """Turn the copied weights into the update that this replica will send (its pseudo-gradient)."""
         broken = not self._global.subtract(self.fragment)
         self.sound = not peers.in_group([broken])[0]
 
@@ -268,7 +268,7 @@ class FragmentRound:
         return self._state(self._global.live_state())
 
     def joined(self) -> None:
-        """Unlock the state after the manager has joined a quorum or failed to join one."""
+        """Release the lock on the global parameters that `save` took, once an attempt to join has ended."""
         if self._open:
             self._open = False
             self._lock.release()
