@@ -154,7 +154,7 @@ class Manager(ours.Manager):
             raise ConfigError(f"lighthouse_addr: {_LIGHTHOUSE}")
         for name in _NOT_NEEDED.keys() & given.keys():
             del given[name]
-            logger.info("%s is not needed: %s", name, _NOT_NEEDED[name])
+            logger.info("the Manager argument %s is not needed: %s", name, _NOT_NEEDED[name])
         mode = given.pop("world_size_mode", WorldSizeMode.DYNAMIC)
         settings = {_NAMES.get(name, name): value for name, value in given.items()}
         if getattr(mode, "name", mode) == WorldSizeMode.FIXED_WITH_SPARES.name:
@@ -252,7 +252,10 @@ class DistributedSampler(TorchSampler[Any]):
         ranks = dist.get_world_size() if num_replicas is None else num_replicas
         if group is None:
             raise ConfigError("DistributedSampler needs replica_rank, the number of this replica group")
-        logger.info("samples of absent replica groups are skipped; ftkit.DataLoader reassigns them")
+        logger.info(
+            "DistributedSampler skips the samples of a replica group while that group is down; "
+            "ftkit.DataLoader gives them to the other groups instead"
+        )
         super().__init__(
             dataset,
             num_replicas=ranks * num_replica_groups,

@@ -56,7 +56,10 @@ def clip_grad_norm_(
     if not passes.updates.is_between_steps or engine.cuts_differ():
         total = _agree(manager, total)
     if error_if_nonfinite and not total.isfinite():
-        raise RuntimeError(f"the norm of the gradients is {total.item()}, so they cannot be clipped")
+        raise RuntimeError(
+            f"the norm of the gradients is {total.item()}, so they cannot be clipped; pass "
+            "error_if_nonfinite=False to scale them anyway"
+        )
     with torch.no_grad():
         scale_all([local(grad) for grad in grads], (max_norm / (total + 1e-6)).clamp(max=1.0))
     passes.updates.mark_averaged()

@@ -26,7 +26,10 @@ class CombinedOptimizer(torch.optim.Optimizer):
             if not isinstance(member, torch.optim.Optimizer) or "_engine" in vars(member):
                 raise ConfigError(f"the list must contain unwrapped torch optimizers, but has a {name}")
             if needs_closure(member):
-                raise ConfigError(f"{name} needs a closure and cannot share a step; wrap it separately")
+                raise ConfigError(
+                    f"{name} needs a closure, so it cannot be in a list of optimizers; wrap it in its own "
+                    "ftkit.Optimizer"
+                )
             if not taken.isdisjoint(parameters_of(member)):
                 raise ConfigError(f"{name} shares a parameter with an earlier optimizer in the list")
             taken.update(parameters_of(member))
@@ -84,7 +87,10 @@ class CombinedOptimizer(torch.optim.Optimizer):
         """Load what `state_dict` returned."""
         saved = state_dict.get("optimizers", ())
         if len(saved) != len(self.optimizers):
-            raise ValueError(f"the state dict was not saved from a list of {len(self.optimizers)} optimizers")
+            raise ValueError(
+                "cannot load the optimizer state dict, because it was not saved from a list of "
+                f"{len(self.optimizers)} optimizers"
+            )
         for member, state in zip(self, saved, strict=True):
             load_optimizer_state(member, state)
 

@@ -23,8 +23,8 @@ from ftkit.groups.quantized import Quantize, codec_of
 from ftkit.manager import Manager, engine_of
 
 _NO_JOIN = (
-    "join() is not supported, because all replicas vote on every step. Give all replicas the same number of "
-    "steps, for example by using ftkit.DataLoader, which ensures that for any dataset"
+    "join() is not supported, because all replicas must take part in every step. Give all replicas the "
+    "same number of steps; ftkit.DataLoader does that for any dataset"
 )
 
 
@@ -214,9 +214,15 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         raise ConfigError("_register_buffer_comm_hook is not supported: ftkit broadcasts the buffers itself")
 
     def _register_fused_optim(self, *args: Any, **kwargs: Any) -> NoReturn:
-        raise ConfigError("_register_fused_optim is not supported: an update must wait for the step's vote")
+        raise ConfigError(
+            "_register_fused_optim is not supported: parameters may be updated only after the replicas "
+            "agree that the step succeeded; use ftkit.Optimizer"
+        )
 
     def _linked(self) -> Replica:
         if self._replica is None:
-            raise FtkitError("this DistributedDataParallel is a copy, which is not linked to a manager")
+            raise FtkitError(
+                "this DistributedDataParallel is a copy, which is not linked to a manager; call this "
+                "method on the original wrapper"
+            )
         return self._replica

@@ -109,5 +109,7 @@ def dtype_of_hook(state: object, hook: Callable[..., object]) -> torch.dtype | N
             "bf16_compress_hook, or the should_quantize argument of ftkit.DistributedDataParallel"
         )
     if state is not None and state is not dist.group.WORLD:
-        raise ConfigError("register_comm_hook takes None as its state: the manager chooses the process group")
+        raise ConfigError(
+            "register_comm_hook needs state=None, because ftkit's manager chooses the process group"
+        )
     return dtypes[hook]

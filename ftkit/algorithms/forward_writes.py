@@ -145,7 +145,8 @@ class ForwardWrites:
             self._divergence.excuse(parameter)
         if new:
             logger.info(
-                "the forward pass writes to %s%s; as under DDP, replicas may differ in such parameters",
+                "the forward pass writes to %s%s; as under torch's DDP, these parameters are allowed to "
+                "differ between replicas",
                 ", ".join(sorted(self._names[parameter] for parameter in new)[:8]),
                 f" and {len(new) - 8} more" if len(new) > 8 else "",
             )

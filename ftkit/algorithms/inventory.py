@@ -101,18 +101,21 @@ class Inventory:
         if not any(parameter.requires_grad for parameter in self.names):
             raise ConfigError("no parameter requires a gradient, so there is nothing to average")
         if is_compiled():
-            raise ConfigError("compiled autograd does not call gradient hooks; turn it off")
+            raise ConfigError(
+                "compiled autograd does not call the gradient hooks that ftkit needs; set "
+                "torch._dynamo.config.compiled_autograd = False"
+            )
         for parameter, name in self.averaged.items():
             if steps_in_backward(parameter):
                 raise ConfigError(
-                    f"{name} is updated by _apply_optimizer_in_backward, but an update must wait for the "
-                    "step's vote; use ftkit.Optimizer"
+                    f"{name} is updated by _apply_optimizer_in_backward, but parameters may be updated only "
+                    "after the replicas agree that the step succeeded; use ftkit.Optimizer"
                 )
             if isinstance(parameter, DTensor) and int(parameter.device_mesh.mesh.max()) >= ranks:
                 raise ConfigError(
                     f"{name} is spread over the ranks {parameter.device_mesh.mesh.flatten().tolist()}, but "
-                    f"this replica group has only {ranks}; build the device mesh from the ranks of one "
-                    "group, because ftkit itself averages over the groups"
+                    f"the size of this replica group is {ranks}; build the device mesh from the ranks of "
+                    "one group, because ftkit itself averages over the groups"
                 )
 
     def refuse_replaced(self) -> None:

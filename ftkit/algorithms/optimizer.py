@@ -201,8 +201,9 @@ class Optimizer(torch.optim.Optimizer):
         """
         if every_step and isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
             raise ConfigError(
-                "ReduceLROnPlateau needs a metric; register it with `every_step=False`, and step it "
-                "yourself with a metric that is the same on all replicas"
+                "ReduceLROnPlateau needs a metric, so ftkit cannot step it; call "
+                "`register_scheduler(scheduler, every_step=False)`, and step it yourself with a metric "
+                "that is the same on all replicas"
             )
 
         load: Any = scheduler.load_state_dict
@@ -260,8 +261,9 @@ class Optimizer(torch.optim.Optimizer):
         if "found_inf" in self.__dict__ and not self._engine.passes.shares_scale:
             self._engine.passes.share_scale()  # Warn only once.
             logger.warning(
-                "torch's GradScaler has its own loss scale on each replica, so after a restart gradients "
-                "of different scales are averaged; use ftkit.GradScaler(manager, device) instead"
+                "torch's GradScaler keeps a separate loss scale on each replica. After a replica restarts, "
+                "gradients with different scales would be averaged; use ftkit.GradScaler(manager, device) "
+                "instead"
             )
         if not self._vote():
             return loss
@@ -379,8 +381,8 @@ class Optimizer(torch.optim.Optimizer):
         if not isinstance(error, Exception):
             raise error
         raise FtkitError(
-            "the committed update failed halfway on this replica "
-            f"({type(error).__name__}: {error}); the replica heals from its peers at the next step"
+            f"the optimizer's update failed halfway on this replica ({type(error).__name__}: {error}); at "
+            "the next step, the replica replaces its state with that of its peers"
         ) from error
 
     def _saves_or_loads(self) -> bool:

@@ -480,9 +480,10 @@ class Replica:
                 if not self._has_told:
                     self._has_told = True
                     logger.warning(
-                        "the gradients of %s and others are averaged in step(), because the backward pass "
-                        "did not go through DistributedDataParallel. Call the wrapper and not the module "
-                        "inside it, and make forward() return tensors, or lists and dicts of tensors",
+                        "the backward pass did not go through DistributedDataParallel, so the gradients of "
+                        "%s and other parameters are not averaged until step(). Call the wrapper and not "
+                        "the module inside it, and make forward() return tensors, or lists and dicts of "
+                        "tensors",
                         self._names.get(parameter, "a parameter"),
                     )
                 return
@@ -499,8 +500,8 @@ class Replica:
             parameter is p for b in running.buckets[: len(running.sent)] for p in b.parameters
         ):
             raise ConfigError(
-                f"{self._names[parameter]} is used in several checkpoints (activation checkpointing); "
-                "pass use_reentrant=False to each checkpoint() call"
+                f"parameter {self._names[parameter]} is used in several reentrant activation checkpoints, "
+                "which ftkit does not support; pass use_reentrant=False to each checkpoint() call"
             )
         while self._is_next_complete(running):
             self._send(running)

@@ -90,9 +90,15 @@ class Cursor:
             if number is not None and number < 1:
                 raise ConfigError(f"{what} must be at least 1, not {number}")
         if accumulate is not None and global_batch_size is not None:
-            raise ConfigError("global_batch_size determines the accumulation; do not also pass accumulate")
+            raise ConfigError(
+                "pass either global_batch_size or accumulate, not both; global_batch_size already "
+                "determines the number of batches in a step"
+            )
         if not 0 <= group_rank < group_world_size:
-            raise ConfigError(f"group rank {group_rank} is not within a group of {group_world_size}")
+            raise ConfigError(
+                f"group_rank is {group_rank}, but must be at least 0 and less than group_world_size, which "
+                f"is {group_world_size}"
+            )
         self.stream = stream
         self.batch_size = batch_size
         self.place = StreamPosition()
@@ -257,7 +263,9 @@ class Cursor:
             # The only member with samples has died, so the step is repeated with a new split.
             self._repeat(error)
         if self._global_batch_size is not None and self._manager.members() != self._begun_by:
-            self._repeat(FtkitError("a member that had samples of this step has died"))
+            self._repeat(
+                FtkitError("a replica that held samples of this step has died, so the step is repeated")
+            )
 
     def _repeat(self, error: Exception) -> None:
         """Report `error` to the manager, so that the current step is not committed.
@@ -311,7 +319,7 @@ class Cursor:
         else:  # the other ranks of the group have parts of their own
             for draw in {part.draw: None for part in parts} or self.draws[-1:]:
                 self._skipped += draw.of_replica(draw.share // draw.ranks)
-        self._lose("this replica skips samples")
+        self._lose("this replica has skipped a batch")
 
     def _without_pass(self) -> list[Part]:
         """Return the micro-batches of this step that were not directly followed by a backward pass."""
@@ -343,7 +351,7 @@ class Cursor:
 
     def _lose(self, why: str) -> None:
         self.lost = True
-        self._repeat(FtkitError(f"{why}, so all members repeat the step"))
+        self._repeat(FtkitError(f"{why}, so all replicas repeat the step"))
 
     def _is_left_out(self) -> bool:
         """Return True if the script seems to have dropped its last batch.
@@ -388,7 +396,11 @@ class Cursor:
                 what,
             )
             return
-        logger.warning("%s were not trained on %d times in a row, so they are skipped", what, _TRIES)
+        logger.warning(
+            "%s were drawn %d times in a row without being trained on, so they are skipped permanently",
+            what,
+            _TRIES,
+        )
         self._skip(self._without_pass())
         self._together = _ANY  # if it happens again immediately, it is the script's normal behavior
 
@@ -473,8 +485,9 @@ class Cursor:
         self.place = self.stream.place_of(state, self._name)
         if state.get("batch_size") != self.batch_size:
             logger.warning(
-                "batch_size of %r is %s here and %s in the state received; that is fine after a "
-                "restart from a checkpoint, but the members of a running job need the same batch size",
+                "the data loader %r has batch_size %s on this replica, but %s in the state that it loaded. "
+                "That is fine after a restart from a checkpoint, but all replicas of a running job need "
+                "the same batch size",
                 self._name,
                 self.batch_size,
                 state.get("batch_size"),

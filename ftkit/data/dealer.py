@@ -103,7 +103,8 @@ class Dealer:
         """Start reading a DataLoader's samples. Raise `ConfigError` if another loader is already attached."""
         if self._stream is not None:
             raise ConfigError(
-                "local training supports one ftkit.DataLoader; use torch's DataLoader for any other data"
+                "LocalSGD and DiLoCo support only one ftkit.DataLoader; use torch's DataLoader for any "
+                "other data"
             )
         if batch_size < 1:
             raise ConfigError(f"batch_size must be at least 1, not {batch_size}")
@@ -191,7 +192,9 @@ class Dealer:
         assert self._stream is not None, "only a loader calls this, after open()"
         place = self._stream.place_of(state, "data")
         if self._known.deal.held:
-            raise FtkitError("load the loader's state before local training begins")
+            raise FtkitError(
+                "load the DataLoader's state before you enter the `with` block of LocalSGD or DiLoCo"
+            )
         if self.dealt.deal.held:
             return
         self._known = self.dealt = Dealt(Deal(place), self.dealt.words)
@@ -260,8 +263,8 @@ class Dealer:
         """
         if self._stream is not None and list(words) != self.words():
             raise JobMismatch(
-                "the members read different streams, so samples would be repeated and lost; give all "
-                "replicas the same dataset, seed, shuffle and epochs"
+                "the replicas' DataLoaders have different settings, so some samples would be used twice "
+                "and others never; give all replicas the same dataset, seed, shuffle and epochs"
             )
         self.dealt = self.dealt._replace(words=tuple(words))
         return words[0] > 0

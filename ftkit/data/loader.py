@@ -197,7 +197,7 @@ class DataLoader:
         _check_torch_options(type(self).__name__, torch_options)
         if isinstance(dataset, IterableDataset):
             raise ConfigError(
-                "an IterableDataset has no indices, so its samples cannot be assigned exactly once; "
+                "an IterableDataset has no indices, so ftkit cannot divide its samples among the replicas; "
                 "pass a dataset with __len__ and __getitem__"
             )
         if mesh is not None:
@@ -248,7 +248,10 @@ class DataLoader:
         Unlike torch's DataLoader, this does not go back to the first sample.
         """
         if self._gives_up and self._cursor.finished:
-            logger.warning("this DataLoader has no samples left, because one loop covers all its `epochs`")
+            logger.warning(
+                "this DataLoader has no samples left, because one loop covers all its `epochs`; remove any "
+                "outer loop over epochs"
+            )
         self._cursor.rewind()
         return _Iteration(self.__next__)
 
@@ -403,9 +406,9 @@ class DistributedSampler(DataLoader):
         indices: list[int] = super().__next__()
         if len(self._cursor.draws) > self._accumulate:
             raise FtkitError(
-                f"batch {len(self._cursor.draws)} was drawn in a step that has accumulate="
-                f"{self._accumulate}: either a DataLoader with workers reads this sampler ahead (use "
-                "ftkit's DataLoader), or the loop left out the optimizer's step (set accumulate, or call "
-                "skip() for a batch that is not trained on)"
+                f"{len(self._cursor.draws)} batches were drawn from ftkit.DistributedSampler in one step, "
+                f"but it has accumulate={self._accumulate}. If a DataLoader with workers prefetches from "
+                "this sampler, use ftkit's DataLoader instead. To accumulate gradients, set accumulate. "
+                "For a batch that is not trained on, call skip()"
             )
         return indices

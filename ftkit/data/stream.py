@@ -379,12 +379,16 @@ class Stream:
         `JobMismatch` is raised if the state was saved with a different dataset length, `shuffle` or `seed`.
         """
         if not isinstance(state, dict) or not isinstance(state.get("position"), int):
-            raise JobMismatch(f"the state of {name!r} is not a position in a stream: {state!r:.200}")
+            raise JobMismatch(
+                f"the state loaded for the data loader {name!r} is not a position in the data; pass the "
+                f"result of the loader's state_dict(), not {state!r:.200}"
+            )
         for key, mine in (("length", self.length), ("shuffle", self.shuffle), ("seed", self.seed)):
             if state.get(key) != mine:
                 raise JobMismatch(
-                    f"{key} of {name!r} is {mine} here, but {state.get(key)} in the state received, so "
-                    "samples would be repeated and lost; give all replicas the same dataset and arguments"
+                    f"the data loader {name!r} has {key} {mine} on this replica, but {state.get(key)} in "
+                    "the state from a peer or checkpoint, so some samples would be used twice and others "
+                    "never; use the same dataset and loader arguments on all replicas and after a restart"
                 )
         return msgspec.convert(state, StreamPosition)
 

@@ -82,7 +82,8 @@ class InnerState:
             found = answer.get(timeout=WAIT_S)
         except Empty:
             logger.warning(
-                "the checkpoint omits the script's own state, because an inner step takes too long"
+                "the checkpoint omits the script's own state, such as the inner optimizer, because the "
+                "current training step did not finish in time for that state to be copied"
             )
             found = {}
         return {} if self._peers.in_group([not found])[0] else found

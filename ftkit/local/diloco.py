@@ -520,10 +520,13 @@ class DiLoCo:
         replicas that did not, and sends them its state.
         """
         if self._hooks:
-            raise FtkitError("load the state of local training before entering its context")
+            raise FtkitError("call load_state_dict() before entering the `with` block of LocalSGD or DiLoCo")
         found: Any = state.get(self._rank)
         if not found:
-            raise FtkitError(f"the checkpoint has no local training state for {self._rank} of this replica")
+            raise FtkitError(
+                f"the checkpoint has no local training state for {self._rank} of this replica; each rank "
+                "must save and load its own state_dict() of LocalSGD or DiLoCo"
+            )
         (saved,) = found
         self._manager.load_state_dict(saved["manager"])
         self._round.load(saved)

@@ -45,7 +45,8 @@ class Schedule:
         shortest = min(self.interval(p) for p in range(self.num_fragments))
         if self.delay is not None and not 0 <= self.delay < shortest:
             raise ConfigError(
-                f"fragment_sync_delay={self.delay} must be less than the {shortest} inner steps of a round"
+                f"fragment_sync_delay={self.delay} must be at least 0 and less than {shortest}, the number "
+                "of inner steps between two synchronizations"
             )
 
     def fragment(self, number: int) -> int:
@@ -137,7 +138,10 @@ def fragments_of(
         members: Named = [(prefix + name, p) for name, p in module.named_parameters() if p in wanted]
         for name, p in members:
             if p in homes:
-                raise ConfigError(f"{homes[p]} and {name} are the same parameter in two fragments")
+                raise ConfigError(
+                    f"{homes[p]} and {name} are the same parameter in two fragments; put the modules that "
+                    "share it into one fragment"
+                )
             homes[p] = name
         found.append(members)
     _refuse_unequal(modules, list(wanted), homes)
@@ -153,7 +157,9 @@ def fragments_of(
     fragments = []
     for i, members in enumerate(found):
         if not members:
-            raise ConfigError(f"fragment {i} of {len(found)} has no trained parameter")
+            raise ConfigError(
+                f"fragment {i} of {len(found)} has no trained parameter; split the model into fewer fragments"
+            )
         names, parameters = zip(*members, strict=True)
         own = {} if i else slots
         fragments.append(Fragment(names, parameters, tuple(own), tuple(own.values())))

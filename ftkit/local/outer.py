@@ -380,7 +380,9 @@ class GlobalParameters:
         sizes = [v.numel() for v in self.values]
         if not isinstance(values, list) or [v.numel() for v in values] != sizes:
             raise FtkitError(
-                f"the outer state received does not have {len(sizes)} fragments of {sizes} elements"
+                f"the loaded state of LocalSGD or DiLoCo does not have {len(sizes)} fragments of {sizes} "
+                "elements, as this replica's model does; use the same model and fragments as when the "
+                "state was saved"
             )
         _copy_all(self.values, values, "weights")
         if self.optimizer is not None:
@@ -393,7 +395,10 @@ def _copy_all(targets: Sequence[torch.Tensor], given: Sequence[torch.Tensor], wh
     A tensor that was received directly into its target needs no copy.
     """
     if [tensor.shape for tensor in targets] != [tensor.shape for tensor in given]:
-        raise FtkitError(f"the received {what} of local training do not match this replica's model")
+        raise FtkitError(
+            f"the {what} from a peer or checkpoint do not match this replica's model; LocalSGD and DiLoCo "
+            "need the same model on all replicas and after a restart"
+        )
     for mine, other in zip(targets, given, strict=True):
         if mine is not other:
             mine.copy_(other)
@@ -436,7 +441,10 @@ class Nesterov:
     def load_state_dict(self, state: object) -> None:
         """Load the momentum buffers and the round counts."""
         if not isinstance(state, dict) or len(state.get("moments", ())) != len(self._moments):
-            raise FtkitError("the received outer optimizer state does not match SGD with momentum")
+            raise FtkitError(
+                "the outer optimizer state from a peer or checkpoint does not match DiLoCo's default, SGD "
+                "with momentum; pass the same `outer_optimizer` on all replicas and after a restart"
+            )
         _copy_all(self._moments, state["moments"], "momentum buffers")
         self._rounds = [int(number) for number in state["rounds"]]
 
@@ -447,7 +455,10 @@ class Nesterov:
     def load_live_state(self, state: Any) -> None:
         """Load the result of `live_state`."""
         if not isinstance(state, dict) or "moments" not in state:
-            raise FtkitError("the received outer optimizer state does not match SGD with momentum")
+            raise FtkitError(
+                "the outer optimizer state from a peer or checkpoint does not match DiLoCo's default, SGD "
+                "with momentum; pass the same `outer_optimizer` on all replicas and after a restart"
+            )
         _copy_all(self._shards, state["moments"], "momentum buffers")
         self._rounds = [int(number) for number in state["rounds"]]
 
@@ -527,7 +538,10 @@ class GivenOptimizer:
     def load_state_dict(self, state: Any) -> None:
         """Load the state of each optimizer."""
         if not isinstance(state, list) or len(state) != len(self._optimizers):
-            raise FtkitError("the received state does not fit this replica's outer optimizers")
+            raise FtkitError(
+                "the state from a peer or checkpoint does not fit this replica's outer optimizers; pass "
+                "the same `outer_optimizer` on all replicas and after a restart"
+            )
         for optimizer, given in zip(self._optimizers, state, strict=True):
             load_optimizer_state(optimizer, given)
 

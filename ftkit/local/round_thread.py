@@ -194,7 +194,7 @@ class RoundThread(Generic[Place]):
                 pass
         except BaseException as error:  # re-raised on the training thread, including `Left`
             if not isinstance(error, FtkitError | SystemExit):
-                logger.exception("the round thread has failed")
+                logger.exception("the background thread that synchronizes the replicas has failed")
             self._end(error)
 
     def _end(self, error: BaseException) -> None:
@@ -309,7 +309,7 @@ class RoundThread(Generic[Place]):
             if self._stage is State.GATHERING:
                 self._wait_for_snapshot()
         except GroupError as error:
-            logger.info("the round failed and will be retried: %s", error)
+            logger.info("the synchronization round failed and will be retried: %s", error)
             return
         if self._handing_over and self._asks <= 1:
             self._peers.leave_within(0.0)
@@ -320,7 +320,7 @@ class RoundThread(Generic[Place]):
             else:
                 self._round.reduce(self._peers)
         except GroupError as error:
-            logger.info("the round failed and will be retried: %s", error)
+            logger.info("the synchronization round failed and will be retried: %s", error)
         if not self._peers.vote():
             return
         self._apply()

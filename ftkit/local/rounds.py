@@ -193,8 +193,8 @@ class FragmentRound:
             return
         if self._differed:
             raise FtkitError(
-                "this replica's global parameters diverged from its peers' again after it had received "
-                "their state; its memory or processor may be faulty"
+                "this replica's global parameters diverged from its peers' twice in a row, although it "
+                "healed in between; its memory or processor may be faulty"
             )
         self._differed = True
         peers.heal("this replica's global parameters diverged from its peers'")
@@ -277,7 +277,8 @@ class FragmentRound:
         """Load the state received from the other replicas, or the state in a script's own checkpoint."""
         if not isinstance(state, dict) or "outer" not in state:
             raise FtkitError(
-                "the received state has no local training state; all replicas must use LocalSGD or DiLoCo"
+                "the state from a peer or checkpoint has no local training state; all replicas must use "
+                "LocalSGD or DiLoCo"
             )
         if isinstance(state["outer"], dict) and "model" in state["outer"]:
             self._global.load_live_state(state["outer"])

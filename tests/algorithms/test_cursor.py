@@ -204,5 +204,5 @@ def test_impossible_settings_are_refused() -> None:
     world = World(1)
     with pytest.raises(ConfigError, match="batch_size"):
         Cursor(world.members[0], Stream(4), batch_size=0)
-    with pytest.raises(ConfigError, match="group rank 2"):
+    with pytest.raises(ConfigError, match="group_rank is 2"):
         Cursor(world.members[0], Stream(4), batch_size=1, group_rank=2, group_world_size=2)

@@ -210,7 +210,7 @@ def test_datasets_without_indices_are_refused() -> None:
         def __iter__(self) -> Iterator[int]:
             return iter(())
 
-    with pytest.raises(ConfigError, match="exactly once"):
+    with pytest.raises(ConfigError, match="IterableDataset has no indices"):
         DataLoader(World(1).members[0], Endless(), 2)  # type: ignore[arg-type]
 
 

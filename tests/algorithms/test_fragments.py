@@ -30,7 +30,7 @@ def test_each_fragment_is_averaged_once_in_sync_every_steps(sync_every: int, fra
 
 def test_a_delay_must_end_before_the_next_round() -> None:
     assert Schedule(7, 2, 2).delay == 2
-    with pytest.raises(ConfigError, match="less than the 3 inner steps"):
+    with pytest.raises(ConfigError, match="less than 3, the number of inner steps"):
         Schedule(7, 2, 3)
 
 
