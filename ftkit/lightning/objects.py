@@ -1,4 +1,4 @@
-"""Broadcast a small Python object from one replica to the others, without pickle."""
+"""Serialize and broadcast small Python objects between replicas, without pickle."""
 
 from __future__ import annotations
 
@@ -27,21 +27,23 @@ def broadcast(manager: Manager, value: Any, source: int) -> Any:
     data = b""
     if place_of(manager)[0] == source:
         try:
-            data = _encode(value)
+            data = serialize(value)
         except UnsupportedState as error:
             logger.warning("broadcast() cannot send this value, so each replica keeps its own: %s", error)
     received = [part for part in exchange(manager, data) if part]
-    return _decode(received[0]) if received and not data else value
+    return deserialize(received[0]) if received and not data else value
 
 
-def _encode(value: Any) -> bytes:
+def serialize(value: Any) -> bytes:
+    """Encode a value as JSON. The value may be a path, or anything that a state can contain."""
     is_path = isinstance(value, Path)
     tree, leaves = flatten(str(value) if is_path else value)
     tensors = [[base64.b64encode(encode(leaf.tensor)).decode(), leaf.tensor.device.type] for leaf in leaves]
     return json.dumps([tree, tensors, is_path]).encode()
 
 
-def _decode(data: bytes) -> Any:
+def deserialize(data: bytes) -> Any:
+    """Return the value that `serialize` has encoded."""
     tree, tensors, is_path = json.loads(data)
     leaves = [decode(base64.b64decode(text), torch.device(device)) for text, device in tensors]
     value = unflatten(tree, leaves)

@@ -7,23 +7,21 @@ the number of steps.
 
 from __future__ import annotations
 
-import io
 import logging
 import zlib
 from base64 import b85decode, b85encode
 from collections.abc import Callable
 from typing import Any
 
-import torch
-
 from ftkit.errors import Overtaken
+from ftkit.lightning.objects import deserialize, serialize
 
 logger = logging.getLogger(__name__)
 
 fits: list[Any] = []
 """The results of each fit of this process."""
 
-_NAME = "lightning"
+_NAME = "lightning_fits"
 _MOST_BYTES = 100_000
 """The maximum size of the encoded results of earlier fits.
 
@@ -36,9 +34,7 @@ def ended() -> dict[str, str]:
 
     A restarted replica reads these results instead of running those fits again.
     """
-    file = io.BytesIO()
-    torch.save(fits, file)
-    text = b85encode(zlib.compress(file.getvalue())).decode()
+    text = b85encode(zlib.compress(serialize(fits))).decode()
     return {_NAME: text} if fits and len(text) < _MOST_BYTES else {}
 
 
@@ -68,10 +64,7 @@ class Launcher:
                 len(fits) + 1,
             )
             text = error.user_data.get(_NAME)
-            theirs = []
-            if text is not None:
-                file = io.BytesIO(zlib.decompress(b85decode(text)))
-                theirs = torch.load(file, weights_only=True)
+            theirs = [] if text is None else deserialize(zlib.decompress(b85decode(text)))
             fits.append(theirs[len(fits)] if len(fits) < len(theirs) else None)
             self._load(fits[-1])
             raise self._stop from error

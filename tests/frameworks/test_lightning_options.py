@@ -12,8 +12,8 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.utils.data import DataLoader, DistributedSampler
 
-from ftkit.errors import ConfigError
-from ftkit.lightning import FtkitStrategy, fabric
+from ftkit.errors import ConfigError, Overtaken
+from ftkit.lightning import FtkitStrategy, fabric, past
 from ftkit.lightning.attributes import ChangedAttributes
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]  # Lightning issues warnings
@@ -135,6 +135,31 @@ def test_a_combined_loader_can_be_used_in_a_second_fit():
         trainer = trainer_with()
         trainer.fit(Paired(), combined)
         assert trainer.global_step == 4
+
+
+def test_a_replica_that_skips_a_fit_gets_the_results_of_its_peer(tmp_path, monkeypatch):
+    """The script may read the metrics and the best checkpoint of a fit that it did not run."""
+
+    class Logged(Module):
+        def on_train_epoch_end(self):
+            self.log("score", float(self.current_epoch))
+
+    class Late(Logged):
+        def setup(self, stage):
+            raise Overtaken("a peer is in the next fit", published)
+
+    def fit(module):
+        monkeypatch.setattr(past, "fits", [])
+        best = lightning.pytorch.callbacks.ModelCheckpoint(tmp_path, monitor="score", mode="max")
+        trainer = trainer_with(enable_checkpointing=True, callbacks=[best])
+        trainer.fit(module, DataLoader(ROWS, 4))
+        return trainer.callback_metrics, best.best_model_path, best.best_model_score
+
+    monkeypatch.setattr(lightning.pytorch.utilities.rank_zero_only, "rank", 0)  # skipping changes the rank
+    expected = fit(Logged())
+    published, late = past.ended(), Late()
+    assert fit(late) == expected == ({"score": 1.0}, str(tmp_path / "epoch=1-step=8.ckpt"), 1.0)
+    assert not late.trained
 
 
 @pytest.mark.parametrize("framework", ["trainer", "fabric"])
