@@ -25,6 +25,10 @@ class BadHead(ValueError):
     """The first line or the headers of an HTTP request or response are malformed or too long."""
 
 
+class HeadTooLong(BadHead):
+    """The headers of an HTTP request exceed `MAX_HEAD` bytes."""
+
+
 class Stalled(Exception):
     """The peer has neither sent nor accepted any data for too long."""
 

@@ -166,6 +166,7 @@ def raw(transport: HTTPTransport, data: bytes, timeout: float = 10.0) -> bytes:
         b"GARBAGE\r\n\r\n",
         b"GET / HTTP/2.0\r\n\r\n",
         b"GET / HTTP/1.1\r\nbad header\r\n\r\n",
+        b"GET / HTTP/1.1\r\nlong\r\n\r\n",
         b"\r\n\r\n",
         b"GET / HTTP/1.1\r\na: 1\r\na: 2\r\n\r\n",
         b"GET http://x/ HTTP/1.1\r\n\r\n",

@@ -131,7 +131,8 @@ class Connection:
                 return False
             request = parse_request(head)
         except wire.BadHead as err:
-            self._send(error(431 if "long" in str(err) else 400, str(err), close=True), _NOTHING)
+            status = 431 if isinstance(err, wire.HeadTooLong) else 400
+            self._send(error(status, str(err), close=True), _NOTHING)
             return False
         try:
             response = respond(request, service.token(), service.board)
@@ -158,7 +159,7 @@ class Connection:
         deadline = time.monotonic() + (limits.head_s if begun else limits.idle_s)
         while (end := self._buffer.find(b"\r\n\r\n")) < 0:
             if len(self._buffer) > wire.MAX_HEAD:
-                raise wire.BadHead("the headers of the request are too long")
+                raise wire.HeadTooLong("the headers of the request are too long")
             left = deadline - time.monotonic()
             if left <= 0:
                 return None
