@@ -158,7 +158,11 @@ class Manager(ours.Manager):
         mode = given.pop("world_size_mode", WorldSizeMode.DYNAMIC)
         settings = {_NAMES.get(name, name): value for name, value in given.items()}
         if getattr(mode, "name", mode) == WorldSizeMode.FIXED_WITH_SPARES.name:
-            settings["max_replicas"] = first[3] if len(first) > 3 else settings["min_replicas"]
+            settings["max_replicas"] = first[3] if len(first) > 3 else settings.get("min_replicas")
+            if settings["max_replicas"] is None:
+                raise ConfigError(
+                    "FIXED_WITH_SPARES needs min_replica_size, the number of replicas that train"
+                )
         super().__init__(*first, **settings)
         self._engine.replaces_device_group = True  # torchft scripts also pass NCCL to DiLoCo.
 

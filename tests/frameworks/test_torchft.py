@@ -141,3 +141,8 @@ def test_torchft_submodules_can_be_imported() -> None:
     """A script can replace `torchft` with `ftkit.torchft` in every import."""
     for module in ("checkpointing.pg_transport", "process_group", "coordination", "utils"):
         assert importlib.import_module(f"ftkit.torchft.{module}") is torchft
+
+
+def test_a_fixed_size_with_spares_needs_the_size() -> None:
+    with pytest.raises(ConfigError, match="needs min_replica_size"):
+        torchft.Manager(world_size_mode=torchft.WorldSizeMode.FIXED_WITH_SPARES, alone=True)
