@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from ftkit.data.stream import Draw, Part, Span, Stream, StreamPosition, least_of
+from ftkit.data.stream import Draw, Part, Span, Stream, StreamPosition, check_group_rank, least_of
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, engine_of
 
@@ -94,11 +94,7 @@ class Cursor:
                 "pass either global_batch_size or accumulate, not both; global_batch_size already "
                 "determines the number of batches in a step"
             )
-        if not 0 <= group_rank < group_world_size:
-            raise ConfigError(
-                f"group_rank is {group_rank}, but must be at least 0 and less than group_world_size, which "
-                f"is {group_world_size}"
-            )
+        check_group_rank(group_rank, group_world_size)
         self.stream = stream
         self.batch_size = batch_size
         self.place = StreamPosition()

@@ -13,7 +13,16 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ftkit.data.held import Deal, Report
-from ftkit.data.stream import Draw, Span, Stream, StreamPosition, cut_spans, mixed, num_positions
+from ftkit.data.stream import (
+    Draw,
+    Span,
+    Stream,
+    StreamPosition,
+    check_group_rank,
+    cut_spans,
+    mixed,
+    num_positions,
+)
 from ftkit.errors import ConfigError, FtkitError, JobMismatch
 
 _ENDLESS = 2**62
@@ -108,6 +117,7 @@ class Dealer:
             )
         if batch_size < 1:
             raise ConfigError(f"batch_size must be at least 1, not {batch_size}")
+        check_group_rank(group_rank, group_world_size)
         self._stream, self.batch_size = stream, batch_size
         self._share, self._ranks = group_rank, group_world_size
         return self

@@ -395,3 +395,12 @@ class Stream:
     def _permute(self, epoch: int) -> torch.Tensor:
         generator = torch.Generator().manual_seed(mixed(self.seed, epoch))
         return torch.randperm(self.length, generator=generator)
+
+
+def check_group_rank(group_rank: int, group_world_size: int) -> None:
+    """Raise `ConfigError` if the rank lies outside its group, because it would then read wrong samples."""
+    if not 0 <= group_rank < group_world_size:
+        raise ConfigError(
+            f"group_rank is {group_rank}, but must be at least 0 and less than group_world_size, which "
+            f"is {group_world_size}"
+        )

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from ftkit.data.dealer import Dealer, Dealt
 from ftkit.data.held import Deal, Report
 from ftkit.data.stream import Stream, StreamPosition, cut_spans, num_positions
-from ftkit.errors import JobMismatch
+from ftkit.errors import ConfigError, JobMismatch
 
 events = st.lists(
     st.tuples(
@@ -80,6 +80,11 @@ def test_an_endless_stream_assigns_as_many_samples_as_requested() -> None:
     deal = deal.next({"b": Report(2, 8)}, None)
     assert deal.held == {"b": ((12, 15), (0, 5))}, "returned samples come first"
     assert deal.trained() == StreamPosition(15, ((0, 10), (12, 15)))
+
+
+def test_a_rank_outside_its_group_is_refused() -> None:
+    with pytest.raises(ConfigError, match="group_rank is 2"):
+        Dealer("a", 1, lambda: None).open(Stream(8), batch_size=4, group_rank=2, group_world_size=2)
 
 
 def test_a_position_in_another_stream_is_refused() -> None:
