@@ -28,7 +28,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 # A process has only one such server, which is shared by all tests.
 multiprocessing.set_forkserver_preload(
-    ["tests.algorithms.hsdp_cases", "tests.transport.shard_process", "torch._dynamo"]
+    ["tests.algorithms.hsdp_cases", "tests.transport.shard_process", *warm.TORCH]
 )
 
 

@@ -5,7 +5,6 @@ The processes are forked from a server that has imported torch, and are reused. 
 
 from __future__ import annotations
 
-import contextlib
 import faulthandler
 import multiprocessing as mp
 import os
@@ -42,8 +41,9 @@ class Place:
     """The index of this process among all ranks of all groups."""
 
 
-def live(place: Place, store: str, pipe: Connection, device: str, total: int, forks_keepers: bool) -> None:
+def live(place: Place, store: str, pipe: Connection, device: str, total: int) -> None:
     """Run the functions that the test sends, until it sends no more."""
+    warm.fork_keepers()
     torch.set_num_threads(1)
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1, all_threads=True)
@@ -57,8 +57,7 @@ def live(place: Place, store: str, pipe: Connection, device: str, total: int, fo
             return
         torch.manual_seed(0)
         try:
-            with warm.forking() if forks_keepers else contextlib.nullcontext():
-                answer = case(place, settings, *arguments)
+            answer = case(place, settings, *arguments)
         except BaseException:
             pipe.send((False, traceback.format_exc(limit=-8, chain=False)))
         else:
@@ -69,21 +68,9 @@ class World:
     """The processes of several replica groups, and the pipes that return their results."""
 
     def __init__(
-        self,
-        folder: Path,
-        etcd: str,
-        *,
-        groups: int = 0,
-        ranks: int | Sequence[int],
-        device: str = "cpu",
-        forks_keepers: bool = False,
+        self, folder: Path, etcd: str, *, groups: int = 0, ranks: int | Sequence[int], device: str = "cpu"
     ) -> None:
-        """Create the world. `ranks` is the size of every group, or a size for each group.
-
-        With `forks_keepers`, each group starts its keepers from fork servers. The servers cost two cold
-        starts, so they save time only in a world that runs many cases.
-        """
-        self._forks_keepers = forks_keepers
+        """Create the world. `ranks` is the size of every group, or a size for each group."""
         self._folder = folder
         self._etcd = etcd
         self._device = device
@@ -100,7 +87,6 @@ class World:
         store = self._folder / uuid.uuid4().hex
         for place, (_, theirs) in zip(self.places, ends, strict=True):
             arguments = (place, f"{store}.{place.group}", theirs, self._device, len(self.places))
-            arguments += (self._forks_keepers,)
             self.processes.append(context.Process(target=live, args=arguments, daemon=True))
             self.processes[-1].start()
         for _, theirs in ends:

@@ -16,7 +16,7 @@ from tests.algorithms.hsdp_world import World
 @pytest.fixture(scope="module")
 def world(tmp_path_factory: pytest.TempPathFactory, etcd_url: str) -> Iterator[World]:
     """Two groups of two ranks."""
-    made = World(tmp_path_factory.mktemp("world"), etcd_url, groups=2, ranks=2, forks_keepers=True)
+    made = World(tmp_path_factory.mktemp("world"), etcd_url, groups=2, ranks=2)
     yield made
     made.close()
 

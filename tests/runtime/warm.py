@@ -3,7 +3,8 @@
 Importing torch takes one core about 3 s, and a fork takes 0.1 s. Inside `forking()`, a command such as
 `subprocess.Popen([sys.executable, "train.py"])` is forked from a server that has imported torch. The result
 is an ordinary child of the caller: pipes, signals, exit codes and /proc behave as they do after `exec`. A
-launcher that is started in this way forks its trainers too. A trainer from `start` forks its first keeper.
+launcher that is started in this way forks its trainers too. Those trainers, and the ones from `start`, fork
+their first keeper.
 
 Four things differ from a cold start, so tests of them must not use the server. Whatever torch reads from the
 environment during its import is the same in all processes. Processes from one server share a hash seed. The
@@ -61,14 +62,19 @@ class Server:
 
     @classmethod
     def start(cls, modules: tuple[str, ...]) -> Server:
-        """Start a server that imports these modules. It exits when this process does."""
+        """Start a server that imports these modules. It exits when this process does.
+
+        A server that needs more modules than `TORCH` is forked from a server that has imported those.
+        """
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with theirs:
+        is_forked = set(modules) > set(TORCH)
+        padding = "" if is_forked else _PADDING  # a forked server inherits the room
+        with theirs, forking() if is_forked else contextlib.nullcontext():
             process = subprocess.Popen(
-                [sys.executable, __file__, _PADDING, *modules],
+                [sys.executable, __file__, padding, *modules],
                 stdin=theirs,
                 stdout=subprocess.DEVNULL,
-                env={**_ENVIRONMENT, "OMP_NUM_THREADS": "1", "PADDING": _PADDING},
+                env={**_ENVIRONMENT, "OMP_NUM_THREADS": "1", "PADDING": padding},
             )
         for clean_up in (ours.close, process.wait, process.kill):  # the last one runs first
             atexit.register(clean_up)
@@ -126,7 +132,7 @@ def _can_fork(call: dict) -> bool:
     hook = call["preexec_fn"]
     return (
         program == sys.executable
-        and first != __file__
+        and _PADDING not in call["args"]
         and (first in ("-m", "-c") or first.endswith(".py"))
         and all(env.get(name) == _ENVIRONMENT.get(name) for name in names)
         and (hook is None or hook.__qualname__.startswith("die_with_parent."))
@@ -134,7 +140,7 @@ def _can_fork(call: dict) -> bool:
     )
 
 
-def _execute(process: subprocess.Popen, arguments: tuple, choose_server) -> None:
+def _execute(process: subprocess.Popen, arguments: tuple, choose_server, *, is_trainer: bool = False) -> None:
     """Replace the method of `Popen` that forks and calls `exec`, after the pipes have been created."""
     call = inspect.signature(_execute_cold).bind(process, *arguments).arguments
     namespace = None
@@ -151,7 +157,7 @@ def _execute(process: subprocess.Popen, arguments: tuple, choose_server) -> None
         "namespace": namespace,
         "new_session": call["start_new_session"],
         "die_with_parent": call["preexec_fn"] is not None,
-        "is_trainer": isinstance(process, Child),
+        "is_trainer": is_trainer,
     }
     streams = [
         own if call[end] == -1 else call[end] for own, end in enumerate(("p2cread", "c2pwrite", "errwrite"))
@@ -177,6 +183,21 @@ def forking(loaded: tuple[str, ...] = ()) -> Iterator[None]:
         subprocess.Popen._execute_child = before
 
 
+def fork_keepers() -> None:
+    """Fork all keepers of this process from a copy of it. Call this before the process starts any thread."""
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    if not os.fork():
+        os.closerange(3, theirs.fileno())
+        os.closerange(theirs.fileno() + 1, os.sysconf("SC_OPEN_MAX"))
+        _run(_serve(theirs))
+        os._exit(1)  # a keeper exits by itself
+    theirs.close()
+    server = Server(ours)
+    subprocess.Popen._execute_child = lambda process, *arguments: _execute(
+        process, arguments, lambda words: server if words[-1] == "ftkit.keeper" else None
+    )
+
+
 class Child(subprocess.Popen):
     """A forked trainer that is reaped late, because its keeper reads the exit code from /proc."""
 
@@ -186,7 +207,7 @@ class Child(subprocess.Popen):
         super().__init__(*arguments, **options)
 
     def _execute_child(self, *arguments) -> None:
-        _execute(self, arguments, lambda _: next(_servers(TORCH + self._loaded)))
+        _execute(self, arguments, lambda _: next(_servers(TORCH + self._loaded)), is_trainer=True)
 
     def poll(self) -> int | None:
         if self.returncode is None and (
@@ -262,7 +283,7 @@ def _become(request: dict, streams: list[int], connection: socket.socket) -> lis
         theirs.close()
         server = Server(ours)
         subprocess.Popen._execute_child = lambda process, *arguments: _execute(
-            process, arguments, lambda _: server
+            process, arguments, lambda _: server, is_trainer=True
         )
     else:
         subprocess.Popen._execute_child = _execute_cold
@@ -301,6 +322,9 @@ def _fork_spare(command: list[str]) -> list[str]:
         return command
     ours.close()
     _show_in_proc(["spare"], {})
+    with open(os.devnull, "r+b") as nothing:  # a reader of the trainer's pipes may wait for end-of-file
+        for number in range(3):
+            os.dup2(nothing.fileno(), number)
     return _become(*_receive(theirs), theirs)
 
 
