@@ -1,17 +1,24 @@
 """Each situation gives the result of plain torch, without a fault and with a kill and a rejoin."""
 
+from collections import Counter
+
 import pytest
 
 from tests.parity import harness
 from tests.parity.catalog import KINDS, Situation, situations
 
 SITUATIONS = situations()
+PER_KIND = 3
+"""How many situations of each kind `make check` runs per framework. It runs all plain torch situations."""
 
 
 def cases():
+    seen = Counter()
     for one in SITUATIONS:
         if not one.refused:
-            mark = pytest.mark.extended if one.extended else pytest.mark.slow
+            seen[one.module, one.kind] += one.module.startswith("with_") and not one.extended
+            is_extended = one.extended or seen[one.module, one.kind] > PER_KIND
+            mark = pytest.mark.extended if is_extended else pytest.mark.slow
             yield pytest.param(one, True, id=f"{one.module}-{one.name}-kill", marks=mark)
         # A run with a kill begins as a run without a fault, so `make check` leaves most of those out.
         mark = pytest.mark.slow if one.refused or one.starts_late else pytest.mark.extended

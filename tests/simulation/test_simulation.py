@@ -31,10 +31,10 @@ from simulation.run import (
 
 from ftkit.core import quorum
 
-BLOCK = 250
+BLOCK = 125
 
 
-@pytest.mark.parametrize("block", [0, *(pytest.param(n, marks=pytest.mark.extended) for n in range(1, 8))])
+@pytest.mark.parametrize("block", [0, *(pytest.param(n, marks=pytest.mark.extended) for n in range(1, 16))])
 @pytest.mark.slow
 def test_no_schedule_breaks_an_invariant(block: int) -> None:
     """Check I1 to I10 on random schedules. `scripts/simulate.py` runs any number of further schedules."""
