@@ -75,8 +75,8 @@ def is_lost(member: Member) -> bool:
 def expected_replicas(job: Job, spans: Sequence[Span], num_training: int, num_lost: int) -> int:
     """Return how many replicas should be training.
 
-    The result is the setting `expected_replicas` if the job has one. Otherwise it counts the training
-    replicas, plus the failed replicas that have not been replaced yet.
+    The result is the setting `expected_replicas` if that exceeds `min_replicas`. Otherwise it counts the
+    training replicas, plus the failed replicas that have not been replaced yet.
     """
     config = job.config
     if config is not None and config.expected_replicas > config.min_replicas:

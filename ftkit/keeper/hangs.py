@@ -50,8 +50,8 @@ class HangMonitor:
     def check(self, ranks: Mapping[int, RankProgress], complaint: int, passed_s: float) -> Verdict | None:
         """Check whether the ranks on this machine hang. Return the action to take, or None.
 
-        `passed_s` is the number of seconds since the last check. `complaint` is 0 if no other replica group
-        has reported waiting for this one. Otherwise it is the quorum id from the latest such report.
+        `passed_s` is the number of seconds since the last check. Other replica groups report when they have
+        waited for this group. `complaint` is the quorum id in the latest report, or 0 if there is none.
         """
         self._ranks = ranks
         if not ranks:

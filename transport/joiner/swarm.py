@@ -142,10 +142,10 @@ class Swarm:
         return not chunk_s or theirs_s <= 2 * missing * chunk_s + patience_s
 
     def _share_out(self, turns: tuple[int, ...]) -> list[Mask]:
-        """Divide the chunks among the processes that still take part in the download.
+        """Reassign the chunks of processes that have left the download, and return one mask per process.
 
-        `turns` lists the indices of those processes. Each keeps its own share and gets an equal part of every
-        absent process's share. Return one boolean mask per process.
+        Each remaining process keeps its original chunks, and takes an equal part of the reassigned ones.
+        `turns` holds the indices of the remaining processes.
         """
         shares = self._shares.get(turns)
         if shares is None:

@@ -305,7 +305,7 @@ class ServedPart:
         return self._publication.memory
 
     def has(self, start: int, end: int) -> bool:
-        """Return True if a byte range of the part is available."""
+        """Return True if the bytes from `start` to `end` are ready to be served."""
         return self._publication.has(0, self._publication.manifest.size)
 
     def views(self, memory: Memory, start: int, end: int) -> Iterator[memoryview]:

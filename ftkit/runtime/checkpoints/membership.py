@@ -66,8 +66,8 @@ class Membership:
     def is_proven(self, quorum: Quorum, *, is_last: bool) -> bool:
         """Return whether this replica is certainly still in the job (invariant C2).
 
-        The peers could have continued without this replica. To rule that out, etcd or a successful step must
-        have confirmed its membership recently.
+        The membership must have been confirmed recently, either by etcd or by a committed step. Otherwise the
+        peers may have excluded this replica without its knowledge.
 
         Pass `is_last=True` if no peer in `quorum` will train again. The confirmation then need not be recent.
         """
