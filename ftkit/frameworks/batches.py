@@ -334,8 +334,8 @@ class Batches(LoaderProxy):
         elif within.position and saved.get("total") not in (None, self._begun["total"]):
             raise JobMismatch(
                 f"the data loader {self._name!r} has {self._begun['total']} batches in the current epoch, "
-                f"but it had {saved['total']} in the checkpoint or on the peer that this replica continues "
-                "from; give all replicas the same dataset and sampler"
+                f"but the state from a checkpoint or peer expects {saved['total']}; "
+                "give all replicas the same dataset and sampler"
             )
 
     def _draw(self, epoch: IndexedEpoch | StreamedEpoch, start: _Place, count: int, total: int | None) -> Any:

@@ -567,8 +567,8 @@ class Quorums:
             self._has_discarded = True
             logger.warning(
                 "another replica has finished the job, so the steps of this replica after step %d are "
-                "discarded. This can happen if a replica joins while its peers are inside a nested loop. "
-                "Compute that loop's counter from manager.start_step()",
+                "discarded. This can happen if a replica joins in the middle of an inner loop, and starts "
+                "that loop at 0. Compute the inner loop's counter from manager.start_step()",
                 self.rank.version.step,
             )
 

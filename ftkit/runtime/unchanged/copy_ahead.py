@@ -131,8 +131,8 @@ class CopyAhead:
                     self._copy(survey)
         except Exception:
             logger.exception(
-                "could not download the unchanged tensors in advance; this replica will receive them "
-                "when it joins the job"
+                "could not prefetch the tensors that training does not modify, such as frozen weights; this "
+                "replica will receive them when it joins the job"
             )
         finally:
             self._prepared()
