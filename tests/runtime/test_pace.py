@@ -75,12 +75,13 @@ def test_a_slow_loader_shows_as_data_time_and_makes_its_peer_wait(paced, loop):
 
 
 def test_a_group_is_as_slow_as_its_slowest_rank(paced):
+    """The delay must exceed the time that a rank waits for a core on a busy machine."""
     c = paced()
     c.start_ranks("fast", "--compute-ms", 5)
-    c.start_ranks("slow", "--compute-ms", 5, "--rank-1-ms", 30)
+    c.start_ranks("slow", "--compute-ms", 5, "--rank-1-ms", 150)
     quick, slow = wait_for_status(c, straggler_is_shown, "a straggler").members
     assert (quick.straggler, slow.straggler.cause) == (None, "compute")
-    assert slow.compute_s >= 0.03
+    assert slow.compute_s >= 0.15
     assert quick.wait_s > quick.compute_s
 
 
