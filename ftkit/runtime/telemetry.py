@@ -36,6 +36,8 @@ class TimelineEvent(msgspec.Struct, frozen=True, kw_only=True):
     * `straggler` and `straggler_recovered`: the replica `replica_id` is consistently slower than the others,
       or is not any more. The details `slowdown`, `cost` and `cause` are those of `Straggler`.
     * `straggler_drained`: the replica `replica_id` leaves the job because of `drain_stragglers`.
+    * `checkpoint`, `checkpoint_failed` and `resumed`: a checkpoint was written, could not be written, or was
+      loaded.
     * `left`: this replica has left the job.
     """
 
