@@ -66,7 +66,8 @@ def test_a_process_that_cannot_be_verified_as_a_member_is_not_signalled(
     put(etcd, job, "other-job", sleeper(FTKIT_REPLICA_ID="other-job", FTKIT_JOB="production"))
     mine = sleeper(FTKIT_REPLICA_ID="mine", FTKIT_JOB=job)
     put(etcd, job, "mine", mine)
-    assert {name: reason.split()[-1] for name, reason in look(etcd, job).why_not.items()} == {
+    reasons = look(etcd, job).why_not
+    assert {name: reason.partition(", so ")[0].split()[-1] for name, reason in reasons.items()} == {
         "elsewhere": socket.gethostname(),
         "gone": "container?)",
         "nobody": "keeper",

@@ -70,5 +70,5 @@ def test_a_source_below_the_minimum_rate_gets_one_warning_with_its_address(
     assert all(torch.equal(into[name], state[name]) for name in state)
     warnings = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
     assert len(warnings) == 1
-    assert warnings[0].startswith(f"source {slow.address} sends 0.")
+    assert warnings[0].startswith(f"source {slow.address} is slow: it sends 0.")
     assert warnings[0].endswith("of version v, less than the expected 1.0 MB/s")
