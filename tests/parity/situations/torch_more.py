@@ -149,7 +149,7 @@ def codebook_of_a_model_that_trains_in_evaluation_mode(run):
     return loop.train()
 
 
-@situation(kind="forward", never_warns="another state|differ", extended=True)
+@situation(kind="forward", never_warns="diverged|differ", extended=True)
 def data_dependent_initialization_trains_to_the_end(run):
     def normalize(m, x):
         if not m.is_initialized:
@@ -161,7 +161,7 @@ def data_dependent_initialization_trains_to_the_end(run):
     return {"steps": Loop(run, mlp(layer)).train()["steps"]}
 
 
-@situation(kind="forward", never_warns="another state|differ", step=6, extended=True)
+@situation(kind="forward", never_warns="diverged|differ", step=6, extended=True)
 def weights_that_one_late_forward_pass_resets_train_to_the_end(run):
     def revive(m, x):
         if loop.number in (2, 3):
