@@ -237,7 +237,7 @@ class Prepared:
             self._finished = 0
         elif self._epoch < number:
             logger.warning(
-                "skipping the epochs() loop, because the loaded checkpoint is from a run that broke out of "
+                "skipping the epochs() loop, because the loaded state is from a run that broke out of "
                 "the loop early and then finished. To continue training, pass a number above %d to epochs()",
                 self._finished,
             )

@@ -610,7 +610,7 @@ class Keeper:
     def _give_up(self) -> None:
         logger.error(
             "%s: could not report the group's exit to etcd within `takeover_after` seconds, so the keeper "
-            "exits. The other replicas will notice the exit when the group's lease has expired",
+            "exits. The other replicas learn of the exit from the expiry of the group's lease",
             self._name,
         )
         self._loop.stop()
