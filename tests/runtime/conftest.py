@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
+import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.runtime.cluster import Cluster
+from tests.runtime.cluster import Cluster, keepers_of
 
 
 @pytest.fixture
@@ -21,4 +24,8 @@ def cluster(tmp_path: Path, job: str) -> Iterator[Callable[..., Cluster]]:
 
     yield make
     for c in made:
+        keepers = [pid for g in c.groups if g.process.poll() is None for pid in keepers_of(g.process.pid)]
         c.end()
+        for pid in keepers:  # If the test's etcd is gone, a keeper would try to reach it for minutes.
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
