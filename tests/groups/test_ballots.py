@@ -290,3 +290,25 @@ def test_the_death_of_a_peer_is_known_at_once_although_its_child_lives(
             assert time.monotonic() - begun < limit(2)
         finally:
             os.killpg(peer.pid, signal.SIGKILL)
+
+
+COLLECTS = """
+import gc, sys, threading
+from ftkit.groups.ballots import _frame_of
+gc.callbacks.append(lambda *_: sys._current_frames())  # needs the same lock as the start of a thread
+kept = []
+for threshold in range(1, 2000):
+    gc.set_threshold(1 + threshold % 7)
+    kept.append(_frame_of(threading.get_ident()))
+assert all(kept) and gc.isenabled()
+gc.disable()
+assert _frame_of(threading.get_ident()) and not gc.isenabled()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
+def test_looking_at_the_voting_thread_survives_a_garbage_collection():
+    """The watchdog does this all the time, and a deadlock there would freeze the whole trainer."""
+    ran = subprocess.run([sys.executable, "-c", COLLECTS], capture_output=True, text=True, timeout=60)
+    assert ran.returncode == 0, ran.stderr
