@@ -26,6 +26,8 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple, Protocol
 
+from ftkit.groups.forks import keep_garbage_in_children
+
 logger = logging.getLogger(__name__)
 
 _FD = "/proc/self/fd"
@@ -299,3 +301,4 @@ class Hidden:
 
 hidden = Hidden()
 """The process-wide registry of objects whose connections are closed in forked children."""
+keep_garbage_in_children()
