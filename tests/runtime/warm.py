@@ -97,7 +97,7 @@ class Server:
                 _prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
-class Spare:
+class FirstKeeper:
     """A child that a trainer forks before it runs its script, and that becomes its first keeper."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -307,21 +307,21 @@ def _become(request: dict, streams: list[int], connection: socket.socket) -> lis
     _show_in_proc(command, request["env"])
     with connection:
         connection.send(str(os.getpid()).encode())
-    return _fork_spare(command) if request["is_trainer"] and not is_launcher else command
+    return _fork_first_keeper(command) if request["is_trainer"] and not is_launcher else command
 
 
-def _fork_spare(command: list[str]) -> list[str]:
-    """Fork a `Spare`. Return the command to run: the trainer's in this process, a keeper's in the child."""
+def _fork_first_keeper(command: list[str]) -> list[str]:
+    """Fork a `FirstKeeper`. Return the trainer's command in this process, and a keeper's in the child."""
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     if os.fork():
         theirs.close()
-        spare = Spare(ours)
+        keeper = FirstKeeper(ours)
         subprocess.Popen._execute_child = lambda process, *arguments: _execute(
-            process, arguments, lambda words: spare if spare.takes(words) else None
+            process, arguments, lambda words: keeper if keeper.takes(words) else None
         )
         return command
     ours.close()
-    _show_in_proc(["spare"], {})
+    _show_in_proc(["idle"], {})
     with open(os.devnull, "r+b") as nothing:  # a reader of the trainer's pipes may wait for end-of-file
         for number in range(3):
             os.dup2(nothing.fileno(), number)
