@@ -30,6 +30,11 @@ class Task:
         self._work: Callable[[], object] | None = work
         self._ended = threading.Event()
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the task has finished. Unlike `wait`, this takes no lock that a hung thread could hold."""
+        return self._ended.is_set()
+
     def wait(self, timeout_s: float | None = None) -> bool:
         """Wait for the task, and return whether it has finished."""
         return self._ended.wait(timeout_s)

@@ -9,20 +9,17 @@ rank that fails closes all its connections, so every member notices the failure 
 
 from __future__ import annotations
 
-import gc
 import secrets
 import select
 import socket
 import struct
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from operator import methodcaller
-from types import FrameType
 
 from ftkit.errors import Aborted, GroupError
+from ftkit.groups.frames import frame_of
 from ftkit.groups.link import StoreLink
 from ftkit.groups.store import join_address, split_address
 from transport import net
@@ -222,7 +219,7 @@ class BallotBox:
         * The voting thread is running other code, such as a signal handler.
         """
         awaited, since = self._awaited, self._since
-        frame = _frame_of(self._voter) if awaited else None
+        frame = frame_of(self._voter) if awaited else None
         if frame is None or frame.f_code.co_filename != __file__:
             return None
         poll = select.poll()
@@ -393,20 +390,6 @@ class BallotBox:
             raise Aborted(self._over) if self._aborted else GroupError(self._over)
         if not self.size:
             raise GroupError("voting is not configured; call configure() first")
-
-
-def _frame_of(thread_id: int) -> FrameType | None:
-    """Return the frame that a thread is executing.
-
-    In Python 3.11, `sys._current_frames` holds the interpreter's thread list lock while it may trigger a
-    garbage collection. The process deadlocks if another thread starts during that collection. The collector
-    is therefore paused. `map` makes the three calls without a thread switch, so no other thread notices.
-    """
-    if not gc.isenabled():
-        return sys._current_frames().get(thread_id)
-    _, frames, _ = map(methodcaller("__call__"), (gc.disable, sys._current_frames, gc.enable))
-    frame: FrameType | None = frames.get(thread_id)
-    return frame
 
 
 def _receive(sock: socket.socket, most: int) -> bytes:

@@ -90,8 +90,7 @@ class Connections:
         self._form_error: Exception | None = None
         self._postponed: Callable[[], None] | None = None
         """The postponed call that creates the NCCL process group once the GPU is idle, or None."""
-        self.forming_since: float | None = None
-        """The monotonic time at which a thread began to wait for a new NCCL group, or None if none waits."""
+        self._forming_since: float | None = None
         self._ahead: dict[int, BallotBox] = {}
         """The connections that were opened in advance for the next set of replicas (quorum), by quorum id.
 
@@ -404,6 +403,15 @@ class Connections:
         """Whether the process group does not exist yet, and the next call of `formed` creates it."""
         return self._postponed is not None
 
+    @property
+    def forming_since(self) -> float | None:
+        """The monotonic time at which a thread began to wait for a new NCCL group, or None if none waits.
+
+        The wait ends when the group has formed, even if a signal handler still blocks the thread.
+        """
+        forming = self._forming
+        return None if forming is None or forming.has_ended else self._forming_since
+
     def _wait_formed(self) -> None:
         if self._forming is not None:
             self._forming.wait()
@@ -445,11 +453,11 @@ class Connections:
                     self._check()
                     self._forming, self._postponed = self.pool.start(self._postponed, "ftkit-form"), None
                 return self.formed()
-        self.forming_since = None if self.data.takes_host_tensors else time.monotonic()
+        self._forming_since = None if self.data.takes_host_tensors else time.monotonic()
         try:
             self._wait_formed()
         finally:
-            self.forming_since = None
+            self._forming_since = None
         if self._form_error is not None:
             raise self._form_error
         return self.data

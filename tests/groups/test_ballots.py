@@ -294,15 +294,16 @@ def test_the_death_of_a_peer_is_known_at_once_although_its_child_lives(
 
 COLLECTS = """
 import gc, sys, threading
-from ftkit.groups.ballots import _frame_of
+from ftkit.groups.frames import frame_of
 gc.callbacks.append(lambda *_: sys._current_frames())  # needs the same lock as the start of a thread
 kept = []
 for threshold in range(1, 2000):
     gc.set_threshold(1 + threshold % 7)
-    kept.append(_frame_of(threading.get_ident()))
+    kept.append(frame_of(threading.get_ident()))
+    assert gc.get_threshold()[0] == 1 + threshold % 7
 assert all(kept) and gc.isenabled()
 gc.disable()
-assert _frame_of(threading.get_ident()) and not gc.isenabled()
+assert frame_of(threading.get_ident()) and not gc.isenabled()
 """
 
 

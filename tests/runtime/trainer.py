@@ -9,9 +9,7 @@ import json
 import os
 import signal
 import sys
-import threading
 import time
-import traceback
 from collections.abc import Callable
 from pathlib import Path
 
@@ -20,7 +18,6 @@ import torch.distributed as dist
 
 import ftkit
 from ftkit.manager import engine_of
-from ftkit.runtime.collectives import Collectives
 from transport import wire
 
 
@@ -75,17 +72,6 @@ def run(train: Callable[[], None]) -> None:
         sys.exit(3)
 
 
-def hang(number: int, frame: object) -> None:
-    """Block the training thread wherever it is, except while it starts an all-reduce.
-
-    `progress_timeout` does not detect a signal handler that blocks there (see docs/operations.md).
-    """
-    if any(found.f_code is Collectives._start.__code__ for found, _ in traceback.walk_stack(frame)):
-        threading.Timer(0.005, os.kill, (os.getpid(), number)).start()
-    else:
-        time.sleep(1e6)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=10**9)
@@ -124,7 +110,7 @@ def main() -> None:
         inner.add_param_group({"params": [torch.nn.Parameter(torch.zeros(1))]})
     doomed: list[int] = []
     signal.signal(signal.SIGUSR2, lambda *_: doomed.append(1))
-    signal.signal(signal.SIGUSR1, hang)
+    signal.signal(signal.SIGUSR1, lambda *_: time.sleep(1e6))
 
     def die(grad: torch.Tensor) -> None:
         if doomed:
