@@ -21,6 +21,8 @@ __all__ = ["run"]
 
 ROUNDS = 100
 SAMPLES, STEPS_PER_EPOCH = 120, 10
+MOMENTS = ("start", "step", "write", "saved")
+"""When a round is killed. On a busy machine, only a round that waits for a checkpoint makes progress."""
 
 
 def attempts(group: Group) -> dict[int, list[int]]:
@@ -35,13 +37,15 @@ def unfinished(job: Job) -> set[str]:
 
 
 def wait_for_moment(job: Job, groups: list[Group], moment: str, rng: random.Random) -> None:
-    """Wait until the replicas are starting, training, or writing a checkpoint."""
+    """Wait until the replicas are starting, training, writing a checkpoint, or have completed one."""
     before, deadline = unfinished(job), time.monotonic() + 120
+    saved = max(job.steps(), default=0)
     delay_s = rng.uniform(0, 0.005 if moment == "write" else 0.15)
     is_reached = {
         "start": lambda: any(group.rows() for group in groups),
         "step": lambda: all(attempts(group) for group in groups),
         "write": lambda: unfinished(job) - before,
+        "saved": lambda: max(job.steps(), default=0) > saved,
     }[moment]
     while not is_reached():
         assert all(group.alive for group in groups), [group.stderr() for group in groups]
@@ -85,7 +89,7 @@ def test_a_job_resumes_after_each_of_100_kills_and_uses_each_sample_once(run: Jo
         return newest
 
     for number in range(ROUNDS):
-        num, moment, before = rng.randint(1, 3), rng.choice(["start", "step", "write"]), unfinished(run)
+        num, moment, before = rng.randint(1, 3), rng.choice(MOMENTS), unfinished(run)
         groups = run.start(num, min_replicas=num, checkpoint_every=rng.randint(1, 3))
         wait_for_moment(run, groups, moment, rng)
         cut_power(run, groups, loses_etcd=number % 2 == 1)
@@ -105,3 +109,4 @@ def test_a_job_resumes_after_each_of_100_kills_and_uses_each_sample_once(run: Jo
         used = [sample for step in range(first, first + STEPS_PER_EPOCH) for sample in history[step]]
         assert sorted(used) == [*range(SAMPLES)]
     assert seen["left a partial checkpoint"] > 0
+    assert saved >= seen["saved"] > 0
