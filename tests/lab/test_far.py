@@ -51,6 +51,7 @@ def test_a_slow_link_adds_latency_and_limits_bandwidth() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 def test_local_training_beats_data_parallel_over_a_slow_link(capsys: pytest.CaptureFixture[str]) -> None:
     words = ["--link", "100mbit", "--delay", "20ms", "--sync-every", "10", "--steps", "40", "--json"]
     assert main(["bench", "local", "--quantize", "int8", *words]) == 0

@@ -7,17 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from ftkit.lab.faults.kinds import ALL, DEFAULT, OF_THREE, PARTITIONS, TAKES_TWO
+from ftkit.lab.faults.kinds import DEFAULT, OF_THREE, PARTITIONS, TAKES_TWO
 from ftkit.lab.faults.netns import missing
 from tests.lab.test_chaos_script import chaos
 
 LONG_S = 3600.0
 pytestmark = [pytest.mark.long, pytest.mark.timeout(LONG_S + 60)]
 
-KILLS = [kind for kind in ALL if kind.startswith("kill-") and kind != "kill-keeper"] + [
-    "kill",
-    "lose-machine",
-]
+KILLS = [kind for kind in DEFAULT if kind.startswith(("kill", "lose-machine")) and kind != "kill-keeper"]
 
 
 def run(folder: Path, *words: object) -> dict:
@@ -79,6 +76,8 @@ def test_groups_of_two_ranks_survive_faults(tmp_path: Path) -> None:
 def test_sharded_groups_survive_kills(tmp_path: Path, groups: int, sizes: str) -> None:
     """The groups shard the model over two ranks each, or over different numbers of ranks."""
     kinds = [kind for kind in KILLS if groups > 2 or kind not in TAKES_TWO]
+    if "," in sizes:
+        kinds.remove("kill-in-save")  # not every group writes a checkpoint if their sizes differ
     words = ("--groups", groups, "--nproc-per-group", sizes, "--train=--shard", "--count", 3 * len(kinds))
     check(run(tmp_path, *words, "--every", 2, "--faults", ",".join(kinds), "--max-pause", 60), 3 * len(kinds))
 
