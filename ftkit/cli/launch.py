@@ -38,9 +38,9 @@ from ftkit.errors import ConfigError
 from ftkit.launcher.embedded import embedded_etcd
 from ftkit.launcher.group import EARLY_RESTARTS
 from ftkit.launcher.guardian import Guardian
-from ftkit.launcher.hearing import Hearing
 from ftkit.launcher.output import Console
 from ftkit.launcher.spec import LaunchSpec, command_line
+from ftkit.launcher.status_pipe import StatusReader
 from ftkit.launcher.supervisor import Supervisor
 
 EXAMPLES = """\
@@ -167,7 +167,7 @@ def run(args: argparse.Namespace) -> int:
     console = Console(sys.stdout, colour=colour, width=width)
     notices = Console(sys.stderr, colour=False, width=width)
     folder = tempfile.mkdtemp(prefix="ftkit-launch-")  # Only the current user can read this folder.
-    with Guardian(folder, environ) as guardian, Hearing(folder) as hearing, contextlib.ExitStack() as stack:
+    with Guardian(folder, environ) as guardian, StatusReader(folder) as pipe, contextlib.ExitStack() as stack:
         if settings.embedded:
             notices.line("ftkit", f"starting an etcd for this run{chosen}")
             url = stack.enter_context(embedded_etcd(folder, lambda text: notices.line("ftkit", text)))
@@ -177,7 +177,7 @@ def run(args: argparse.Namespace) -> int:
         else:
             url = ",".join(settings.etcd)
             environ |= as_variables({name: getattr(settings, name) for name in CONNECTION})
-            hearing.ask_etcd(settings)
+            pipe.probe_etcd(settings)
         look = _status_command(settings, url)
         notices.line("ftkit", f"job {settings.job} on {url}; check its status with: {look}")
         groups = f"{spec.num_groups} replica groups" if spec.num_groups > 1 else "1 replica group"
@@ -186,7 +186,7 @@ def run(args: argparse.Namespace) -> int:
             spec,
             env=environ,
             job=settings.job,
-            hearing=hearing,
+            pipe=pipe,
             console=console,
             notices=notices,
             guardian=guardian,

@@ -29,13 +29,13 @@ from ftkit.config.values import whole, without_secrets
 from ftkit.errors import ConfigError
 from ftkit.etcd.ports import free_port
 from ftkit.launcher.guardian import Guardian
-from ftkit.launcher.hearing import Hearing
-from ftkit.launcher.links import FirstNode, Hello, Meeting, OtherNode
+from ftkit.launcher.links import FirstNode, Hello, OtherNode, Rendezvous
 from ftkit.launcher.node import NodeMachine
 from ftkit.launcher.output import Console
 from ftkit.launcher.placement import Placement, find_placement
 from ftkit.launcher.runner import Runner
 from ftkit.launcher.spec import group_environment, torchrun_variables
+from ftkit.launcher.status_pipe import StatusReader
 
 EXAMPLES = """\
 examples:
@@ -109,22 +109,22 @@ def run(args: argparse.Namespace) -> int:
             "finished; set FTKIT_RUN_ID to a new value for each run"
         )
     folder = tempfile.mkdtemp(prefix="ftkit-run-")  # Only the current user can read this folder.
-    with Guardian(folder, environ) as guardian, Hearing(folder) as hearing, contextlib.ExitStack() as stack:
+    with Guardian(folder, environ) as guardian, StatusReader(folder) as pipe, contextlib.ExitStack() as stack:
         shared = group_environment(environ, name, place.index, settings.expected_replicas)
         shared |= {
-            LAUNCH_NEWS: hearing.path,
+            LAUNCH_NEWS: pipe.path,
             **as_variables({"expected_replicas": settings.expected_replicas}),
         }
         if me.nproc > 1:  # Otherwise each rank starts one thread per core.
             shared.setdefault("OMP_NUM_THREADS", "1")
         links, host, port = None, "127.0.0.1", settings.master_port or free_port()
         if me.nodes > 1:
-            meeting = _meeting(settings, run_id)
-            links = OtherNode(meeting, me) if me.node else FirstNode(meeting)
+            rendezvous = _rendezvous(settings, run_id)
+            links = OtherNode(rendezvous, me) if me.node else FirstNode(rendezvous)
             stack.callback(links.close)
-            host, port = meeting.host, free_port([meeting.port])
+            host, port = rendezvous.host, free_port([rendezvous.port])
         if me.node == 0 and not settings.alone:
-            hearing.ask_etcd(settings)
+            pipe.probe_etcd(settings)
 
         def environment(local_rank: int, port: int) -> dict[str, str]:
             if args.nproc_per_node is None and me.nodes == 1:
@@ -138,7 +138,7 @@ def run(args: argparse.Namespace) -> int:
             name=name,
             machine=NodeMachine(me, port=port, give_up_at=time.monotonic() + settings.quorum_timeout),
             links=links,
-            hearing=hearing,
+            pipe=pipe,
             guardian=guardian,
             say=say,
         ).run()
@@ -177,7 +177,7 @@ def _settings(args: argparse.Namespace, place: Placement, me: Hello) -> Settings
     return settings
 
 
-def _meeting(settings: Settings, run_id: str) -> Meeting:
+def _rendezvous(settings: Settings, run_id: str) -> Rendezvous:
     """Return the address and key with which the group's nodes connect to node 0, or raise ConfigError."""
     if settings.master_addr is None:
         raise ConfigError(
@@ -187,4 +187,4 @@ def _meeting(settings: Settings, run_id: str) -> Meeting:
     # Groups whose first nodes share a host need different ports, and must never join each other.
     group = f"{settings.job}\n{run_id}\n{settings.replica_id}\n".encode()
     port = settings.master_port or _PORTS[zlib.crc32(group) % len(_PORTS)]
-    return Meeting(settings.master_addr, port, group + (settings.token or "").encode())
+    return Rendezvous(settings.master_addr, port, group + (settings.token or "").encode())

@@ -85,12 +85,12 @@ def run(args: argparse.Namespace) -> int:
                 end.daemon = True
                 end.start()
             away = False
-            while (news := inbox.get()) is not None:
-                if isinstance(news, Exception):  # Report each outage only once.
-                    moments = [] if away else [Moment(event="trouble", text=f"etcd: {news}; trying again")]
+            while (item := inbox.get()) is not None:
+                if isinstance(item, Exception):  # Report each outage only once.
+                    moments = [] if away else [Moment(event="trouble", text=f"etcd: {item}; trying again")]
                 else:
-                    moments = [Moment(event="recovered", text="etcd answers again")] * away + news
-                away = isinstance(news, Exception)
+                    moments = [Moment(event="recovered", text="etcd answers again")] * away + item
+                away = isinstance(item, Exception)
                 for moment in moments:
                     _print(moment, args.json)
     return 0

@@ -31,6 +31,9 @@ MOVED = {
     "ftkit.chaos.orders": "ftkit.lab.faults.orders",
     "ftkit.chaos.proxy": "ftkit.lab.faults.proxy",
     "ftkit.keeper.embedded": "ftkit.etcd.embedded",
+    "ftkit.keeper.news": "ftkit.keeper.status_pipe",
+    "ftkit.launcher.hearing": "ftkit.launcher.status_pipe",
+    "ftkit.launcher.standing": "ftkit.launcher.status",
 }
 """The current path of each module that has moved."""
 

@@ -14,7 +14,7 @@ from ftkit.core.model import FRESH, Quorum
 from ftkit.core.quorum import View
 from ftkit.etcd.keys import NewestCheckpoint
 from ftkit.keeper.messages import CheckpointReport
-from ftkit.keeper.news import Herald
+from ftkit.keeper.status_pipe import StatusWriter
 
 logger = logging.getLogger(__name__)
 
@@ -23,12 +23,16 @@ class CheckpointStatus:
     """What one keeper knows about the job's checkpoints."""
 
     def __init__(
-        self, settings: Settings, view: View, herald: Herald, publish: Callable[[NewestCheckpoint], None]
+        self,
+        settings: Settings,
+        view: View,
+        status: StatusWriter,
+        publish: Callable[[NewestCheckpoint], None],
     ) -> None:
         self._is_on = settings.checkpoint_dir is not None
         self._job = settings.job
         self._view = view
-        self._herald = herald
+        self._launcher = status
         self._publish = publish
         self.error = ""
         """The error message of this group's last checkpoint. It is empty if that checkpoint has succeeded."""
@@ -43,7 +47,7 @@ class CheckpointStatus:
     def hear(self, report: CheckpointReport) -> None:
         """Handle a rank's report that a checkpoint has succeeded or failed."""
         self.error = report.error
-        self._herald.saved(report.step, report.error, report.failed_step)
+        self._launcher.saved(report.step, report.error, report.failed_step)
         if report.publishes:
             self._publish(NewestCheckpoint(step=report.step, time=report.time))
 
@@ -62,7 +66,7 @@ class CheckpointStatus:
         records that exited replicas have left in etcd.
         """
         if self._is_on:
-            self._herald.saved(None, "")
+            self._launcher.saved(None, "")
         self._starts_over = quorum.newest() <= FRESH and not (self._is_on or self._has_finished)
         if self._starts_over:
             self.trained_before(max((gone.version.step for gone in self._view.departed.values()), default=0))

@@ -31,19 +31,19 @@ from ftkit.keeper.etcd_watcher import ConfigSeen, EtcdWatcher, StalenessDetector
 from ftkit.keeper.etcd_writer import EtcdWriter
 from ftkit.keeper.messages import Remaining, WhoRemains
 
-News = ev.Event | ev.Waiting | Admitted | ConfigSeen | Exception
+Item = ev.Event | ev.Waiting | Admitted | ConfigSeen | Exception
 """An item that another thread passes to `CoreDriver.post`."""
 
 
-def take_together(news: deque[News]) -> list[News]:
+def take_together(inbox: deque[Item]) -> list[Item]:
     """Pop the next item. If the item is an etcd change, also pop the changes that directly follow it.
 
     The state machine processes the whole batch in one call. Without batching, the state machine could not
     keep up in a job with thousands of members.
     """
-    taken = [news.popleft()] if news else []
-    while taken and isinstance(taken[0], ev.Changed) and news and isinstance(news[0], ev.Changed):
-        taken.append(news.popleft())
+    taken = [inbox.popleft()] if inbox else []
+    while taken and isinstance(taken[0], ev.Changed) and inbox and isinstance(inbox[0], ev.Changed):
+        taken.append(inbox.popleft())
     return taken
 
 
@@ -82,7 +82,7 @@ class CoreDriver:
         self._on_admitted = on_admitted
         self._on_error = on_error
         self._core = Member(replica_id, incarnation, policy)
-        self._news: deque[News] = deque()
+        self._inbox: deque[Item] = deque()
         self._tick: asyncio.TimerHandle | None = None
         self._staleness = StalenessDetector(lease_ttl_s)
         self._began = time.monotonic()
@@ -143,27 +143,27 @@ class CoreDriver:
         self._watcher.close()
         self.lease.close()
 
-    def post(self, news: News) -> None:
+    def post(self, item: Item) -> None:
         """Queue an item for in-order handling on the event loop. This method is thread-safe."""
-        self._news.append(news)
+        self._inbox.append(item)
         self._loop.call_soon_threadsafe(self._take_next)
 
     def _take_next(self) -> None:
         self._check_staleness()
         events = []
-        for news in take_together(self._news):
-            if isinstance(news, Exception):
-                self._on_error(news)
-            elif isinstance(news, ev.Waiting):
-                self._on_effect(news)
-            elif isinstance(news, ConfigSeen):
+        for item in take_together(self._inbox):
+            if isinstance(item, Exception):
+                self._on_error(item)
+            elif isinstance(item, ev.Waiting):
+                self._on_effect(item)
+            elif isinstance(item, ConfigSeen):
                 # I8: restore a config that etcd has lost, or adopt the secret of a group that wrote it first.
                 if self._admitted is not None:
                     self._ask_admission()
-            elif isinstance(news, Admitted):
-                self._join(news)
-            elif not (isinstance(news, ev.Silence) and self._staleness.stale):
-                events.append(news)
+            elif isinstance(item, Admitted):
+                self._join(item)
+            elif not (isinstance(item, ev.Silence) and self._staleness.stale):
+                events.append(item)
         if events:
             self._work(*events)
 

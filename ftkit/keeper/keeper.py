@@ -35,7 +35,6 @@ from ftkit.keeper.goodput_key import GoodputKey
 from ftkit.keeper.hangs import HangMonitor
 from ftkit.keeper.job_size import JobSize
 from ftkit.keeper.liveness import LivenessMonitor
-from ftkit.keeper.news import Herald
 from ftkit.keeper.processes import pid_space
 from ftkit.keeper.progress import ProgressReader, RankProgress, StepPhase
 from ftkit.keeper.rank_connections import listen_for_ranks, tell
@@ -49,9 +48,10 @@ from ftkit.keeper.stats import (
     StepTimes,
     derive,
     describe_behind,
-    transfer_news,
     transfer_of,
+    transfer_stage,
 )
+from ftkit.keeper.status_pipe import StatusWriter
 from transport.net import Peer
 
 logger = logging.getLogger(__name__)
@@ -115,14 +115,14 @@ class Keeper:
         """The latest reason that the state machine gave for why no quorum has formed yet."""
         self._last_error = ("", 0.0)
         """The last etcd error and its time. The text is cleared when etcd answers again."""
-        self._herald = Herald(*request.launch)
+        self._launcher = StatusWriter(*request.launch)
         self._stats = StatsSchedule(settings.stats_interval)
         self._space = SpaceWarner(etcd)
         self._times = StepTimes()
         self._goodput = GoodputKey(etcd, self._keys)
         self._stall = StallClock(settings.timeout)
         self._hangs = HangMonitor(settings)
-        self._speaks = False
+        self._is_first = False
         """Whether this replica group is the first member of the current quorum, and so reports for the job.
 
         The first member publishes its metrics right after the quorum's first step, without waiting for the
@@ -159,7 +159,7 @@ class Keeper:
             give_up=self._on_unreachable,
         )
         self._checkpoints = CheckpointStatus(
-            settings, self._core.seen, self._herald, self._core.writer.submit
+            settings, self._core.seen, self._launcher, self._core.writer.submit
         )
         self._size = JobSize(etcd, self._keys, self._name, self._core.lease)
         self._stacks = StackRequests(etcd, self._keys, self._name, settings.group_world_size)
@@ -239,7 +239,7 @@ class Keeper:
             self._is_member = True
             self._welcome()
         elif isinstance(event, ev.Entered) and event.version is not None:
-            self._herald.trains(event.version.step)
+            self._launcher.training(event.version.step)
             self._reach.trains()
         elif isinstance(event, ev.Listed) and event.section == "members":
             self._loop.call_soon(self._check_reach)
@@ -252,12 +252,12 @@ class Keeper:
             self._reach.offered(effect)
             if self._totals() is None:
                 self._goodput.read(lambda totals: self._soon(self._tell_stored, totals))
-            self._speaks = effect.quorum.seats[0].replica_id == self._name
-            self._herald.formed(effect.quorum.id, tuple(s.replica_id for s in effect.quorum.seats))
+            self._is_first = effect.quorum.seats[0].replica_id == self._name
+            self._launcher.quorum_formed(effect.quorum.id, tuple(s.replica_id for s in effect.quorum.seats))
             self._checkpoints.offered(effect.quorum)
         elif isinstance(effect, ev.Waiting):
             self._waiting = effect.reason
-            self._herald.waits(effect.reason)
+            self._launcher.waiting(effect.reason)
         elif isinstance(effect, ev.Leave):
             self._told_to_leave = effect.what
             if effect.what == "evict":
@@ -276,7 +276,7 @@ class Keeper:
             return
         self._ranks[hello.rank] = peer
         self._size.keep(hello.planned_replicas)
-        self._herald.unit = "round" if hello.trains_locally else "step"
+        self._launcher.unit = "round" if hello.trains_locally else "step"
         if self._is_local(hello) and not self._liveness.reports(hello.rank):
             self._liveness.add(hello.rank, hello.pid)
         if self._group.complete:
@@ -424,7 +424,7 @@ class Keeper:
             tell(peer, message)
 
     def _tell_waiting(self, reason: str) -> None:
-        self._herald.waits(reason)
+        self._launcher.waiting(reason)
         self._tell_all(ev.Waiting(reason=reason))
 
     def _heartbeat(self) -> None:
@@ -436,7 +436,7 @@ class Keeper:
         self._check_reach()
         self._size.refresh()
         self._publish()
-        if self._speaks:
+        if self._is_first:
             self._space.check()
         for rank, peer in self._ranks.items():
             if rank not in self._stopped:  # A suspended rank does not read its connection.
@@ -454,21 +454,20 @@ class Keeper:
             return
         # The metrics were deleted with the previous lease, so a new lease triggers a publication.
         lease = self._core.lease.id
-        news = (first.version.epoch if self._speaks else 0, bool(self._stopped), lease)
+        urgent = (first.version.epoch if self._is_first else 0, bool(self._stopped), lease)
         stalled_s, hang = self._stall.read(first, now), self._hangs.describe() if self._hangs.hangs else ""
         section = (
             first.section_name if now - first.since >= HEARTBEAT_S else ""
         )  # Short ones are not worth a write.
-        self._stats.resize(self._core.num_members, is_first=self._speaks)
+        self._stats.resize(self._core.num_members, is_first=self._is_first)
         is_straggler = self._times.latest is not None and self._times.latest.straggler is not None
-        totals = self._totals() if self._speaks else None
+        totals = self._totals() if self._is_first else None
         # While the group waits for a quorum, the stored totals must include its last step.
         routine = (bool(stalled_s), section, is_straggler, totals and first.phase is StepPhase.WAITING)
         ranks = [self._read_progress(rank) for rank in range(self._settings.group_world_size)]
         transfer = transfer_of(ranks)
-        last = self._stats.due(
-            first, (*news, transfer_news(*transfer), bool(hang), bool(self._checkpoints.error)), routine, now
-        )
+        problems = bool(hang), bool(self._checkpoints.error)
+        last = self._stats.due(first, (*urgent, transfer_stage(*transfer), *problems), routine, now)
         if last is not None:
             behind = describe_behind(ranks, self._stopped, now)
             stats = self._times.add_to(derive(self._name, self._incarnation, *last, first, behind), now)
@@ -493,7 +492,7 @@ class Keeper:
         totals, goodbye = self._totals(), self._group.goodbye()
         if totals is not None and goodbye is not None and goodbye.finished:
             return msgspec.structs.replace(totals, end="finished")
-        if totals is None or not self._speaks:
+        if totals is None or not self._is_first:
             return None
         return msgspec.structs.replace(totals, end="left") if self._core.leaves else totals
 
@@ -603,7 +602,7 @@ class Keeper:
         finished = isinstance(event, ev.Goodbye) and event.finished
         # The ranks answer `finished` like a request, and they do not answer a request between two quorums.
         asked = self._told_to_leave != "finished" if self._told_to_leave else self._core.leaves
-        self._herald.ends(event.version.step, finished=finished, asked=asked, totals=self._totals())
+        self._launcher.exiting(event.version.step, finished=finished, asked=asked, totals=self._totals())
         self._loop.call_later(self._settings.takeover_after, self._give_up)
         self._core.feed_now(event)
 
@@ -621,7 +620,7 @@ class Keeper:
             raise error  # This is a bug in ftkit, so treat it as a crash.
         name = next(kind.__name__ for kind in type(error).__mro__ if hasattr(errors, kind.__name__))
         logger.warning("%s cannot take part in the job: %s", self._name, error)
-        self._herald.waits("")  # Notify the launcher that the group is no longer waiting.
+        self._launcher.waiting("")  # Notify the launcher that the group is no longer waiting.
         theirs = error.user_data if isinstance(error, errors.Overtaken) else {}
         self._tell_all(msg.Refused(error=name, message=str(error), user_data=theirs))
         self._is_ending = True

@@ -35,7 +35,7 @@ class StartRequest:
     parent: int
     """The pid of the trainer that started the keeper."""
     launch: tuple[str, str] = ("", "")
-    """Where to send status messages for `ftkit launch` (see `news.py`).
+    """Where to send status messages for `ftkit launch` (see `status_pipe.py`).
 
     The first item is the path of the launcher's pipe. The second is the launcher's name for this group.
     """

@@ -107,7 +107,7 @@ def transfer_of(ranks: Sequence[RankProgress | None]) -> tuple[int, int]:
     return sum(p.transfer_done for p in known), sum(p.transfer_total for p in known)
 
 
-def transfer_news(done: int, total: int) -> int:
+def transfer_stage(done: int, total: int) -> int:
     """Return the progress of a state transfer in units of 5 %, or -1 if there is no transfer.
 
     The metrics are published whenever this value changes.
@@ -178,7 +178,7 @@ class StatsSchedule:
         self._base_s = self._interval_s = interval_s
         self._before, self._at = RankProgress(), time.monotonic()
         self._follows_up = False
-        self._news: object = None
+        self._urgent: object = None
         self._routine: object = None
         self._credit = float(ROUTINE_BURST)
         """How many more minor changes may be published immediately, without waiting for the interval."""
@@ -192,7 +192,7 @@ class StatsSchedule:
         self._interval_s = self._base_s * (1.0 if is_first else max(1.0, (num_groups - 1) / SHARED_WRITES))
 
     def due(
-        self, progress: RankProgress, news: object, routine: object, now: float
+        self, progress: RankProgress, urgent: object, routine: object, now: float
     ) -> tuple[RankProgress, float] | None:
         """Decide whether to publish the metrics now, and return None if it is too early.
 
@@ -201,22 +201,22 @@ class StatsSchedule:
 
         Each of these conditions makes the metrics due at once:
 
-        * `news` differs from its value at the previous publication. It must change only with a fault or a
+        * `urgent` differs from its value at the previous publication. It must change only with a fault or a
           membership change.
         * The rank has copied training state from a peer.
         * The rank has committed its first step.
         * `routine` differs from its value at the previous publication. It may change in every step, so after
           `ROUTINE_BURST` changes in a row, it causes only one publication per interval.
         """
-        news, passed_s = (news, progress.bytes_healed, progress.committed > 0), now - self._at
+        urgent, passed_s = (urgent, progress.bytes_healed, progress.committed > 0), now - self._at
         credit = min(ROUTINE_BURST, self._credit + passed_s / self._interval_s)
-        is_news = news != self._news
+        is_urgent = urgent != self._urgent
         wait_s = min(self._interval_s, FOLLOW_UP_S) if self._follows_up else self._interval_s
-        if not is_news and passed_s < wait_s:
+        if not is_urgent and passed_s < wait_s:
             if routine == self._routine or credit < 1:
                 return None
             credit -= 1
         last = self._before, passed_s
-        self._news, self._routine, self._before, self._at = news, routine, progress, now
-        self._credit, self._follows_up = credit, is_news
+        self._urgent, self._routine, self._before, self._at = urgent, routine, progress, now
+        self._credit, self._follows_up = credit, is_urgent
         return last

@@ -15,7 +15,7 @@ from ftkit.etcd.ports import is_free
 if TYPE_CHECKING:
     from ftkit.etcd.embedded import EtcdServer
 
-_LOOK_S = 0.5
+_POLL_S = 0.5
 _LONGEST_S = 60.0
 """The maximum number of seconds between two attempts to restart etcd."""
 
@@ -44,7 +44,7 @@ def embedded_etcd(folder: str, say: Callable[[str], None]) -> Iterator[str]:
         server = EtcdServer(data_dir=Path(folder, "data"))
     over = threading.Event()
     with server:
-        thread = threading.Thread(target=_look_after, args=(server, over, say), daemon=True)
+        thread = threading.Thread(target=_restart_on_exit, args=(server, over, say), daemon=True)
         thread.start()
         try:
             yield server.url
@@ -53,16 +53,16 @@ def embedded_etcd(folder: str, say: Callable[[str], None]) -> Iterator[str]:
             thread.join()
 
 
-def _look_after(server: EtcdServer, over: threading.Event, say: Callable[[str], None]) -> None:
-    wait_s, has_died = _LOOK_S, False
+def _restart_on_exit(server: EtcdServer, over: threading.Event, say: Callable[[str], None]) -> None:
+    wait_s, has_died = _POLL_S, False
     while not over.wait(wait_s):
         if server.process is None or server.process.poll() is None:
-            wait_s, has_died = _LOOK_S, False
+            wait_s, has_died = _POLL_S, False
         elif not has_died:
             # Wait one more interval: the launch may be killing its processes because it is exiting.
             has_died = True
         else:
-            if wait_s == _LOOK_S:
+            if wait_s == _POLL_S:
                 # A server killed by a signal logs no reason.
                 why = f" ({server.last_words()})" if server.process.returncode > 0 else ""
                 say(f"the etcd of this run has died{why}: starting it again, with its data")

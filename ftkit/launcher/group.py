@@ -41,7 +41,7 @@ class Phase(Enum):
     OVER = auto()
 
 
-class Act(Enum):
+class Action(Enum):
     """An action that the supervisor applies to the group's ranks."""
 
     SPAWN = auto()
@@ -51,7 +51,7 @@ class Act(Enum):
     KILL = auto()
 
 
-Effect: TypeAlias = "Act | str"
+Effect: TypeAlias = "Action | str"
 """An action for the supervisor, or a message for the user."""
 
 
@@ -74,7 +74,7 @@ class GroupMachine:
         self.phase = Phase.WAITING
         self.exit_code: int | None = None
         """The final exit code, set when the phase is OVER. As in a shell, signal n gives 128 + n."""
-        self.places = [*range(spec.num_ranks)]
+        self.kept_ranks = [*range(spec.num_ranks)]
         """The original rank numbers of the processes that the group still runs.
 
         The launcher can drop a rank when the group keeps failing. For example, `[0, 1, 3]` means that the
@@ -105,10 +105,10 @@ class GroupMachine:
         self.due = None
         if self.phase is Phase.WAITING:
             self.phase, self._started, self._failure = Phase.RUNNING, now, None
-            self._alive = set(range(len(self.places)))
-            return [Act.SPAWN]
+            self._alive = set(range(len(self.kept_ranks)))
+            return [Action.SPAWN]
         left = ", ".join(map(str, sorted(self._alive)))
-        return [f"{self.name}: grace period over, killing rank {left}", Act.KILL]
+        return [f"{self.name}: grace period over, killing rank {left}", Action.KILL]
 
     def stop(self, now: float, *, at_once: bool = False) -> list[Effect]:
         """Stop the group permanently, either immediately or after its grace period."""
@@ -120,11 +120,11 @@ class GroupMachine:
             return self._over(self._code, "not restarted, because the launcher is stopping")
         if at_once:
             self.phase, self.due = Phase.ENDING, None
-            return [Act.KILL]
+            return [Action.KILL]
         if self.phase is Phase.ENDING:  # SIGTERM was already sent. Keep the existing deadline.
             return []
         self.phase, self.due = Phase.ENDING, now + self._spec.grace_s
-        return [Act.TERMINATE]
+        return [Action.TERMINATE]
 
     def rank_exited(self, rank: int, code: int, now: float) -> list[Effect]:
         """Record that a rank has exited. `code` is negative if a signal killed the rank."""
@@ -135,7 +135,7 @@ class GroupMachine:
             if self._alive and self.phase is Phase.RUNNING:
                 self.phase, self.due = Phase.ENDING, now + min(RANKS_GRACE_S, self._spec.grace_s)
                 text = f"{self.name}: rank {rank} failed ({describe(code)}), stopping the other ranks"
-                effects = [text, Act.TERMINATE]
+                effects = [text, Action.TERMINATE]
         return effects if self._alive else effects + self._all_gone(now)
 
     @property
@@ -182,9 +182,9 @@ class GroupMachine:
         limit = "" if most < 0 else f" of {most}"
         digits = 2 if delay_s < 0.05 else 1
         text = f"{self.name}: {ended}; restart {restarts}{limit} in {delay_s:.{digits}f} s"
-        if restarts > 1 and len(self.places) > spec.least_ranks and self._failure is not None:
-            lost = self.places.pop(self._failure[0])
-            text += f" without rank {lost}, with {len(self.places)} left"
+        if restarts > 1 and len(self.kept_ranks) > spec.least_ranks and self._failure is not None:
+            lost = self.kept_ranks.pop(self._failure[0])
+            text += f" without rank {lost}, with {len(self.kept_ranks)} left"
         return [text]
 
     def _over(self, code: int, text: str) -> list[Effect]:

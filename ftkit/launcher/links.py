@@ -24,7 +24,7 @@ from ftkit.launcher.outcome import Outcome
 from transport import net
 
 _CONNECT_S = 3.0
-_AGAIN_S = 0.5
+_RETRY_S = 0.5
 _LOST_S = 30
 """The seconds after which a node that does not answer counts as lost."""
 
@@ -75,7 +75,7 @@ _DECODER: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message)
 
 
 @dataclass(frozen=True)
-class Meeting:
+class Rendezvous:
     """The address of a replica group's node 0, and the key with which the other nodes connect to it.
 
     `key` authenticates the connection. Each replica group has a different key.
@@ -89,9 +89,9 @@ class Meeting:
 class FirstNode:
     """Node 0's connections to the other nodes."""
 
-    trouble = ""
+    last_error = ""
 
-    def __init__(self, meeting: Meeting) -> None:
+    def __init__(self, rendezvous: Rendezvous) -> None:
         """Start listening, or raise FtkitError."""
         self._nodes: dict[net.Peer, int] = {}
         self._received: list[tuple[int, Message]] = []
@@ -102,12 +102,12 @@ class FirstNode:
         """
         # A host's own name often resolves to a loopback address there, so listen on all addresses.
         everywhere = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
-        host = meeting.host if is_loopback(meeting.host) else everywhere
+        host = rendezvous.host if is_loopback(rendezvous.host) else everywhere
         try:
             self._server = net.Server(
-                meeting.key,
+                rendezvous.key,
                 host,
-                meeting.port,
+                rendezvous.port,
                 joined=self._joined,
                 heard=self._heard,
                 left=self._left,
@@ -115,7 +115,7 @@ class FirstNode:
             )
         except OSError as error:
             raise FtkitError(
-                f"node 0 cannot listen on port {meeting.port} for the other nodes of its group "
+                f"node 0 cannot listen on port {rendezvous.port} for the other nodes of its group "
                 f"({error.strerror}); choose another port with --master-port"
             ) from None
 
@@ -152,13 +152,13 @@ class FirstNode:
 class OtherNode:
     """The connection to node 0, as used by each of the other nodes."""
 
-    def __init__(self, meeting: Meeting, hello: Hello) -> None:
-        self._meeting = meeting
+    def __init__(self, rendezvous: Rendezvous, hello: Hello) -> None:
+        self._rendezvous = rendezvous
         self._hello = msgspec.json.encode(hello)
         self._connection: net.Connection | None = None
         self.is_open = True
         """Whether this node should try to connect to node 0 when it has no connection."""
-        self.trouble = ""
+        self.last_error = ""
         """Why the last attempt to connect has failed."""
 
     def poll(self, timeout_s: float) -> list[tuple[int, Message]]:
@@ -168,20 +168,20 @@ class OtherNode:
                 if not self.is_open:
                     time.sleep(timeout_s)
                     return []
-                at, deadline = self._meeting, time.monotonic() + _CONNECT_S
+                at, deadline = self._rendezvous, time.monotonic() + _CONNECT_S
                 self._connection = net.connect(
                     at.host, at.port, at.key, deadline=deadline, hello=self._hello, lost_s=_LOST_S
                 )
-                self.trouble = ""
+                self.last_error = ""
             return [(0, _DECODER.decode(self._connection.recv(time.monotonic() + timeout_s)))]
         except (OSError, msgspec.DecodeError) as error:
             if self._connection is not None and isinstance(error, TimeoutError) and error.errno is None:
                 return []  # No message has arrived. A timeout of the connection itself has an errno.
-            was_connected, self.trouble = self._connection is not None, str(error)
+            was_connected, self.last_error = self._connection is not None, str(error)
             if isinstance(error, net.Refused):
-                self.trouble = "it has a different job name, run id, replica id or token"
+                self.last_error = "it has a different job name, run id, replica id or token"
             self.close()
-            time.sleep(_AGAIN_S if self.is_open else 0.0)
+            time.sleep(_RETRY_S if self.is_open else 0.0)
             return [(0, Lost(str(error)))] if was_connected else []
 
     def send(self, message: Message) -> None:

@@ -15,14 +15,14 @@ import math
 from typing import TypeAlias
 
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT
-from ftkit.launcher.group import RANKS_GRACE_S, Act, Phase, describe
+from ftkit.launcher.group import RANKS_GRACE_S, Action, Phase, describe
 from ftkit.launcher.links import Hello, Lost, Message, Report, Start
 from ftkit.launcher.outcome import Outcome
 
-Effect: TypeAlias = "Act | Start | Report | str"
+Effect: TypeAlias = "Action | Start | Report | str"
 """Something that the state machine asks its caller to do.
 
-An `Act` starts or stops this node's ranks. A `Start` or `Report` must be sent to the connected nodes. A
+An `Action` starts or stops this node's ranks. A `Start` or `Report` must be sent to the connected nodes. A
 string must be shown to the user.
 """
 LAST_REPORT_S = 30.0
@@ -77,9 +77,9 @@ class NodeMachine:
         self._due = math.inf
         if self.phase is Phase.WAITING:
             cause = "not all nodes of the group have started within quorum_timeout"
-            return self._learn(Outcome(code=1, cause=cause), now)
+            return self._propagate(Outcome(code=1, cause=cause), now)
         ranks = ", ".join(map(str, sorted(self._alive)))
-        return [f"grace period over, killing rank {ranks}", Act.KILL] if ranks else []
+        return [f"grace period over, killing rank {ranks}", Action.KILL] if ranks else []
 
     def stop(self, now: float) -> list[Effect]:
         """Handle a stop signal: ask the ranks on all nodes to leave the job.
@@ -88,7 +88,7 @@ class NodeMachine:
         ranks have not started yet, only this node exits.
         """
         if self.phase is not Phase.WAITING:
-            return self._learn(Outcome(asked=True), now)
+            return self._propagate(Outcome(asked=True), now)
         self.note(Outcome(asked=True))
         self.phase = Phase.OVER  # The other nodes keep waiting, for the replacement of this node.
         return []
@@ -103,9 +103,9 @@ class NodeMachine:
         if code == 0:
             return []
         cause = f"rank {rank} failed ({describe(code)})"
-        return self._learn(Outcome(code=code if code > 0 else 128 - code, cause=cause), now)
+        return self._propagate(Outcome(code=code if code > 0 else 128 - code, cause=cause), now)
 
-    def hear(self, node: int, message: Message, now: float) -> list[Effect]:
+    def receive(self, node: int, message: Message, now: float) -> list[Effect]:
         """Handle a message from another node."""
         if self.phase is Phase.OVER:
             return []
@@ -115,7 +115,7 @@ class NodeMachine:
                 return []
             shapes = [f"--nnodes {one.nodes} --nproc-per-node {one.nproc}" for one in (message, self.me)]
             cause = f"node {node} has {shapes[0]}, but node 0 has {shapes[1]}"
-            return self._learn(Outcome(code=FINAL_EXIT, cause=cause), now)
+            return self._propagate(Outcome(code=FINAL_EXIT, cause=cause), now)
         if isinstance(message, Start):
             if self.me.node == 0 or self.phase is not Phase.WAITING:
                 return []
@@ -125,20 +125,20 @@ class NodeMachine:
             was_needed = node in self._others and self.phase is not Phase.WAITING
             self._others.discard(node)
             cause = f"the connection to node {node} was lost ({message.why})"
-            return self._learn(Outcome(code=1, cause=cause), now) if was_needed else []
+            return self._propagate(Outcome(code=1, cause=cause), now) if was_needed else []
         if message.is_last:
             self._others.discard(node)
             if node == 0:  # Node 0's outcome includes this node's, and is the same for all nodes.
                 self.outcome, self.phase = message.outcome, Phase.OVER
                 return []
-        return self._learn(message.outcome, now)
+        return self._propagate(message.outcome, now)
 
     def _start(self) -> list[Effect]:
         first = self.me.node * self.me.nproc
         self.phase, self._due, self._alive = Phase.RUNNING, math.inf, {*range(first, first + self.me.nproc)}
-        return [Act.SPAWN]
+        return [Action.SPAWN]
 
-    def _learn(self, outcome: Outcome, now: float) -> list[Effect]:
+    def _propagate(self, outcome: Outcome, now: float) -> list[Effect]:
         """Merge a failure or a stop request into `self.outcome`, and return the resulting actions.
 
         If the information is new, the connected nodes are told and this node's ranks are asked to stop.
@@ -158,7 +158,7 @@ class NodeMachine:
         if self._alive and self.phase is Phase.RUNNING:  # A second SIGTERM would end a rank in mid-step.
             self.phase = Phase.ENDING
             failed = outcome.cause and f"{outcome.cause}, stopping the other ranks"
-            effects += [failed or "asking the ranks to leave at their next step boundary", Act.TERMINATE]
+            effects += [failed or "asking the ranks to leave at their next step boundary", Action.TERMINATE]
         return effects
 
     def _finish(self) -> list[Effect]:

@@ -45,7 +45,9 @@ class Console:
             self._out.flush()
 
 
-def pass_on(output: IO[str], console: Console, label: str, index: int, log: Path | None = None) -> None:
+def forward_output(
+    output: IO[str], console: Console, label: str, index: int, log: Path | None = None
+) -> None:
     """Copy one rank's output line by line to the console and the optional log file, until end-of-file.
 
     Open `output` with universal newlines, because progress bars end their lines with a carriage return.

@@ -12,7 +12,7 @@ import subprocess
 import time
 from collections.abc import Container, Iterator, Mapping, Sequence
 
-LOOK_S = 0.05
+POLL_S = 0.05
 """The polling interval of a launcher's main loop, in seconds."""
 SAME_S = 1.0
 """Stop signals that arrive within this many seconds count as one signal.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftkit.keeper.news import Saved
+from ftkit.keeper.status_pipe import Saved
 
 
 class Saving:
@@ -14,14 +14,14 @@ class Saving:
         self._error = ""
         self._failed_step: int | None = None
 
-    def hear(self, news: Saved) -> None:
+    def receive(self, message: Saved) -> None:
         """Record a replica group's report that a checkpoint was saved or could not be saved."""
         self._is_on = True
-        if news.error:
-            self._error, self._failed_step = news.error, news.failed_step
-        elif news.step is not None:
-            self._step = news.step
-            if news.step >= (self._failed_step or 0):
+        if message.error:
+            self._error, self._failed_step = message.error, message.failed_step
+        elif message.step is not None:
+            self._step = message.step
+            if message.step >= (self._failed_step or 0):
                 self._error, self._failed_step = "", None
 
     def has_failed(self, step: int) -> bool:

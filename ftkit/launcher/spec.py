@@ -153,17 +153,17 @@ def rank_environment(
     index: int,
     rank: int,
     port: int,
-    places: Sequence[int],
+    kept_ranks: Sequence[int],
 ) -> dict[str, str]:
     """Return the environment variables for one training process.
 
     `index` selects the replica group, and `rank` selects the process within the group. `port` is the group's
     rendezvous port.
 
-    `places` holds the original rank numbers of the processes that the group still runs. For example, `[0, 1,
-    3]` means that rank 2 was dropped after failures.
+    `kept_ranks` holds the original rank numbers of the processes that the group still runs. For example,
+    `[0, 1, 3]` means that rank 2 was dropped after failures.
     """
-    count = len(places)
+    count = len(kept_ranks)
     env = group_environment(base, spec.replica_ids()[index], spec.first_index + index, spec.num_groups)
     if spec.nproc is not None:
         env |= torchrun_variables(rank, count, "127.0.0.1", port)
@@ -173,7 +173,7 @@ def rank_environment(
         devices = _devices(spec, base, index)
         # Skip the GPU of a dropped rank, because it may be broken.
         if count < spec.num_ranks <= len(devices):
-            devices = [devices[place] for place in places]
+            devices = [devices[place] for place in kept_ranks]
         env["CUDA_VISIBLE_DEVICES"] = ",".join(devices)
     return env
 

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from ftkit.keeper.spawn import spawn_ahead
 
-USUAL = ("torch", "torch._dynamo", "ftkit.manager", "ftkit.algorithms.ddp", "ftkit.algorithms.optimizer")
+PRELOADED = ("torch", "torch._dynamo", "ftkit.manager", "ftkit.algorithms.ddp", "ftkit.algorithms.optimizer")
 """The modules that are always imported before the process waits for the launcher.
 
 The list includes `torch._dynamo`, because torch would otherwise import it when the script creates its first
@@ -33,7 +33,7 @@ def main() -> None:
     modules, *sys.argv = sys.argv[1:]
     is_module = sys.argv[0] == "-m"
     sys.path[0] = str(Path.cwd() if is_module else Path(sys.argv[0]).resolve().parent)
-    for name in (*USUAL, *filter(None, modules.split(","))):
+    for name in (*PRELOADED, *filter(None, modules.split(","))):
         importlib.import_module(name)
         if sys.modules["torch"].cuda.is_initialized():
             sys.exit(

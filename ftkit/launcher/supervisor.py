@@ -18,16 +18,16 @@ from ftkit.config import LAUNCH_NEWS
 from ftkit.config.run import LAUNCH_TIME
 from ftkit.errors import FINAL_EXIT
 from ftkit.etcd.ports import free_port
-from ftkit.launcher.group import Act, Effect, GroupMachine, Phase
+from ftkit.launcher.group import Action, Effect, GroupMachine, Phase
 from ftkit.launcher.guardian import Guardian
-from ftkit.launcher.hearing import Hearing
-from ftkit.launcher.output import Console, pass_on
-from ftkit.launcher.processes import LOOK_S, NOT_STARTED, exited, kill, start_rank, stop_signals, terminate
+from ftkit.launcher.output import Console, forward_output
+from ftkit.launcher.processes import NOT_STARTED, POLL_S, exited, kill, start_rank, stop_signals, terminate
 from ftkit.launcher.spec import LaunchSpec, rank_environment
 from ftkit.launcher.standby import Standbys
-from ftkit.launcher.standing import Standing
+from ftkit.launcher.status import StatusTracker
+from ftkit.launcher.status_pipe import StatusReader
 
-_LAST_WORDS_S = 0.05
+_LAST_OUTPUT_S = 0.05
 """How many seconds to wait for the last output of a rank before reporting its exit.
 
 The launcher cannot simply wait until the output pipe closes. The rank's helper process (keeper) may hold the
@@ -53,22 +53,22 @@ class Supervisor:
         *,
         env: Mapping[str, str],
         job: str,
-        hearing: Hearing,
+        pipe: StatusReader,
         console: Console,
         notices: Console,
         guardian: Guardian,
     ) -> None:
         self._spec = spec
-        self._env = {**env, LAUNCH_TIME: str(time.time()), LAUNCH_NEWS: hearing.path}
-        self._hearing = hearing
+        self._env = {**env, LAUNCH_TIME: str(time.time()), LAUNCH_NEWS: pipe.path}
+        self._pipe = pipe
         self._console = console
         self._notices = notices
         self._guardian = guardian
         self._signals: list[signal.Signals] = []
-        """The stop signals received so far. `_heeded` counts the ones that have been handled."""
-        self._heeded = 0
+        """The stop signals received so far. `_num_handled` counts the ones that have been handled."""
+        self._num_handled = 0
         now = time.monotonic()
-        self._standing = Standing(job, spec.replica_ids(), now)
+        self._status = StatusTracker(job, spec.replica_ids(), now)
         self._groups = [
             GroupMachine(spec, index, uniform=random.random, now=now) for index in range(spec.num_groups)
         ]
@@ -95,46 +95,46 @@ class Supervisor:
         with stop_signals(self._signals):
             try:
                 while any(group.phase is not Phase.OVER for group in self._groups):
-                    self._look()
-                    time.sleep(LOOK_S)
+                    self._poll()
+                    time.sleep(POLL_S)
             finally:
                 self._clean_up()
         return self._verdict()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         now = time.monotonic()
-        while self._heeded < len(self._signals):
-            self._heeded += 1
-            self._stop(self._signals[self._heeded - 1].name, now)
+        while self._num_handled < len(self._signals):
+            self._num_handled += 1
+            self._stop(self._signals[self._num_handled - 1].name, now)
         for group in self._groups:
             self._keep_standbys(group)
-            self._carry_out(group, group.tick(now))
+            self._apply(group, group.tick(now))
         self._reap()
-        self._hear()
-        self._say(*self._standing.tick(now))
+        self._read_status()
+        self._say(*self._status.tick(now))
         self._guardian.check()
 
     def _stop(self, name: str, now: float) -> None:
-        if self._heeded == 1:
+        if self._num_handled == 1:
             grace = f"{self._spec.grace_s:g} s"
             self._say(
                 f"{name}: groups have {grace} to leave at a step boundary; repeat the signal to kill them"
             )
-        elif self._heeded == 2:
+        elif self._num_handled == 2:
             self._say(f"{name} again: killing all groups")
         for group in self._groups:
-            self._carry_out(group, group.stop(now, at_once=self._heeded > 1))
+            self._apply(group, group.stop(now, at_once=self._num_handled > 1))
 
-    def _carry_out(self, group: GroupMachine, effects: Iterable[Effect]) -> None:
+    def _apply(self, group: GroupMachine, effects: Iterable[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, str):
                 self._say(effect)
-            elif effect is Act.SPAWN:
+            elif effect is Action.SPAWN:
                 self._spawn(group)
             else:
                 for rank in self._ranks.values():
                     if rank.group is group:
-                        (terminate if effect is Act.TERMINATE else kill)(rank.process)
+                        (terminate if effect is Action.TERMINATE else kill)(rank.process)
         if group.exit_code and group not in self._failed:
             self._failed.append(group)
 
@@ -143,7 +143,7 @@ class Supervisor:
         spec, name, now = self._spec, group.name, time.monotonic()
         if spec.nproc is not None:
             self._ports[group.index] = free_port(self._ports.values())
-        self._standing.started(name, now)
+        self._status.started(name, now)
         environments = self._environments(group)
         released = self._standbys[group].release(environments)
         for number, env in enumerate(environments):
@@ -153,22 +153,26 @@ class Supervisor:
                 self._say(f"{name}: could not start {spec.argv[0]}: {error}")
                 for standby in released.values():
                     kill(standby)
-                for missing in range(number, len(group.places)):
-                    self._carry_out(group, group.rank_exited(missing, NOT_STARTED, now))
+                for missing in range(number, len(group.kept_ranks)):
+                    self._apply(group, group.rank_exited(missing, NOT_STARTED, now))
                 return
             self._ranks[process.pid] = _Rank(group, number, process)
             label = name if spec.num_ranks == 1 else f"{name}/{number}"
             log = None if spec.log_dir is None else spec.log_dir / f"{label.replace('/', '.rank')}.log"
             output = self._outputs[process.pid] = threading.Thread(
-                target=pass_on, args=(process.stdout, self._console, label, group.index, log), daemon=True
+                target=forward_output,
+                args=(process.stdout, self._console, label, group.index, log),
+                daemon=True,
             )
             output.start()
 
     def _environments(self, group: GroupMachine) -> list[dict[str, str]]:
-        port, places = self._ports.get(group.index, 0), group.places
+        port, kept_ranks = self._ports.get(group.index, 0), group.kept_ranks
         return [
-            rank_environment(self._spec, self._env, index=group.index, rank=rank, port=port, places=places)
-            for rank in range(len(places))
+            rank_environment(
+                self._spec, self._env, index=group.index, rank=rank, port=port, kept_ranks=kept_ranks
+            )
+            for rank in range(len(kept_ranks))
         ]
 
     def _keep_standbys(self, group: GroupMachine) -> None:
@@ -176,7 +180,7 @@ class Supervisor:
         messages = standbys.check()
         if group.phase is Phase.OVER:
             standbys.stop()
-        elif standbys.are_due and group.phase is Phase.RUNNING and self._standing.trains(group.name):
+        elif standbys.are_due and group.phase is Phase.RUNNING and self._status.trains(group.name):
             messages += standbys.start(self._environments(group))
         self._say(*(f"{group.name}: {text}" for text in messages))
 
@@ -187,23 +191,23 @@ class Supervisor:
             rank = self._ranks.pop(pid)
             kill(rank.process)  # Kill the processes that the rank left behind.
             code, group = rank.process.wait(), rank.group
-            self._outputs[pid].join(_LAST_WORDS_S)
-            self._hear()
-            group.joined |= self._standing.has_joined(group.name)
-            self._standing.ended(group.name, now)
-            group.was_asked = self._standing.was_asked(group.name)
-            group.has_failed_to_save = self._standing.has_failed_to_save(group.name)
-            self._carry_out(group, group.rank_exited(rank.number, code, now))
-            if code != 0 and self._standing.has_finished(group.name):
+            self._outputs[pid].join(_LAST_OUTPUT_S)
+            self._read_status()
+            group.joined |= self._status.has_joined(group.name)
+            self._status.ended(group.name, now)
+            group.was_asked = self._status.was_asked(group.name)
+            group.has_failed_to_save = self._status.has_failed_to_save(group.name)
+            self._apply(group, group.rank_exited(rank.number, code, now))
+            if code != 0 and self._status.has_finished(group.name):
                 self._failed_after = group.name, code if code > 0 else 128 - code
-            self._trained_well |= group.exit_code == 0 and self._standing.has_trained(group.name)
+            self._trained_well |= group.exit_code == 0 and self._status.has_trained(group.name)
             if group.exit_code == 0 and not self._signals:
-                self._say(*self._standing.finished(group.name))
+                self._say(*self._status.finished(group.name))
 
-    def _hear(self) -> None:
+    def _read_status(self) -> None:
         """Read the new status messages from the replica groups, and print what the user should know."""
-        for news in self._hearing.read():
-            self._say(*self._standing.hear(news, time.monotonic()))
+        for message in self._pipe.read():
+            self._say(*self._status.receive(message, time.monotonic()))
 
     def _clean_up(self) -> None:
         """Kill all remaining processes, regardless of how the loop ended."""
@@ -219,14 +223,14 @@ class Supervisor:
             output.join(1.0)
 
     def _verdict(self) -> int:
-        self._hear()
-        self._say(*self._standing.goodput())
-        is_stopped = bool(self._signals) or self._standing.have_all_left()
+        self._read_status()
+        self._say(*self._status.goodput())
+        is_stopped = bool(self._signals) or self._status.have_all_left()
         if self._signals:
-            self._say(f"stopped by {self._signals[0].name} {self._standing.at_end()}")
+            self._say(f"stopped by {self._signals[0].name} {self._status.at_end()}")
         elif is_stopped:
-            self._say(f"all replica groups have left on request {self._standing.at_end()}")
-        self._say(*self._standing.saved(is_complete=not (is_stopped or self._failed)))
+            self._say(f"all replica groups have left on request {self._status.at_end()}")
+        self._say(*self._status.saved(is_complete=not (is_stopped or self._failed)))
         if not self._failed:
             if self._failed_after and not (self._signals or self._trained_well):
                 name, code = self._failed_after
@@ -235,7 +239,7 @@ class Supervisor:
                     "and no other group has completed the script"
                 )
                 return code
-            if any(self._standing.has_failed_to_save(group.name) for group in self._groups):
+            if any(self._status.has_failed_to_save(group.name) for group in self._groups):
                 code = 1 if is_stopped else FINAL_EXIT  # A scheduler must not restart a finished job.
                 self._say(f"the last checkpoint could not be saved; exiting with code {code}")
                 return code

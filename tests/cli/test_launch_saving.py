@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from ftkit.keeper.news import Ends, Saved, Trains
-from ftkit.launcher.standing import Standing
+from ftkit.keeper.status_pipe import Exiting, Saved, Training
+from ftkit.launcher.status import StatusTracker
 from tests.cli.conftest import Start
 
 
-def stopped_after(*reports: Saved) -> Standing:
-    standing = Standing("job", ["a", "b"], 0.0)
-    for news in (Trains("a", 1), *reports, Ends("a", 30, asked=True), Ends("b", 30, asked=True)):
-        standing.hear(news, 0.0)
-    return standing
+def stopped_after(*reports: Saved) -> StatusTracker:
+    status = StatusTracker("job", ["a", "b"], 0.0)
+    for message in (Training("a", 1), *reports, Exiting("a", 30, asked=True), Exiting("b", 30, asked=True)):
+        status.receive(message, 0.0)
+    return status
 
 
 @pytest.mark.parametrize(
@@ -32,9 +32,9 @@ def stopped_after(*reports: Saved) -> Standing:
     ],
 )
 def test_the_launcher_says_whether_the_last_step_is_saved(reports: list[Saved], expected: str) -> None:
-    standing = stopped_after(*reports)
-    assert standing.have_all_left()
-    (line,) = standing.saved(is_complete=False)
+    status = stopped_after(*reports)
+    assert status.have_all_left()
+    (line,) = status.saved(is_complete=False)
     assert expected in line
 
 
@@ -61,10 +61,10 @@ def test_only_a_last_step_that_no_group_could_save_is_a_failure(
 REPORTS = """
 import os, sys
 from ftkit.config import LAUNCH_NEWS
-from ftkit.keeper.news import Herald
-herald = Herald(os.environ[LAUNCH_NEWS], os.environ["FTKIT_REPLICA_ID"])
-herald.saved(*((3, "") if sys.argv[1] == "saved" else (None, "disk full", 3)))
-herald.ends(3, finished=sys.argv[1] != "left", asked=sys.argv[1] == "left", totals=None)
+from ftkit.keeper.status_pipe import StatusWriter
+writer = StatusWriter(os.environ[LAUNCH_NEWS], os.environ["FTKIT_REPLICA_ID"])
+writer.saved(*((3, "") if sys.argv[1] == "saved" else (None, "disk full", 3)))
+writer.exiting(3, finished=sys.argv[1] != "left", asked=sys.argv[1] == "left", totals=None)
 """
 
 

@@ -12,12 +12,12 @@ from ftkit.keeper.stats import StatsSchedule
 HOUR = 3600
 
 
-def publications(num_groups, *, is_first=False, news=lambda _: 0, routine=lambda _: ""):
+def publications(num_groups, *, is_first=False, urgent=lambda _: 0, routine=lambda _: ""):
     """Return the seconds of an hour in which one group publishes its metrics."""
     schedule, progress = StatsSchedule(10.0), RankProgress()
     schedule.resize(num_groups, is_first=is_first)
     start = float(int(time.monotonic()) + 1)
-    return [s for s in range(HOUR) if schedule.due(progress, news(s), routine(s), start + s)]
+    return [s for s in range(HOUR) if schedule.due(progress, urgent(s), routine(s), start + s)]
 
 
 @pytest.mark.parametrize("num_groups", [8, 64, 1000])
@@ -40,4 +40,4 @@ def test_a_rare_section_is_published_when_it_starts_and_when_it_ends():
 
 
 def test_a_fault_is_published_at_once_however_many_sections_came_before():
-    assert 1001 in publications(1000, news=lambda s: s > 1000, routine=lambda s: s % 2)
+    assert 1001 in publications(1000, urgent=lambda s: s > 1000, routine=lambda s: s % 2)

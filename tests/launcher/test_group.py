@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftkit.launcher.group import Act, Effect, GroupMachine, Phase, restart_delay
+from ftkit.launcher.group import Action, Effect, GroupMachine, Phase, restart_delay
 from ftkit.launcher.spec import LaunchSpec
 
 
@@ -25,25 +25,25 @@ def machine(num_ranks: int = 1, least_ranks: int | None = None, **policy: float)
 
 
 def acts(effects: list[Effect]) -> list[Effect]:
-    return [e for e in effects if isinstance(e, Act)]
+    return [e for e in effects if isinstance(e, Action)]
 
 
 def test_a_group_starts_immediately() -> None:
-    assert machine().tick(0.0) == [Act.SPAWN]
+    assert machine().tick(0.0) == [Action.SPAWN]
 
 
 def test_the_failure_of_a_rank_stops_the_others_and_restarts_the_group() -> None:
     """Each rank holds a shard of the model, so the other ranks cannot continue without it."""
     group = machine(3)
     group.tick(0.0)
-    assert acts(group.rank_exited(1, 5, 1.0)) == [Act.TERMINATE]
+    assert acts(group.rank_exited(1, 5, 1.0)) == [Action.TERMINATE]
     assert acts(group.rank_exited(0, -15, 1.1)) == []
     assert acts(group.tick(2.0)) == []
-    assert acts(group.tick(6.0)) == [Act.KILL], "the grace of the other ranks is over"
+    assert acts(group.tick(6.0)) == [Action.KILL], "the grace of the other ranks is over"
     group.rank_exited(2, -9, 6.1)
     assert group.phase is Phase.WAITING
     assert acts(group.tick(7.0)) == []
-    assert acts(group.tick(7.2)) == [Act.SPAWN]
+    assert acts(group.tick(7.2)) == [Action.SPAWN]
 
 
 def test_a_rank_that_fails_repeatedly_is_dropped() -> None:
@@ -52,9 +52,9 @@ def test_a_rank_that_fails_repeatedly_is_dropped() -> None:
     left = []
     for _ in range(4):
         group.tick(now)
-        left.append([*group.places])
+        left.append([*group.kept_ranks])
         group.rank_exited(1, 1, now + 1)
-        for rank in {*range(len(group.places))} - {1}:
+        for rank in {*range(len(group.kept_ranks))} - {1}:
             group.rank_exited(rank, -15, now + 1)
         now += 100.0
     assert left == [[0, 1, 2], [0, 1, 2], [0, 2], [0, 2]]
@@ -81,9 +81,9 @@ def test_ranks_may_finish_one_after_the_other() -> None:
 def test_stop_allows_one_grace_period_and_then_kills() -> None:
     group = machine()
     group.tick(0.0)
-    assert acts(group.stop(5.0)) == [Act.TERMINATE]
+    assert acts(group.stop(5.0)) == [Action.TERMINATE]
     assert acts(group.stop(14.0)) == [], "asking again does not prolong it"
-    assert acts(group.tick(15.0)) == [Act.KILL]
+    assert acts(group.tick(15.0)) == [Action.KILL]
     group.rank_exited(0, -9, 15.1)
     assert group.exit_code == 137
 
@@ -92,7 +92,7 @@ def test_a_second_stop_kills_at_once() -> None:
     group = machine()
     group.tick(0.0)
     group.stop(5.0)
-    assert acts(group.stop(5.1, at_once=True)) == [Act.KILL]
+    assert acts(group.stop(5.1, at_once=True)) == [Action.KILL]
 
 
 def test_stop_cancels_a_pending_restart() -> None:
@@ -210,7 +210,7 @@ def test_whatever_happens_ranks_are_never_started_twice_and_the_end_is_final(
             "k": lambda: group.stop(now, at_once=True),  # noqa: B023
         }
         for effect in happens[what]():
-            if effect is Act.SPAWN:
+            if effect is Action.SPAWN:
                 assert not alive
                 assert not over
                 alive = {0, 1, 2}

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftkit.launcher.group import RANKS_GRACE_S, Act, Phase
+from ftkit.launcher.group import RANKS_GRACE_S, Action, Phase
 from ftkit.launcher.links import Hello, Lost, Report, Start
 from ftkit.launcher.node import LAST_REPORT_S, NodeMachine
 from ftkit.launcher.outcome import Outcome
@@ -27,7 +27,7 @@ class Group:
 
     def apply(self, node, effects):
         for effect in effects:
-            if isinstance(effect, Act):
+            if isinstance(effect, Action):
                 self.acts[node].append(effect)
             elif isinstance(effect, Start | Report):
                 for wire in (wire for (sender, _), wire in self.wires.items() if sender == node):
@@ -38,7 +38,7 @@ class Group:
 
     def deliver(self, sender, receiver):
         if wire := self.wires[sender, receiver]:
-            self.apply(receiver, self.nodes[receiver].hear(sender, wire.popleft(), self.now))
+            self.apply(receiver, self.nodes[receiver].receive(sender, wire.popleft(), self.now))
         self.apply(receiver, self.nodes[receiver].tick(self.now))
 
     def settle(self):
@@ -74,7 +74,7 @@ def test_a_failure_stops_and_then_kills_the_ranks_of_all_nodes():
     group.settle()
     group.now = RANKS_GRACE_S
     group.settle()
-    assert group.acts == [[Act.SPAWN, Act.TERMINATE, Act.KILL]] * 3
+    assert group.acts == [[Action.SPAWN, Action.TERMINATE, Action.KILL]] * 3
     for rank in range(5):
         group.exit(rank, -signal.SIGKILL)
     group.settle()
@@ -90,7 +90,7 @@ def test_a_group_that_leaves_gets_one_sigterm_and_no_deadline():
     group.exit(3, 75)
     group.now = 1e6
     group.settle()
-    assert group.acts == [[Act.SPAWN, Act.TERMINATE]] * 2
+    assert group.acts == [[Action.SPAWN, Action.TERMINATE]] * 2
 
 
 def test_a_node_that_has_finished_waits_for_the_result_of_the_others():
@@ -100,7 +100,7 @@ def test_a_node_that_has_finished_waits_for_the_result_of_the_others():
         group.exit(rank, 0)
     group.now = 1e6
     group.settle()
-    assert (group.codes(), group.acts) == ([None, None], [[Act.SPAWN]] * 2)
+    assert (group.codes(), group.acts) == ([None, None], [[Action.SPAWN]] * 2)
     group.exit(0, 1)
     group.settle()
     assert group.codes() == [1, 1]
@@ -119,7 +119,7 @@ def test_a_suspended_node_does_not_keep_a_failed_group_from_exiting():
 def test_a_node_may_be_replaced_before_the_start_but_the_wait_is_limited():
     first = NodeMachine(Hello(0, 3, 1), port=1, give_up_at=10)
     for node, message in ((1, Hello(1, 3, 1)), (1, Lost("closed")), (2, Hello(2, 3, 1))):
-        assert first.hear(node, message, 0) + first.tick(0) == []
+        assert first.receive(node, message, 0) + first.tick(0) == []
     assert first.missing() == [1]
     assert first.tick(10) == [Report(first.outcome, is_last=True)]
     assert first.outcome.verdict()[0] == 1
@@ -139,4 +139,4 @@ def test_all_nodes_exit_with_the_same_code_in_any_order_of_events(data, codes):
     assert code is not None
     assert (code == 2) == (2 in codes)
     assert (code == 0) == (not stops and not any(codes))
-    assert all(acts.count(Act.TERMINATE) <= 1 for acts in group.acts)
+    assert all(acts.count(Action.TERMINATE) <= 1 for acts in group.acts)

@@ -8,14 +8,14 @@ import os
 import threading
 from pathlib import Path
 
-from ftkit.launcher.output import Console, pass_on
+from ftkit.launcher.output import Console, forward_output
 from tests.conftest import wait_until
 
 
 def written(data: bytes, log: Path | None = None) -> list[str]:
     out = io.StringIO()
     output = io.TextIOWrapper(io.BytesIO(data), encoding="utf-8", errors="replace")
-    pass_on(output, Console(out, colour=False, width=2), "t0", 0, log)
+    forward_output(output, Console(out, colour=False, width=2), "t0", 0, log)
     return out.getvalue().splitlines()
 
 
@@ -83,7 +83,7 @@ def test_the_log_file_recovers_after_a_write_error(tmp_path: Path) -> None:
     read_end, write_end = os.pipe()
     with open(read_end) as output:
         words = (output, Console(out, colour=False, width=2), "t0", 0, log)
-        thread = threading.Thread(target=pass_on, args=words)
+        thread = threading.Thread(target=forward_output, args=words)
         thread.start()
         with open(write_end, "w", buffering=1) as rank:
             rank.write("one\ntwo\n")

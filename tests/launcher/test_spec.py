@@ -12,7 +12,7 @@ from ftkit.launcher.spec import LaunchSpec, command_line, rank_environment
 
 
 def environment(spec: LaunchSpec, base: dict[str, str], index: int = 0, rank: int = 0) -> dict[str, str]:
-    return rank_environment(spec, base, index=index, rank=rank, port=4711, places=range(spec.num_ranks))
+    return rank_environment(spec, base, index=index, rank=rank, port=4711, kept_ranks=range(spec.num_ranks))
 
 
 def test_a_python_file_runs_in_this_interpreter(tmp_path: Path) -> None:
@@ -65,7 +65,7 @@ def test_an_explicit_single_rank_gets_torchruns_variables() -> None:
 
 def test_the_gpu_of_a_dropped_rank_is_not_used() -> None:
     spec = LaunchSpec(argv=("true",), num_groups=2, nproc=4, min_nproc=2, devices_per_group=4)
-    env = rank_environment(spec, {}, index=1, rank=2, port=1, places=[0, 2, 3])
+    env = rank_environment(spec, {}, index=1, rank=2, port=1, kept_ranks=[0, 2, 3])
     assert (env["RANK"], env["LOCAL_RANK"], env["WORLD_SIZE"]) == ("2", "2", "3")
     assert env["CUDA_VISIBLE_DEVICES"] == "4,6,7"
 

@@ -22,7 +22,7 @@ Several keepers write to the same pipe. Messages above 4,096 bytes could get mix
 """
 
 
-class Waits(msgspec.Struct, frozen=True, tag="waits"):
+class Waiting(msgspec.Struct, frozen=True, tag="waits"):
     """The message that the group is waiting and cannot train."""
 
     group: str
@@ -30,7 +30,7 @@ class Waits(msgspec.Struct, frozen=True, tag="waits"):
     """The reason for the wait. It is empty if the job refused the group, which then no longer waits."""
 
 
-class Formed(msgspec.Struct, frozen=True, tag="formed"):
+class QuorumFormed(msgspec.Struct, frozen=True, tag="formed"):
     """The message that the group is in a new quorum. `epoch` is the quorum's id."""
 
     group: str
@@ -40,7 +40,7 @@ class Formed(msgspec.Struct, frozen=True, tag="formed"):
     """The names of the first few members."""
 
 
-class Trains(msgspec.Struct, frozen=True, tag="trains"):
+class Training(msgspec.Struct, frozen=True, tag="trains"):
     """The message that the group is training again, or for the first time.
 
     It is sent when the group completes its first step after the job's membership has changed.
@@ -52,7 +52,7 @@ class Trains(msgspec.Struct, frozen=True, tag="trains"):
     """The word that is shown for a step. With LocalSGD or DiLoCo, the word is `round`."""
 
 
-class Ends(msgspec.Struct, frozen=True, tag="ends"):
+class Exiting(msgspec.Struct, frozen=True, tag="ends"):
     """The message that the group has exited, gracefully or not, at the given step."""
 
     group: str
@@ -78,16 +78,16 @@ class Saved(msgspec.Struct, frozen=True, tag="saved"):
     """The step whose checkpoint has failed with `error`."""
 
 
-class EtcdAnswers(msgspec.Struct, frozen=True, tag="etcd"):
-    """The result of a check that etcd responds. `trouble` holds the error, or "" if etcd is usable."""
+class EtcdProbe(msgspec.Struct, frozen=True, tag="etcd"):
+    """The result of a check that etcd responds. `error` holds the error, or "" if etcd is usable."""
 
-    trouble: str = ""
-
-
-News: TypeAlias = Waits | Formed | Trains | Ends | Saved | EtcdAnswers
+    error: str = ""
 
 
-class Herald:
+StatusMessage: TypeAlias = Waiting | QuorumFormed | Training | Exiting | Saved | EtcdProbe
+
+
+class StatusWriter:
     """The sender of one replica group's status messages to `ftkit launch`.
 
     Each message carries the launcher's name for the group, so that the launcher knows who sent it.
@@ -100,33 +100,33 @@ class Herald:
         self.unit = "step"
         """The word that the launcher shows for a step: `step`, or `round` with LocalSGD or DiLoCo."""
 
-    def waits(self, why: str) -> None:
+    def waiting(self, why: str) -> None:
         """Report what the group is waiting for."""
-        self.tell(Waits(self._group, why[:_LONGEST]))
+        self.send(Waiting(self._group, why[:_LONGEST]))
 
-    def formed(self, quorum_id: int, members: tuple[str, ...]) -> None:
+    def quorum_formed(self, quorum_id: int, members: tuple[str, ...]) -> None:
         """Report a new quorum and its members."""
-        self.tell(Formed(self._group, quorum_id, len(members), members[:_MOST_NAMES]))
+        self.send(QuorumFormed(self._group, quorum_id, len(members), members[:_MOST_NAMES]))
 
-    def trains(self, step: int) -> None:
+    def training(self, step: int) -> None:
         """Report that the group has committed a step in a new quorum."""
-        self.tell(Trains(self._group, step, self.unit))
+        self.send(Training(self._group, step, self.unit))
 
-    def ends(self, step: int, *, finished: bool, asked: bool, totals: Totals | None) -> None:
+    def exiting(self, step: int, *, finished: bool, asked: bool, totals: Totals | None) -> None:
         """Report that the group is exiting, and its last step."""
-        self.tell(Ends(self._group, max(0, step), finished, asked, totals))
+        self.send(Exiting(self._group, max(0, step), finished, asked, totals))
 
     def saved(self, step: int | None, error: str, failed_step: int | None = None) -> None:
         """Report the step of the newest checkpoint, or why a checkpoint has failed."""
-        self.tell(Saved(self._group, step, error[:_LONGEST], failed_step))
+        self.send(Saved(self._group, step, error[:_LONGEST], failed_step))
 
-    def tell(self, news: News) -> None:
+    def send(self, message: StatusMessage) -> None:
         """Write a message to the pipe. Drop it if the pipe has no reader or is full."""
         if not self._pipe:
             return
         with contextlib.suppress(OSError):
             pipe = os.open(self._pipe, os.O_WRONLY | os.O_NONBLOCK)
             try:
-                os.write(pipe, msgspec.json.encode(news) + b"\n")
+                os.write(pipe, msgspec.json.encode(message) + b"\n")
             finally:
                 os.close(pipe)

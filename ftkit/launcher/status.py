@@ -1,7 +1,7 @@
 """Tell the user when the launched groups begin to train, when they rejoin, and what they wait for.
 
 This module does no I/O. It receives status messages from the groups' keepers (sidecar agents, see
-`ftkit.keeper.news`) and process events, and returns lines for the user. Time is an argument.
+`ftkit.keeper.status_pipe`) and process events, and returns lines for the user. Time is an argument.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from ftkit.core.goodput import Totals, describe
-from ftkit.keeper.news import Ends, EtcdAnswers, Formed, News, Saved, Trains
+from ftkit.keeper.status_pipe import EtcdProbe, Exiting, QuorumFormed, Saved, StatusMessage, Training
 from ftkit.launcher.saving import Saving
 
-PATIENCE_S = 2.0
+REPORT_AFTER_S = 2.0
 """The seconds that a group must have been waiting before the user is told. Most waits are shorter."""
 LEFT_S = 30.0
 """How many seconds a replica group may take to exit after it has left the job on request.
@@ -51,7 +51,7 @@ class _Group:
     step: int | None = None
     """The last known step, or None if the group has never trained."""
     unit: str = "step"
-    end: Ends | None = None
+    end: Exiting | None = None
     """The group's exit message, or None if the group has not sent one since its last start.
 
     Until this message arrives, the field `step` holds the step at which the group began training. The message
@@ -73,7 +73,7 @@ class _Group:
     """
 
 
-class Standing:
+class StatusTracker:
     """A tracker that turns the status messages of the launched replica groups into lines for the user.
 
     For example, it reports that training has begun, or why a group is still waiting.
@@ -137,49 +137,49 @@ class Standing:
         never = not self.has_joined(name)
         return [f"{name}: its script exited without joining job {self._job}"] if never else []
 
-    def hear(self, news: News, now: float) -> list[str]:
+    def receive(self, message: StatusMessage, now: float) -> list[str]:
         """Process one status message, and return the lines to print immediately."""
-        if isinstance(news, EtcdAnswers):
-            before, self._etcd = self._etcd, news.trouble
-            if news.trouble == before:
+        if isinstance(message, EtcdProbe):
+            before, self._etcd = self._etcd, message.error
+            if message.error == before:
                 return []
-            return [f"waiting for etcd: {news.trouble}" if news.trouble else "etcd answers now"]
-        group = self._groups.get(news.group)
+            return [f"waiting for etcd: {message.error}" if message.error else "etcd answers now"]
+        group = self._groups.get(message.group)
         if group is None:
             return []
         group.joined = True
-        if isinstance(news, Saved):
-            self._saving.hear(news)
+        if isinstance(message, Saved):
+            self._saving.receive(message)
             return []
-        if isinstance(news, Formed):
+        if isinstance(message, QuorumFormed):
             group.why, group.was_in_quorum = "", True
-            return self._formed(group, news)
-        if isinstance(news, Trains):
-            group.unit = news.unit
-            return self._trains(news.group, group, news.step, now)
-        if isinstance(news, Ends):
-            group.step, group.end = news.step or group.step, news
-            known = [totals for totals in (self._totals, news.totals) if totals is not None]
+            return self._formed(group, message)
+        if isinstance(message, Training):
+            group.unit = message.unit
+            return self._trains(message.group, group, message.step, now)
+        if isinstance(message, Exiting):
+            group.step, group.end = message.step or group.step, message
+            known = [totals for totals in (self._totals, message.totals) if totals is not None]
             self._totals = max(known, key=lambda totals: totals.time, default=None)
-            group.overdue_at = now + LEFT_S if news.asked else math.inf
+            group.overdue_at = now + LEFT_S if message.asked else math.inf
             return []
         if group.trains:
             group.trains, group.out_since = False, now
-        if _kind(news.why) != _kind(group.why):
+        if _kind(message.why) != _kind(group.why):
             group.why_since = now
-        group.why = news.why
+        group.why = message.why
         return []
 
-    def _formed(self, group: _Group, news: Formed) -> list[str]:
+    def _formed(self, group: _Group, message: QuorumFormed) -> list[str]:
         first = not self._first_quorum
-        self._first_quorum = self._first_quorum or news.epoch
-        if news.epoch > self._first_quorum and group.step is None:
+        self._first_quorum = self._first_quorum or message.epoch
+        if message.epoch > self._first_quorum and group.step is None:
             group.missed = True  # The group joins later than the first quorum.
         if not first:
             return []
-        more = news.num_members - len(news.members)
-        names = ", ".join(news.members) + (f" and {more} more" if more else "")
-        return [f"quorum {news.epoch} has formed, training begins: {names}"]
+        more = message.num_members - len(message.members)
+        names = ", ".join(message.members) + (f" and {more} more" if more else "")
+        return [f"quorum {message.epoch} has formed, training begins: {names}"]
 
     def _trains(self, name: str, group: _Group, step: int, now: float) -> list[str]:
         again = "" if group.step is None else " again"
@@ -212,7 +212,7 @@ class Standing:
                 )
             if self._etcd or not group.runs or group.trains or (group.joined and not group.why):
                 continue  # An etcd problem has already been reported.
-            if now < max(group.out_since + PATIENCE_S, group.why_since + SETTLED_S):
+            if now < max(group.out_since + REPORT_AFTER_S, group.why_since + SETTLED_S):
                 continue
             if not group.joined and group.missed:
                 continue  # The group was restarted, and the user already knows how long its startup takes.
