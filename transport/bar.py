@@ -43,8 +43,8 @@ class Bar:
             columns = shutil.get_terminal_size().columns
             room = columns - len(text) - 4
             if room >= 10:
-                share = progress.bytes_done / max(1, progress.bytes_total)
-                filled = int(min(room, 40) * share)
+                fraction = progress.bytes_done / max(1, progress.bytes_total)
+                filled = int(min(room, 40) * fraction)
                 text = f"[{'#' * filled}{'.' * (min(room, 40) - filled)}] {text}"
             text = text[: columns - 1]
             self._stream.write("\r" + text.ljust(self._width))
@@ -54,8 +54,8 @@ class Bar:
     def text(self, progress: Progress) -> str:
         """Return the percentage, bytes, rate, remaining time and number of sources as one line."""
         left = progress.bytes_total - progress.bytes_done
-        share = 100 * progress.bytes_done // max(1, progress.bytes_total) if left else 100
-        parts = [f"{share:3d} %", f"{megabytes(progress.bytes_done)} of {megabytes(progress.bytes_total)}"]
+        percent = 100 * progress.bytes_done // max(1, progress.bytes_total) if left else 100
+        parts = [f"{percent:3d} %", f"{megabytes(progress.bytes_done)} of {megabytes(progress.bytes_total)}"]
         if progress.rate > 0:
             parts.append(f"{megabytes(progress.rate)}/s")
             if left:

@@ -241,9 +241,9 @@ def _fetch(args: argparse.Namespace) -> int:
         }
         sys.stdout.write(json.dumps(row) + "\n")
     else:
-        shares = ", ".join(f"{address}: {megabytes(count)}" for address, count in done.sources.items())
+        by_source = ", ".join(f"{address}: {megabytes(count)}" for address, count in done.sources.items())
         sys.stdout.write(
             f"{done.path}: {megabytes(done.size)} in {done.seconds:.2f} s, {rate / 1e9:.2f} GB/s, verified "
-            f"({shares})\n"
+            f"({by_source})\n"
         )
     return 0

@@ -46,6 +46,15 @@ class DeprecatedHTTPNames:
         return self.fetch(sources, version, into, **options)
 
 
+class DeprecatedGroupNames:
+    """The deprecated attributes of `Group`."""
+
+    def cut(self: Any, why: str = "a pending message was abandoned") -> None:
+        """Abort the group, as `abort` does."""
+        deprecated("Group.cut", "use abort")
+        self.abort(why)
+
+
 class WrappingTransport:
     """A mixin that supports the deprecated call `DistributedTransport(HTTPTransport(...), timeout_s=...)`."""
 

@@ -186,11 +186,15 @@ def set_timeouts(sock: socket.socket, *, recv_s: float | None = None, send_s: fl
             sock.setsockopt(socket.SOL_SOCKET, option, limit)
 
 
-def cut(sock: socket.socket) -> None:
+def shut_down(sock: socket.socket) -> None:
     """Shut a socket down. Any thread that is blocked on the socket then gets an error or EOF."""
     with suppress(OSError):
         # Bypass any TLS layer, which two threads must not use at once.
         socket.socket.shutdown(sock, socket.SHUT_RDWR)
+
+
+cut = shut_down
+"""The earlier name of `shut_down`, which `ftkit.groups` still uses."""
 
 
 def frame(body: bytes) -> bytes:
@@ -269,7 +273,7 @@ class Connection:
             with self._sending:
                 self.sock.sendall(whole)
         except OSError:  # a partial frame may have been sent, so the stream is unusable
-            cut(self.sock)
+            shut_down(self.sock)
             raise
 
     def recv(self, deadline: float | None = None, check: Callable[[], None] | None = None) -> bytes:
@@ -292,7 +296,7 @@ class Connection:
 
     def close(self) -> None:
         """Close the connection; a thread that waits for a message gets an error."""
-        cut(self.sock)
+        shut_down(self.sock)
         self.sock.close()
 
 
@@ -350,7 +354,7 @@ class Peer:
         """
         with self._server.lock:
             self._server.lock.wait_for(lambda: not self.outbox, timeout_s)
-        cut(self.sock)
+        shut_down(self.sock)
 
 
 def _ignore(peer: Peer, what: object) -> None:
@@ -415,7 +419,7 @@ class Server:
         if self._closed:
             return
         self._closed = True
-        cut(self._listener)  # wakes the thread
+        shut_down(self._listener)  # wakes the thread
         if self._thread is None:
             self._release()
         else:

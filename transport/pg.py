@@ -41,7 +41,7 @@ from torch.distributed import ProcessGroup
 
 from transport import wire
 from transport.api import Progress
-from transport.compat import WrappingTransport, deprecated
+from transport.compat import DeprecatedGroupNames, WrappingTransport, deprecated
 from transport.http import HTTPTransport
 from transport.joiner.ask import SMALL_BODY, ask, checked_body
 from transport.joiner.context import FetchContext, Over, Settings
@@ -81,7 +81,7 @@ class Pending(Protocol):
         """Wait for the operation. Raise an error or return False if it fails or times out."""
 
 
-class Group:
+class Group(DeprecatedGroupNames):
     """A process group and this process's rank in it. All methods are thread-safe.
 
     Args:
@@ -153,7 +153,7 @@ class Group:
         """Reserve a range of message tags for the transfer of one state, and return the first tag."""
         return next(self._states) % MAX_STATES * TAGS
 
-    def cut(self, why: str = "a pending message was abandoned") -> None:
+    def abort(self, why: str = "a pending message was abandoned") -> None:
         """Stop using the group, and make all its pending operations fail.
 
         If another thread is already aborting the group, wait until it has finished.
@@ -203,7 +203,7 @@ class Group:
             while under_way:
                 yield wait()
         except BaseException as error:  # backends raise different exception types
-            self.cut(str(error) or "a pending message was abandoned")
+            self.abort(str(error) or "a pending message was abandoned")
             for work, _ in under_way:  # wait until these have failed too and no longer use their memory
                 with contextlib.suppress(Exception):
                     work.wait(timedelta(seconds=self.timeout_s))
@@ -284,7 +284,7 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
         if not content.has(0, content.manifest.size) or (launcher is None and not memory.on_cpu):
             return None
         lasting = ExitStack()  # held until the state has been sent
-        lasting.enter_context(memory.reading(group.cut))
+        lasting.enter_context(memory.reading(group.abort))
 
         def send(work: Callable[[], None]) -> None:
             with lasting:
@@ -319,7 +319,7 @@ def _request(group: Group, context: FetchContext, link: Link, tag: int) -> int |
         if answer and not (answer.isdigit() and int(answer) < group.size):
             raise Garbled("the source reported an invalid rank in the process group")
     except (Lost, Garbled, Over, wire.Stalled) as error:
-        group.cut(f"the request to a source failed, but the source may still be sending: {error!r}")
+        group.abort(f"the request to a source failed, but the source may still be sending: {error!r}")
         raise
     return int(answer) if answer else None
 
@@ -373,7 +373,7 @@ def _receive_on_device(
     expected = _device_seal(tag)
     (seal,) = group.move(begin, source, tag, [torch.zeros_like(expected)], context.deadline)
     if not torch.equal(seal, expected):
-        group.cut("the source did not confirm that its tensors stayed unchanged during the transfer")
+        group.abort("the source did not confirm that its tensors stayed unchanged during the transfer")
         raise Lost("the source did not confirm the data that it sent over the process group")
 
 

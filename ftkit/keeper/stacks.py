@@ -32,7 +32,7 @@ import msgspec
 
 from ftkit.keeper.linux import make_memory, signal_thread
 from ftkit.keeper.processes import handles_signal, pid_space, process_state
-from transport.net import Connection, cut
+from transport.net import Connection, shut_down
 
 PATIENCE_S = 1.0
 """How many seconds to wait for a rank to send its stack traces.
@@ -139,7 +139,7 @@ class StackResponder:
     def close(self) -> None:
         """Close the connection and stop the thread."""
         if self._sock is not None:
-            cut(self._sock)
+            shut_down(self._sock)
         self._thread.join(PATIENCE_S)
 
     @classmethod

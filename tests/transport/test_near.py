@@ -257,7 +257,7 @@ def test_data_from_memory_that_was_revoked_during_the_read_is_discarded(
         if n > 16 and not lost:
             lost.append(n)
             for connection in list(source._server._connections):
-                connection.cut()
+                connection.abort()
         return n
 
     monkeypatch.setattr(near, "read_process", slow)

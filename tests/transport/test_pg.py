@@ -283,7 +283,7 @@ def test_data_from_memory_that_changed_during_the_send_is_discarded(
     job: Callable[..., Job], assert_same: Same, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This group cannot be aborted: the source keeps sending changed memory, and can only report that."""
-    monkeypatch.setattr("transport.source.memory.CUT_WAIT_S", 0.0)
+    monkeypatch.setattr("transport.source.memory.ABORT_WAIT_S", 0.0)
     here, live = job(2, timeout_s=1.0), state()
 
     def change() -> None:
@@ -384,3 +384,11 @@ def test_small_tensors_take_little_memory_however_many_there_are(
     here.publish(many)
     assert_same(here.fetch([torch.zeros(60_000) for _ in many]), many)
     assert pg.SHARED <= here.groups[0].most_bytes <= limit < size_of(many) / 2
+
+
+def test_the_released_name_cut_still_aborts_a_group() -> None:
+    aborted = []
+    group = pg.Group(Group(None), "g", rank=0, size=2, abort=lambda: aborted.append(True))
+    with pytest.deprecated_call():
+        group.cut()
+    assert (group.ended, aborted) == (True, [True])

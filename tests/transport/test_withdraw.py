@@ -207,7 +207,7 @@ def test_a_snapshot_equals_the_published_state(
 
 
 def test_memory_that_a_client_may_still_read_is_not_reused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("transport.source.memory.CUT_WAIT_S", 0.01)
+    monkeypatch.setattr("transport.source.memory.ABORT_WAIT_S", 0.01)
     memory, cuts = copy_of(5, [(1, iter([memoryview(bytearray(b"abc"))]))]), list[int]()
     assert memory.copy is not None
     assert memory.copy.tolist() == [0, 97, 98, 99, 0]
@@ -222,13 +222,13 @@ def test_memory_that_a_client_may_still_read_is_not_reused(monkeypatch: pytest.M
 class Visitor:
     def __init__(self) -> None:
         self.span = (0, 0)
-        self.is_gone = self.was_cut = False
+        self.is_gone = self.was_aborted = False
 
     def gone(self) -> bool:
         return self.is_gone
 
-    def cut(self) -> None:
-        self.was_cut = True
+    def abort(self) -> None:
+        self.was_aborted = True
 
 
 def test_a_chunk_is_owed_while_a_connected_fetch_has_not_reported_it() -> None:

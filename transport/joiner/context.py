@@ -31,10 +31,10 @@ MAX_BAD: Final = 2
 END_WAIT_S: Final = 5.0
 
 
-class Cuttable(Protocol):
-    """An object, such as a connection, whose blocking calls another thread can interrupt with `cut`."""
+class Abortable(Protocol):
+    """An object, such as a connection, whose blocking calls another thread can interrupt with `abort`."""
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Interrupt the blocked thread immediately. Any thread may call this method."""
 
 
@@ -148,7 +148,7 @@ class FetchContext:
         Each of them serves the chunks that it already has.
         """
         self.swarm: Swarm | None = None
-        self.share: Publication | None = None
+        self.publication: Publication | None = None
         """The part of the state that this process offers to others while it is still downloading.
 
         Each chunk is added once its checksum is verified. Other processes that need the same version can then
@@ -202,7 +202,7 @@ class FetchContext:
         self.over = False
         self._idle_links: dict[str, Link] = {}
         """The idle connections that are kept open for reuse, keyed by the source's address."""
-        self._held: set[Cuttable] = set()
+        self._held: set[Abortable] = set()
         self._tasks: list[Task] = []
 
     @property
@@ -312,18 +312,18 @@ class FetchContext:
             held = list(self._held)
             self.changed.notify_all()
         for each in held:
-            each.cut()
+            each.abort()
 
-    def hold(self, each: Cuttable) -> None:
+    def hold(self, each: Abortable) -> None:
         """Register an object on which a thread may block, such as a connection.
 
-        When the fetch ends, it calls the object's `cut` method to wake that thread.
+        When the fetch ends, it calls the object's `abort` method to wake that thread.
         """
         with self.changed:
             self.check()
             self._held.add(each)
 
-    def let_go(self, each: Cuttable) -> None:
+    def let_go(self, each: Abortable) -> None:
         """Unregister an object that was passed to `hold`."""
         with self.changed:
             self._held.discard(each)
@@ -394,8 +394,8 @@ class FetchContext:
         """
         _, ledger, destination = self.work
         destination.accept(*ledger.bounds(chunk), written=written)
-        if self.share is not None:
-            self.share.add(chunk)
+        if self.publication is not None:
+            self.publication.add(chunk)
 
     def settle(self, chunk: int, right: bool) -> None:
         """Act on the result of a chunk's checksum comparison.

@@ -259,7 +259,7 @@ class Fetch:
     def _meet_joiners(self, manifest: Manifest, destination: Destination) -> None:
         """Prepare to cooperate with other processes that are downloading the same state.
 
-        Each process gets a share of the chunks from the sources, and the rest from the other processes.
+        Each process gets some of the chunks from the sources, and the rest from the other processes.
         Nothing is set up if the state is small or is received into device memory.
         """
         context, serve = self._context, self._serve
@@ -278,8 +278,8 @@ class Fetch:
             if i != turn and address not in known
         ]
         memory = Memory(lambda start, end: iter(destination.views(start, end)))
-        context.share = Publication(manifest, memory, whole=False)
-        serve(context.share)
+        context.publication = Publication(manifest, memory, whole=False)
+        serve(context.publication)
 
     @property
     def version(self) -> str:

@@ -86,8 +86,8 @@ class Ledger:
             avoid = self._avoid[number]
             if source in avoid and any(other not in avoid for other in usable):
                 continue
-            share = int(self.open.sum()) // (2 * max(1, num_workers))
-            end = min(self.num_chunks, number + min(self.max_run, max(1, share)))
+            per_worker = int(self.open.sum()) // (2 * max(1, num_workers))
+            end = min(self.num_chunks, number + min(self.max_run, max(1, per_worker)))
             last = number + 1
             while last < end and wanted[last] and self._avoid[last] == avoid:
                 last += 1

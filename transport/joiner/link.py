@@ -2,7 +2,7 @@
 
 This module handles HTTP headers and timeouts, and does not know what is being fetched. A blocking call ends
 early in three cases: the source sends nothing for `stall_s` seconds, the `check` callback raises, or another
-thread calls `cut`. The `check` callback is called several times per second.
+thread calls `abort`. The `check` callback is called several times per second.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Link:
     """One HTTP connection to a process that serves a state.
 
     The connection is opened by the first request. It belongs to one thread. Other threads may call only
-    `cut`, which interrupts that thread.
+    `abort`, which interrupts that thread.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class Link:
         if fetch:
             self._headers[FETCH] = fetch
         self._sock: socket.socket | None = None
-        self._cut = False
+        self._is_aborted = False
         self._ahead = b""  # Body bytes that arrived together with the headers.
 
     @property
@@ -123,14 +123,14 @@ class Link:
 
     def _go_on(self) -> None:
         self._check()
-        if self._cut:
+        if self._is_aborted:
             raise Lost("the connection was aborted by this process")
 
     def _shake_hands(self, sock: socket.socket, tls: ssl.SSLContext) -> socket.socket:
         sock.settimeout(self._stall_s)
         secure = tls.wrap_socket(sock, server_hostname=self._host, do_handshake_on_connect=False)
-        self._sock = secure  # Set before the handshake, so that `cut` can interrupt the handshake.
-        if self._cut:
+        self._sock = secure  # Set before the handshake, so that `abort` can interrupt the handshake.
+        if self._is_aborted:
             raise Lost("the connection was aborted by this process")
         secure.do_handshake()
         secure.settimeout(None)
@@ -228,17 +228,17 @@ class Link:
     def _receive(self, sock: socket.socket, views: Sequence[memoryview], *, whole: bool) -> int:
         return wire.recv_views(sock, views) if whole else sock.recv_into(views[0])
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Interrupt the thread that is using this link, which then gets an error."""
-        self._cut = True
+        self._is_aborted = True
         sock = self._sock
         if sock is not None:
-            net.cut(sock)
+            net.shut_down(sock)
 
     def close(self) -> None:
         """Close the connection if it is open. The link can be used again afterwards."""
         sock, self._sock, self._ahead = self._sock, None, b""
         if sock is not None:
-            net.cut(sock)
+            net.shut_down(sock)
             with contextlib.suppress(OSError):
                 sock.close()

@@ -26,7 +26,7 @@ If there are more processes, they are split into several independent sets.
 PATIENCE_S: Final = 1.0
 """How many seconds to wait for another downloading process that makes no progress.
 
-After that time, the remaining processes take over its share of the download. On a slow network the wait is
+After that time, the remaining processes take over its part of the download. On a slow network the wait is
 longer: it is at least the time to transfer four chunks.
 """
 SLOWER: Final = 4
@@ -84,7 +84,7 @@ class Swarm:
 
     def __init__(self, num_chunks: int, num_joiners: int, turn: int, started: float) -> None:
         self.num_chunks, self.num_joiners, self.turn, self.started = num_chunks, num_joiners, turn, started
-        self._shares: dict[tuple[int, ...], list[Mask]] = {}
+        self._assignments: dict[tuple[int, ...], list[Mask]] = {}
 
     @property
     def first(self) -> int:
@@ -110,7 +110,7 @@ class Swarm:
             if self._hopeful(peer, now, chunk_s):
                 hopeful.add(peer.turn)
         turns = tuple(sorted(hopeful))
-        return open_chunks & self._share_out(turns)[turns.index(self.turn)] & ~here
+        return open_chunks & self._assign(turns)[turns.index(self.turn)] & ~here
 
     @staticmethod
     def _slow(peer: Peer, open_chunks: Mask, chunk_s: float) -> bool:
@@ -137,27 +137,27 @@ class Swarm:
         if now - self.started < patience_s:
             return True  # It is too early to estimate the joiner's rate.
         everyone = tuple(range(self.num_joiners))
-        missing = int((self._share_out(everyone)[peer.turn] & ~peer.have).sum())
+        missing = int((self._assign(everyone)[peer.turn] & ~peer.have).sum())
         theirs_s = missing * (now - self.started) / got if got else 0.0
         return not chunk_s or theirs_s <= 2 * missing * chunk_s + patience_s
 
-    def _share_out(self, turns: tuple[int, ...]) -> list[Mask]:
+    def _assign(self, turns: tuple[int, ...]) -> list[Mask]:
         """Reassign the chunks of processes that have left the download, and return one mask per process.
 
         Each remaining process keeps its original chunks, and takes an equal part of the reassigned ones.
         `turns` holds the indices of the remaining processes.
         """
-        shares = self._shares.get(turns)
-        if shares is None:
-            shares = [np.zeros(self.num_chunks, np.bool_) for _ in turns]
+        masks = self._assignments.get(turns)
+        if masks is None:
+            masks = [np.zeros(self.num_chunks, np.bool_) for _ in turns]
             for turn in range(self.num_joiners):
                 low = turn * self.num_chunks // self.num_joiners
                 high = (turn + 1) * self.num_chunks // self.num_joiners
                 if turn in turns:
-                    shares[turns.index(turn)][low:high] = True
+                    masks[turns.index(turn)][low:high] = True
                     continue
-                for i, share in enumerate(shares):
-                    a, b = (low + (high - low) * j // len(shares) for j in (i, i + 1))
-                    share[a:b] = True
-            self._shares[turns] = shares
-        return shares
+                for i, mask in enumerate(masks):
+                    a, b = (low + (high - low) * j // len(masks) for j in (i, i + 1))
+                    mask[a:b] = True
+            self._assignments[turns] = masks
+        return masks

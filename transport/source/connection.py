@@ -86,14 +86,14 @@ class Connection:
         self.task: Task | None = None
         """The task that executes `run`, once it has started."""
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Abort the connection immediately. Any thread may call this method."""
-        net.cut(self.sock)
+        net.shut_down(self.sock)
 
     def stop(self) -> None:
         """Abort the connection immediately and answer no more requests. Any thread may call this method."""
         self._stopping = True
-        self.cut()
+        self.abort()
 
     def run(self) -> None:
         """Answer requests until the connection closes."""
@@ -119,7 +119,7 @@ class Connection:
             logger.exception("the state server failed to answer a request")
         finally:
             self._visit(None, _NOTHING)
-            net.cut(self.sock)
+            net.shut_down(self.sock)
             self.sock.close()
             service.ended(self)
 
@@ -196,7 +196,7 @@ class Connection:
                     return
                 wire.send_all(self.sock, _head(response, response.content_length) + response.body, stall_s)
                 while at < response.end:
-                    with content.memory.reading(self.cut) as memory:
+                    with content.memory.reading(self.abort) as memory:
                         n = self._send_some(content, memory, at, response.end)
                     if not n:
                         wire.wait_writable(self.sock, stall_s)
@@ -217,7 +217,7 @@ class Connection:
         def read(low: int, high: int) -> Iterator[memoryview]:
             for at in range(low, high, PIECE):
                 piece = bytearray()
-                with content.memory.reading(self.cut) as memory:
+                with content.memory.reading(self.abort) as memory:
                     for view in memory.views(at, min(high, at + PIECE)):
                         piece += view
                 yield memoryview(piece)
@@ -238,7 +238,7 @@ class Connection:
             return False
         if request.headers.get("host", "").rpartition(":")[2] != str(self.sock.getsockname()[1]):
             return False  # The client connected to a different port, so there is a proxy in between.
-        with content.memory.reading(self.cut) as memory:
+        with content.memory.reading(self.abort) as memory:
             place = near.place_of(content.views(memory, *self.span)) if memory.on_cpu else None
             if place is None or response.body:
                 return False

@@ -17,7 +17,7 @@ from transport.state.tensors import memory_view
 
 logger = logging.getLogger(__name__)
 
-CUT_WAIT_S: Final = 10.0
+ABORT_WAIT_S: Final = 10.0
 
 Views = Callable[[int, int], Iterator[memoryview]]
 """A function that gives access to a state's bytes from a start offset to an end offset.
@@ -59,7 +59,7 @@ class Memory:
         self.leaving = False
         """Whether `close` has been called. New requests are then refused, but running ones may finish."""
         self._changed = threading.Condition()
-        self._cuts: list[Callable[[], None]] = []
+        self._aborts: list[Callable[[], None]] = []
         self._answers = 0
         self._closed = False
 
@@ -81,21 +81,21 @@ class Memory:
                 self._changed.notify_all()
 
     @contextlib.contextmanager
-    def reading(self, cut: Callable[[], None]) -> Iterator[Memory]:
+    def reading(self, abort: Callable[[], None]) -> Iterator[Memory]:
         """Register a reader for the duration of the `with` block, so that `close` waits for the read.
 
-        `cut` is a callback that aborts the read. `close` calls it from another thread if the read takes too
+        `abort` is a callback that aborts the read. `close` calls it from another thread if the read takes too
         long.
         """
         with self._changed:
             if self._closed:
                 raise Withdrawn
-            self._cuts.append(cut)
+            self._aborts.append(abort)
         try:
             yield self
         finally:
             with self._changed:
-                self._cuts.remove(cut)
+                self._aborts.remove(abort)
                 self._changed.notify_all()
 
     def close(self, grace_s: float, *, answers: bool = True) -> None:
@@ -107,19 +107,20 @@ class Memory:
         with self._changed:
             self.leaving = True
             self._closed = not answers
-            self._changed.wait_for(lambda: not self._cuts and not (answers and self._answers), grace_s)
+            self._changed.wait_for(lambda: not self._aborts and not (answers and self._answers), grace_s)
             self._closed = True
-            late = list(self._cuts)
+            late = list(self._aborts)
         if not late:
             return
         logger.info("disconnecting %d slow readers of the published state", len(late))
-        for cut in late:
-            cut()
+        for abort in late:
+            abort()
         with self._changed:
-            if not self._changed.wait_for(lambda: not self._cuts, CUT_WAIT_S):
+            if not self._changed.wait_for(lambda: not self._aborts, ABORT_WAIT_S):
                 # Their connections are closed, so any data that they still read reaches no client.
                 logger.error(
-                    "%d readers of the published state did not stop after being disconnected", len(self._cuts)
+                    "%d readers of the published state did not stop after being disconnected",
+                    len(self._aborts),
                 )
                 self.copy = None  # The buffer must not be reused.
 

@@ -396,7 +396,7 @@ class Board:
         with self._changed:
             self._here.remove(publication)
         publication.memory.close(0.0)
-        publication.visits.cut()
+        publication.visits.abort()
 
     def linger(self, publication: Publication, linger_s: float) -> None:
         """Keep serving a withdrawn state for a while, so that running downloads can finish.

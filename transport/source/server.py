@@ -58,7 +58,7 @@ class Server:
                 return
             self._closed = True
             connections = list(self._connections)
-        net.cut(self._listener)  # This wakes the accepting thread.
+        net.shut_down(self._listener)  # This wakes the accepting thread.
         self._thread.join()
         for connection in connections:
             connection.stop()
@@ -94,7 +94,7 @@ class Server:
                     return
                 oldest = min(unauthorized, key=lambda c: c.since)
                 oldest.evicted = True
-                oldest.cut()
+                oldest.abort()
             self._connections.add(connection)
         try:
             connection.task = self._pool.start(connection.run, "transport-serve")

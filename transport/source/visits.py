@@ -48,7 +48,7 @@ class Visitor(Protocol):
     def gone(self) -> bool:
         """Return True if the client has closed the connection."""
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Abort the connection."""
 
 
@@ -115,12 +115,12 @@ class Visits:
                 self._last = now
             return now - self._last
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Abort all connections."""
         with self._lock:
             visitors = list(self._visitors)
         for visitor in visitors:
-            visitor.cut()
+            visitor.abort()
 
     def _here(self) -> list[Visitor]:
         return [visitor for visitor in self._visitors if not visitor.gone()]
