@@ -46,6 +46,7 @@ from ftkit.runtime.objects import Stateful, StateObjects
 from ftkit.runtime.optimizer_state import parameters_of, prepare_optimizer_state
 from ftkit.runtime.peers import Peers
 from ftkit.runtime.quorums import Quorums
+from ftkit.runtime.rank_check import RankCheck
 from ftkit.runtime.reporting import start_reporting
 from ftkit.runtime.sigterm import install_sigterm
 from ftkit.runtime.state import StateRegistry, reshard
@@ -187,7 +188,9 @@ class Engine:
         """The checkpoints in `checkpoint_dir`, or None if that setting is not given."""
         if self.checkpoints is not None:
             opened.callback(self.checkpoints.close)
-        self.step = TrainingStep(quorums)
+        self._rank_check = RankCheck(settings.group_world_size, self._unsharded_weights)
+        self.commits.add(self._rank_check.applied)
+        self.step = TrainingStep(quorums, self._rank_check)
         self.passes = self.step.passes
         """The record of the current step's forward and backward passes."""
         opened.callback(Watchdog(self.step).close)
@@ -198,6 +201,10 @@ class Engine:
                 settings.address_rule, address, waits=lambda: quorums.rank.quorum is None, move=move
             )
             opened.callback(monitor.close)
+
+    def _unsharded_weights(self) -> list[torch.Tensor]:
+        is_pipeline = any(replica.pipeline is not None for replica in self.passes.replicas)
+        return [] if is_pipeline else self.state.unsharded_weights()
 
     def _move(self, transport: Transport, address: Address, *, is_ours: bool) -> None:
         """After the host's address has changed, listen on the new one, announce it, and reconnect."""
@@ -321,6 +328,7 @@ class Engine:
             if self.peers is None:
                 self.trainer = threading.current_thread()
             self._choose_group()
+            self._rank_check.sample()
             self.connections.pool.start(warm_up, "ftkit-warm-up").wait()
             welcome = self.bootstrap.join(lambda: bool(self.step.signalled))
             self.step.quorums.progress.open(welcome.progress_file, self.settings.group_rank)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
 import torch
+from torch.distributed.tensor import DTensor
 
 from ftkit.errors import ConfigError, FtkitError, JobMismatch
 from ftkit.groups.recut import Part, Shares
@@ -294,6 +295,14 @@ class StateRegistry:
     def declared_parameters(self) -> list[torch.Tensor]:
         """Return the parameters that the models have at the moment."""
         return [p for model in self._models.values() for p in model.parameters()]
+
+    def unsharded_weights(self) -> list[torch.Tensor]:
+        """Return the trainable parameters that must be equal on all replicas, or none if any is a DTensor."""
+        stepped = (p for o in self._optimizers for group in o.param_groups for p in group["params"])
+        found = dict.fromkeys([*self._parameters(), *stepped])
+        if any(isinstance(parameter, DTensor) for parameter in found):
+            return []
+        return [p for p in found if p.requires_grad and p not in self.divergence.exempt]
 
     def trained(self) -> list[torch.Tensor]:
         """Return the parameters and optimizer state, which normally change only in an optimizer step."""

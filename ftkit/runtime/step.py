@@ -28,6 +28,7 @@ from ftkit.runtime.connections import first_line
 from ftkit.runtime.meter import Meter
 from ftkit.runtime.passes import Passes
 from ftkit.runtime.quorums import LAST_WORD_S, Quorums
+from ftkit.runtime.rank_check import RankCheck
 from ftkit.runtime.salvager import Salvager
 
 logger = logging.getLogger(__name__)
@@ -42,7 +43,8 @@ class TrainingStep:
     they apply the update (commit), or they repeat the step.
     """
 
-    def __init__(self, quorums: Quorums) -> None:
+    def __init__(self, quorums: Quorums, rank_check: RankCheck) -> None:
+        self._rank_check = rank_check
         self.quorums = quorums
         self.rank = quorums.rank
         self._mailbox = quorums.mailbox
@@ -503,7 +505,10 @@ class TrainingStep:
         if self._connections.group_votes is None:
             agreed = outcome + saving
         else:
-            agreed = self._agree(outcome + saving + self.meter.group_words())
+            weights = self._rank_check.ballot()
+            agreed = self._agree(weights + outcome + saving + self.meter.group_words())
+            self._rank_check.compare(agreed[: len(weights)])
+            agreed = agreed[len(weights) :]
         committed = self.rank.conclude(agreed[: len(outcome)])
         if committed and reduced:
             middle = len(outcome) + len(saving)

@@ -1,0 +1,78 @@
+"""The ranks of a replica group never train separate copies of an unsharded model without a message."""
+
+from __future__ import annotations
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+SCRIPT = """
+import os, sys
+import torch, torch.distributed as dist
+import ftkit
+
+flags, rank = set(sys.argv), int(os.environ["RANK"])
+if "connected" in flags:
+    dist.init_process_group("gloo")
+torch.manual_seed(rank if "unseeded" in flags else 0)
+model = torch.nn.Linear(4, 2 + rank * ("stages" in flags))
+inner = torch.optim.SGD(model.parameters(), lr=0.1)
+torch.manual_seed(1 + rank * ("same-data" not in flags))
+net = torch.nn.parallel.DistributedDataParallel(model) if "ddp-inside" in flags else model
+
+def backward(step):
+    (net(torch.randn(8, 4)).square().mean() * (step >= 5 or "warm-up" not in flags)).backward()
+
+with ftkit.Manager(state={"model": model, "optimizer": inner}) as manager:
+    if "local" in flags:
+        with ftkit.LocalSGD(manager, model, inner, sync_every=2):
+            for step in range(40):
+                inner.zero_grad()
+                backward(step)
+                inner.step()
+    else:
+        if "ddp-inside" not in flags:
+            net = ftkit.DistributedDataParallel(manager, model)
+        optimizer = ftkit.Optimizer(manager, inner)
+        while manager.current_step() < 20:
+            optimizer.zero_grad()
+            backward(manager.current_step())
+            if "ddp-inside" in flags:
+                ftkit.average_gradients(manager, model.parameters())
+            optimizer.step()
+"""
+MESSAGE = "EACH RANK TRAINS ITS OWN MODEL"
+
+
+@pytest.fixture
+def train(cluster, etcd_url):
+    def run(*flags):
+        c = cluster(etcd_url)
+        c.train_with(SCRIPT)
+        ranks = c.start_ranks("trainer-0", *flags)
+        return [rank.process.wait(60) for rank in ranks], ranks[0].stderr()
+
+    return run
+
+
+@pytest.mark.parametrize("flags", ["", "local"])
+def test_copies_that_start_equal_and_cannot_communicate_are_refused_when_they_differ(train, flags):
+    codes, log = train(flags)
+    assert 2 in codes, log
+    assert 0 not in codes
+    assert "ConfigError" in log
+    assert MESSAGE in log
+
+
+@pytest.mark.parametrize("flags", ["unseeded", "same-data", "connected warm-up"])
+def test_a_script_that_may_shard_by_hand_keeps_training_with_one_warning(train, flags):
+    codes, log = train(*flags.split())
+    assert codes == [0, 0], log
+    assert log.count(MESSAGE) == 1
+
+
+@pytest.mark.parametrize("flags", ["connected ddp-inside", "connected ddp-inside local", "stages"])
+def test_ranks_that_stay_equal_or_hold_different_parts_get_no_warning(train, flags):
+    codes, log = train(*flags.split())
+    assert codes == [0, 0], log
+    assert MESSAGE not in log
