@@ -29,14 +29,14 @@ from ftkit.errors import (
 )
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.quantized import Quantize, codec_of
-from ftkit.runtime.collectives import Collective
+from ftkit.runtime.activity.sections import section
+from ftkit.runtime.drivers.hooks import Hook
 from ftkit.runtime.engine import Engine
 from ftkit.runtime.exit_code import install_exit_code
-from ftkit.runtime.hooks import Hook
-from ftkit.runtime.objects import Stateful, check_objects
 from ftkit.runtime.reporting import choose_log_format
-from ftkit.runtime.sections import section
-from ftkit.runtime.state import Load, Save
+from ftkit.runtime.state.objects import Stateful, check_objects
+from ftkit.runtime.state.registry import Load, Save
+from ftkit.runtime.step.collectives import Collective
 from ftkit.runtime.telemetry import TimelineEvent
 from transport import Transport
 

@@ -28,8 +28,8 @@ from ftkit.groups.nccl import ProcessGroupNCCL
 from ftkit.groups.quantized import Quantize
 from ftkit.local.diloco import DiLoCo
 from ftkit.local.local_sgd import LocalSGD
-from ftkit.runtime.collectives import Collective
-from ftkit.runtime.state import Load, Save
+from ftkit.runtime.state.registry import Load, Save
+from ftkit.runtime.step.collectives import Collective
 
 __all__ = [
     "DiLoCo",

@@ -22,7 +22,7 @@ from ftkit.accelerate.processes import Processes
 from ftkit.accelerate.saving import Checkpoints
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
 from ftkit.manager import Manager, engine_of
-from ftkit.runtime.state import can_be_sent
+from ftkit.runtime.state.registry import can_be_sent
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate has no types that mypy could follow

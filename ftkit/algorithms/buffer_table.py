@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from ftkit.algorithms.torch_inside import buffers_of, copy_all, keeps_running_statistics, versions
-from ftkit.runtime.digest import KnownSum, checksums
+from ftkit.runtime.state.digest import KnownSum, checksums
 
 _SMALL_BYTES = 4096
 """The number of bytes at the start of each CPU buffer that are checked for changes in every step.

@@ -29,7 +29,7 @@ from ftkit.algorithms.gradients import Flag
 from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.ballots import BallotBox
 from ftkit.manager import Manager, engine_of
-from ftkit.runtime.divergence import highest_of_many
+from ftkit.runtime.state.divergence import highest_of_many
 
 logger = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from ftkit.errors import ConfigError
-from ftkit.runtime.optimizer_state import load_optimizer_state, needs_closure, parameters_of
+from ftkit.runtime.state.optimizer_state import load_optimizer_state, needs_closure, parameters_of
 
 
 class CombinedOptimizer(torch.optim.Optimizer):

@@ -23,7 +23,7 @@ from torch import nn
 
 from ftkit.algorithms.torch_inside import versions
 from ftkit.manager import Manager, engine_of
-from ftkit.runtime.digest import checksums
+from ftkit.runtime.state.digest import checksums
 
 logger = logging.getLogger(__name__)
 

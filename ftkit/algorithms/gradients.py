@@ -19,8 +19,8 @@ from ftkit.algorithms.sparse import restore_sparse
 from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.quantized import Codec
 from ftkit.manager import Manager, engine_of
-from ftkit.runtime.collectives import Collective
-from ftkit.runtime.host_copy import HostCopy
+from ftkit.runtime.state.host_copy import HostCopy
+from ftkit.runtime.step.collectives import Collective
 from transport.state.tensors import contiguous_stride
 
 Flag = Callable[[], bool]

@@ -19,7 +19,7 @@ from ftkit.algorithms.torch_inside import (
     steps_in_backward,
 )
 from ftkit.errors import ConfigError
-from ftkit.runtime.state import reshard
+from ftkit.runtime.state.registry import reshard
 
 
 class Inventory:

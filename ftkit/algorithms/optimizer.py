@@ -25,7 +25,7 @@ from ftkit.algorithms.torch_inside import creates_state
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, engine_of
 from ftkit.runtime.engine import refuse_step_in_backward
-from ftkit.runtime.optimizer_state import (
+from ftkit.runtime.state.optimizer_state import (
     calls_closure_once,
     load_optimizer_state,
     members_of,

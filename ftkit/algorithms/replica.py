@@ -42,8 +42,8 @@ from ftkit.algorithms.torch_inside import (
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Codec
 from ftkit.manager import Manager, engine_of
-from ftkit.runtime.collectives import Collective
-from ftkit.runtime.host_copy import HostCopy, to_device
+from ftkit.runtime.state.host_copy import HostCopy, to_device
+from ftkit.runtime.step.collectives import Collective
 
 logger = logging.getLogger(__name__)
 

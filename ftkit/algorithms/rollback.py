@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from ftkit.runtime.optimizer_state import nested_optimizers, parameters_of
+from ftkit.runtime.state.optimizer_state import nested_optimizers, parameters_of
 
 
 class Rollback:

@@ -18,7 +18,7 @@ from torch import nn
 
 from ftkit.algorithms.torch_inside import check_batch_norm_input, outside_compiler
 from ftkit.manager import Manager, engine_of
-from ftkit.runtime.host_copy import to_device
+from ftkit.runtime.state.host_copy import to_device
 
 
 class SyncBatchNorms:

@@ -19,7 +19,7 @@ MOVED = {
     "ftkit.algorithms.data": "ftkit.data.loader",
     "ftkit.algorithms.diloco": "ftkit.local.diloco",
     "ftkit.algorithms.local_sgd": "ftkit.local.local_sgd",
-    "ftkit.algorithms.optimizer_state": "ftkit.runtime.optimizer_state",
+    "ftkit.algorithms.optimizer_state": "ftkit.runtime.state.optimizer_state",
     "ftkit.algorithms.prepared": "ftkit.frameworks.prepared",
     "ftkit.algorithms.rounds": "ftkit.local.rounds",
     "ftkit.algorithms.stream": "ftkit.data.stream",

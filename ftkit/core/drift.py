@@ -1,6 +1,6 @@
 """Find replicas whose state has diverged although they are at the same step, and choose the correct state.
 
-The module only compares hashes and does no I/O. `ftkit.runtime.digest` computes the hash of a state.
+The module only compares hashes and does no I/O. `ftkit.runtime.state.digest` computes the hash of a state.
 """
 
 from __future__ import annotations

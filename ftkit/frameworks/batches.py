@@ -27,7 +27,7 @@ from ftkit.frameworks.indexed import IndexedEpoch, IndexedSource, batch_size_of
 from ftkit.frameworks.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.frameworks.streamed import StreamedEpoch, StreamedSource
 from ftkit.manager import Manager, engine_of
-from ftkit.runtime.timer import Use
+from ftkit.runtime.activity.timer import Use
 
 logger = logging.getLogger(__name__)
 

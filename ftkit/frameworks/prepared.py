@@ -27,7 +27,7 @@ from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.sharding import unsharded
 from ftkit.frameworks.streamed import iterate_whole
 from ftkit.manager import Manager, engine_of
-from ftkit.runtime.optimizer_state import ScheduleBefore
+from ftkit.runtime.state.optimizer_state import ScheduleBefore
 
 logger = logging.getLogger(__name__)
 

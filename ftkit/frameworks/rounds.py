@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from ftkit.manager import Manager, engine_of
-from ftkit.runtime.optimizer_state import load_optimizer_state
+from ftkit.runtime.state.optimizer_state import load_optimizer_state
 
 Part = tuple[Callable[[Any], object], Callable[[], Any]]
 """The functions that load and save one part of the state."""

@@ -42,7 +42,7 @@ from ftkit.lightning.ranks import (
     whole_optimizer,
 )
 from ftkit.manager import Manager, engine_of
-from ftkit.runtime.optimizer_state import load_optimizer_state
+from ftkit.runtime.state.optimizer_state import load_optimizer_state
 
 __all__ = ["FtkitStrategy"]
 

@@ -17,7 +17,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
-from ftkit.runtime.state import reshard
+from ftkit.runtime.state.registry import reshard
 
 if TYPE_CHECKING:
     Base: Any

@@ -23,8 +23,8 @@ from ftkit.lightning.ranks import (
     whole_optimizer,
 )
 from ftkit.lightning.strategy import ReplicaStrategy
-from ftkit.runtime.optimizer_state import load_optimizer_state
-from ftkit.runtime.state import reshard
+from ftkit.runtime.state.optimizer_state import load_optimizer_state
+from ftkit.runtime.state.registry import reshard
 
 
 class ShardedStrategy(RanksOfGroup, ReplicaStrategy):

@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_leaves
 from ftkit.errors import JobMismatch
 from ftkit.lightning import progress
 from ftkit.lightning.attributes import ChangedAttributes
-from ftkit.runtime.state import can_be_sent
+from ftkit.runtime.state.registry import can_be_sent
 
 logger = logging.getLogger(__name__)
 

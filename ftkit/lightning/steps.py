@@ -23,7 +23,7 @@ from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import MetricsBefore, metrics_of
 from ftkit.lightning.progress import count_batches, count_updates
 from ftkit.manager import Manager, engine_of
-from ftkit.runtime.optimizer_state import ScheduleBefore, needs_closure, nested_optimizers
+from ftkit.runtime.state.optimizer_state import ScheduleBefore, needs_closure, nested_optimizers
 
 logger = logging.getLogger(__name__)
 

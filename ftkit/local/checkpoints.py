@@ -19,8 +19,8 @@ from typing import Any
 import torch
 
 from ftkit.local.handover import Handover
-from ftkit.runtime.peers import Peers, hand_over
-from ftkit.runtime.state import map_tensors
+from ftkit.runtime.drivers.peers import Peers, hand_over
+from ftkit.runtime.state.registry import map_tensors
 
 logger = logging.getLogger(__name__)
 

@@ -31,8 +31,8 @@ from ftkit.local.outer import GivenOptimizer, GlobalParameters, Nesterov
 from ftkit.local.round_thread import RoundThread
 from ftkit.local.rounds import FragmentRound, Place
 from ftkit.manager import Manager, engine_of
-from ftkit.runtime.state import can_be_sent, reshard
-from ftkit.runtime.timer import Use
+from ftkit.runtime.activity.timer import Use
+from ftkit.runtime.state.registry import can_be_sent, reshard
 
 logger = logging.getLogger(__name__)
 

@@ -29,13 +29,13 @@ from torch import nn
 from ftkit.algorithms.gradients import local
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.local.fragments import Fragment
-from ftkit.runtime.optimizer_state import (
+from ftkit.runtime.state.optimizer_state import (
     load_optimizer_state,
     materialize_optimizer_state,
     needs_closure,
     parameters_of,
 )
-from ftkit.runtime.state import map_tensors
+from ftkit.runtime.state.registry import map_tensors
 from transport.state.tensors import as_shard_of
 
 _SLICE = 2**18

@@ -19,7 +19,7 @@ from ftkit.core.model import Version
 from ftkit.errors import AlreadyFinished, FtkitError, GroupError, Left
 from ftkit.local.checkpoints import InnerState
 from ftkit.local.handover import Handover, Request, State
-from ftkit.runtime.peers import Peers
+from ftkit.runtime.drivers.peers import Peers
 
 logger = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from ftkit.errors import FtkitError
 from ftkit.groups.quantized import Codec
 from ftkit.local.fragments import Schedule
 from ftkit.local.outer import GlobalParameters
-from ftkit.runtime.peers import Peers
+from ftkit.runtime.drivers.peers import Peers
 
 
 @dataclass(frozen=True, slots=True)

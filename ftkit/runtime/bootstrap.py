@@ -26,8 +26,8 @@ from ftkit.keeper.client import KeeperAddress, KeeperClient
 from ftkit.keeper.messages import Hello, Moved, Welcome
 from ftkit.keeper.processes import pid_space
 from ftkit.runtime.alone import LoneKeeper
-from ftkit.runtime.mailbox import Mailbox
-from ftkit.runtime.state import StateRegistry, fingerprint
+from ftkit.runtime.quorum.mailbox import Mailbox
+from ftkit.runtime.state.registry import StateRegistry, fingerprint
 
 logger = logging.getLogger(__name__)
 

@@ -30,30 +30,30 @@ from ftkit.errors import (
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.quantized import Codec
+from ftkit.runtime.activity.compilation import mark_compilations
+from ftkit.runtime.activity.loading import time_loaders
 from ftkit.runtime.address_monitor import AddressMonitor
 from ftkit.runtime.bootstrap import Bootstrap
 from ftkit.runtime.checkpoints.checkpointer import create_checkpointer
 from ftkit.runtime.checkpoints.contents import Reason
-from ftkit.runtime.collectives import Collective
-from ftkit.runtime.compilation import mark_compilations
-from ftkit.runtime.connections import Connections, told_by_each
+from ftkit.runtime.drivers.hooks import Hook, Hooks
+from ftkit.runtime.drivers.peers import Peers
 from ftkit.runtime.exit_code import before_thread_pools_close, has_crashed, has_run_to_its_end, running_script
-from ftkit.runtime.healing import Healer
-from ftkit.runtime.hooks import Hook, Hooks
-from ftkit.runtime.loading import time_loaders
-from ftkit.runtime.mailbox import Mailbox
-from ftkit.runtime.objects import Stateful, StateObjects
-from ftkit.runtime.optimizer_state import parameters_of, prepare_optimizer_state
-from ftkit.runtime.peers import Peers
-from ftkit.runtime.quorums import Quorums
-from ftkit.runtime.rank_check import RankCheck
+from ftkit.runtime.features.rank_check import RankCheck
+from ftkit.runtime.quorum.connections import Connections, told_by_each
+from ftkit.runtime.quorum.healing import Healer
+from ftkit.runtime.quorum.mailbox import Mailbox
+from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.reporting import start_reporting
 from ftkit.runtime.sigterm import install_sigterm
-from ftkit.runtime.state import StateRegistry, reshard
-from ftkit.runtime.step import TrainingStep
+from ftkit.runtime.state.objects import Stateful, StateObjects
+from ftkit.runtime.state.optimizer_state import parameters_of, prepare_optimizer_state
+from ftkit.runtime.state.registry import StateRegistry, reshard
+from ftkit.runtime.step.collectives import Collective
+from ftkit.runtime.step.training_step import TrainingStep
+from ftkit.runtime.step.watchdog import Watchdog
 from ftkit.runtime.telemetry import Timeline
 from ftkit.runtime.warm_up import warm_up
-from ftkit.runtime.watchdog import Watchdog
 from transport import DistributedTransport, HTTPTransport, Transport
 
 logger = logging.getLogger(__name__)

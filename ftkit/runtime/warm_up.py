@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from ftkit.runtime.structure.describe import Description
-from ftkit.runtime.structure.restore import Restoration
+from ftkit.runtime.state.structure.describe import Description
+from ftkit.runtime.state.structure.restore import Restoration
 from transport.state.destination import Destination
 from transport.state.encoded import encode
 from transport.state.manifest import dump, parse

@@ -21,7 +21,7 @@ from ftkit.accelerate.options import warn_of_unsendable
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager
-from ftkit.runtime.state import can_be_sent
+from ftkit.runtime.state.registry import can_be_sent
 from ftkit.transformers.limits import Limits
 
 _LOCAL_FIELDS = (

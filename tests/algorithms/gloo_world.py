@@ -20,9 +20,9 @@ from ftkit.errors import GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.quantized import Codec, QuantizedWork
 from ftkit.groups.store import RendezvousStore
-from ftkit.runtime.collectives import Collective, Collectives
-from ftkit.runtime.passes import Passes
-from ftkit.runtime.state import StateRegistry
+from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.step.collectives import Collective, Collectives
+from ftkit.runtime.step.passes import Passes
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from ftkit.config import Settings
 from ftkit.errors import FtkitError
-from ftkit.runtime.passes import Passes
+from ftkit.runtime.step.passes import Passes
 
 _names = itertools.count()
 

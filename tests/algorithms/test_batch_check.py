@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import ftkit
-from ftkit.runtime.batch_check import BatchCheck
+from ftkit.runtime.features.batch_check import BatchCheck
 
 from .conftest import DEADLINE_S
 

@@ -16,7 +16,7 @@ import ftkit
 from ftkit.algorithms import buffer_table
 from ftkit.errors import StateDiffers
 from ftkit.manager import engine_of
-from ftkit.runtime.unchanged import survey
+from ftkit.runtime.state.unchanged import survey
 
 PATIENT = {"lease_ttl": 30}
 

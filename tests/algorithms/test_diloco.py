@@ -17,7 +17,7 @@ from ftkit.errors import ConfigError, FtkitError, GroupError, Left
 from ftkit.local import round_thread
 from ftkit.local.handover import State
 from ftkit.manager import engine_of
-from ftkit.runtime.batch_check import SLOTS
+from ftkit.runtime.features.batch_check import SLOTS
 from tests.algorithms.conftest import DEADLINE_S, Replicas
 from tests.algorithms.local_reference import Parts, train
 

@@ -11,7 +11,7 @@ import torch
 from torch import nn, optim
 
 from ftkit.errors import ConfigError
-from ftkit.runtime.optimizer_state import load_optimizer_state, materialize_optimizer_state
+from ftkit.runtime.state.optimizer_state import load_optimizer_state, materialize_optimizer_state
 
 OPTIMIZERS: list[tuple[type[optim.Optimizer], dict[str, Any]]] = [
     (optim.SGD, {"lr": 0.1}),

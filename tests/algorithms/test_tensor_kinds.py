@@ -16,7 +16,7 @@ from ftkit.algorithms.ddp_options import DDPOptions
 from ftkit.algorithms.gradients import average_gradients
 from ftkit.algorithms.hsdp import replicate
 from ftkit.errors import ConfigError
-from ftkit.runtime.digest import digest
+from ftkit.runtime.state.digest import digest
 
 from .gloo_world import replicas
 

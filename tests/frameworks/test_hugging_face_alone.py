@@ -133,7 +133,7 @@ def test_a_schedule_free_optimizer_trains_as_without_ftkit(tmp_path):
 def test_creating_the_state_of_a_schedule_free_optimizer_counts_no_step():
     from schedulefree import AdamWScheduleFree
 
-    from ftkit.runtime.optimizer_state import materialize_optimizer_state
+    from ftkit.runtime.state.optimizer_state import materialize_optimizer_state
 
     optimizer = AdamWScheduleFree([{"params": [parameter]} for parameter in Model().parameters()])
     optimizer.train()

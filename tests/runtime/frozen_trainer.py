@@ -16,7 +16,8 @@ from torch import nn
 
 import ftkit
 from ftkit.manager import engine_of
-from ftkit.runtime.unchanged import copy_ahead, survey, writes
+from ftkit.runtime.quorum import copy_ahead
+from ftkit.runtime.state.unchanged import survey, writes
 from transport import HTTPTransport, Progress, SourceError
 
 SIZE = 1 << 18

@@ -12,7 +12,7 @@ from torch._subclasses import FakeTensorMode
 import ftkit
 from ftkit.errors import ConfigError
 from ftkit.manager import engine_of
-from ftkit.runtime.state import StateRegistry
+from ftkit.runtime.state.registry import StateRegistry
 from tests.runtime import nccl_stand_in
 
 

@@ -18,7 +18,7 @@ from torch.futures import Future
 from ftkit.errors import Aborted, GroupError
 from ftkit.groups.halves import HalvedWork
 from ftkit.groups.nccl import StreamWork
-from ftkit.runtime.collectives import Collective, Collectives
+from ftkit.runtime.step.collectives import Collective, Collectives
 from tests.conftest import wait_until
 
 

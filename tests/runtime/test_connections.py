@@ -16,7 +16,7 @@ from ftkit.core.model import FRESH, Quorum, Record, Seat
 from ftkit.errors import Aborted, GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.store import RendezvousStore
-from ftkit.runtime.connections import Connections
+from ftkit.runtime.quorum.connections import Connections
 
 
 class Slow(Connections):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from ftkit.runtime.cut import cut_of, is_elementwise
+from ftkit.runtime.state.sharding import cut_of, is_elementwise
 
 
 def test_a_single_rank_holds_the_whole_model_and_several_ranks_must_describe_their_shards() -> None:

@@ -8,7 +8,7 @@ import random
 import pytest
 import torch
 
-from ftkit.runtime.digest import WRAP, checksum, checksums, digest, total
+from ftkit.runtime.state.digest import WRAP, checksum, checksums, digest, total
 
 ODD = 20_001
 """The size of a tensor that is summed on its own, and whose bytes are not a multiple of eight."""

@@ -15,9 +15,9 @@ from ftkit.config import Settings
 from ftkit.core.heal_plan import plan
 from ftkit.core.model import FRESH, Quorum, Record, Seat, Version
 from ftkit.core.rank import Rank
-from ftkit.runtime.connections import Connections
-from ftkit.runtime.healing import Healer
-from ftkit.runtime.state import StateRegistry
+from ftkit.runtime.quorum.connections import Connections
+from ftkit.runtime.quorum.healing import Healer
+from ftkit.runtime.state.registry import StateRegistry
 from tests.transport.proxy import Proxy
 from transport import HTTPTransport, SourceError
 

@@ -190,7 +190,7 @@ def test_a_replica_that_restarts_during_a_second_training_skips_the_first(
 
 LOCAL_TRAINING = """
 import torch, ftkit
-from ftkit.runtime import quorums
+from ftkit.runtime.quorum import quorums
 
 quorums.REPORT_WAIT_S = 0.5  # The test waits for this report.
 model = torch.nn.Linear(4, 1)

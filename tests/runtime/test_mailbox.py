@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ftkit.core.events import Offer
 from ftkit.core.model import Quorum, Seat, Version
-from ftkit.runtime.mailbox import Mailbox
+from ftkit.runtime.quorum.mailbox import Mailbox
 
 
 def offer(number: int) -> Offer:

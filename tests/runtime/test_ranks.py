@@ -77,7 +77,7 @@ def test_no_rank_begins_a_step_that_its_sibling_does_not_begin(cluster: MakeClus
 
 ONE_IS_IMPATIENT = f"""
 import os, runpy
-from ftkit.runtime import quorums
+from ftkit.runtime.quorum import quorums
 
 quorums.SAVE_S = (100.0, 0.0)[int(os.environ["RANK"])]
 runpy.run_path({str(TRAINER)!r}, run_name="__main__")

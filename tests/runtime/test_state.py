@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from ftkit.runtime.state import StateRegistry
+from ftkit.runtime.state.registry import StateRegistry
 from tests.runtime.cluster import Cluster
 from tests.runtime.test_ranks import start_group
 

@@ -14,7 +14,7 @@ from torch.nn.utils import parametrizations, parametrize, prune
 from ftkit.core.model import Policy
 from ftkit.errors import JobMismatch
 from ftkit.keeper.admission import difference, own_config
-from ftkit.runtime.state import StateRegistry, fingerprint
+from ftkit.runtime.state.registry import StateRegistry, fingerprint
 from transport import HTTPTransport, StateMismatch
 
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::DeprecationWarning")

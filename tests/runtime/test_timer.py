@@ -8,9 +8,9 @@ from contextlib import ExitStack
 import pytest
 import torch
 
-from ftkit.runtime import timer as timer_module
-from ftkit.runtime.loading import time_loaders
-from ftkit.runtime.timer import StepTimer, Use
+from ftkit.runtime.activity import timer as timer_module
+from ftkit.runtime.activity.loading import time_loaders
+from ftkit.runtime.activity.timer import StepTimer, Use
 
 
 class Clocked(StepTimer):

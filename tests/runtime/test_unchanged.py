@@ -17,17 +17,17 @@ from ftkit.config import Settings
 from ftkit.core.model import BROKEN, FRESH, Quorum, Seat, Version
 from ftkit.core.rank import Rank
 from ftkit.keeper.messages import Source, Sources
-from ftkit.runtime import digest as digests
-from ftkit.runtime import transfer_report
-from ftkit.runtime.digest import digest, total
-from ftkit.runtime.mailbox import Mailbox
-from ftkit.runtime.progress import ProgressReporter
-from ftkit.runtime.state import StateRegistry
-from ftkit.runtime.unchanged import survey as surveys
-from ftkit.runtime.unchanged import writes
-from ftkit.runtime.unchanged.checksums import Checksums
-from ftkit.runtime.unchanged.copy_ahead import CopyAhead
-from ftkit.runtime.unchanged.region import Region
+from ftkit.runtime.activity.progress import ProgressReporter
+from ftkit.runtime.quorum import transfer_report
+from ftkit.runtime.quorum.copy_ahead import CopyAhead
+from ftkit.runtime.quorum.mailbox import Mailbox
+from ftkit.runtime.state import digest as digests
+from ftkit.runtime.state.digest import digest, total
+from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.unchanged import survey as surveys
+from ftkit.runtime.state.unchanged import writes
+from ftkit.runtime.state.unchanged.checksums import Checksums
+from ftkit.runtime.state.unchanged.region import Region
 from transport import HTTPTransport, Progress
 from transport.state.manifest import checksum
 

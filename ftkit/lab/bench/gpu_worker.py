@@ -27,7 +27,7 @@ from ftkit.lab.bench.figures import bytes_sent_by_socket, read_flags
 from ftkit.lab.bench.host_syncs import counting_host_syncs
 from ftkit.lab.bench.trainer import ftkit_stepper, place_of_rank
 from ftkit.lab.journal import write
-from ftkit.runtime.connections import Connections
+from ftkit.runtime.quorum.connections import Connections
 
 _ARRIVE_S = 1.0
 """How many seconds a replica sleeps before it kills itself, so that its peers are already waiting for it."""

@@ -31,7 +31,7 @@ from ftkit.keeper.progress import StepPhase
 from ftkit.lab.faults.orders import PHASES, Order, Orders, usual_folder
 from ftkit.lab.journal import write
 from ftkit.local.handover import Handover
-from ftkit.runtime.progress import ProgressReporter
+from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.telemetry import Timeline
 
 logger = logging.getLogger(__name__)

@@ -18,16 +18,16 @@ from ftkit.core.model import BROKEN, Quorum, Record
 from ftkit.core.rank import Phase
 from ftkit.errors import Aborted, CheckpointError, ConfigError, FtkitError, GroupError
 from ftkit.keeper.progress import StepPhase
+from ftkit.runtime.activity.sections import section
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.claim import Claim
 from ftkit.runtime.checkpoints.contents import Contents, Reason, version_of
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.checkpoints.resume import Resumer
 from ftkit.runtime.checkpoints.saver import Saver
-from ftkit.runtime.connections import first_line
-from ftkit.runtime.quorums import Quorums
-from ftkit.runtime.sections import section
-from ftkit.runtime.state import StateRegistry
+from ftkit.runtime.quorum.connections import first_line
+from ftkit.runtime.quorum.quorums import Quorums
+from ftkit.runtime.state.registry import StateRegistry
 
 logger = logging.getLogger(__name__)
 

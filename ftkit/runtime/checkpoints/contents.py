@@ -19,7 +19,7 @@ from ftkit.core.model import BROKEN, Version
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch
 from ftkit.keeper.admission import first_difference
 from ftkit.runtime.checkpoints.loop import LoopWatch
-from ftkit.runtime.state import StateRegistry
+from ftkit.runtime.state.registry import StateRegistry
 
 INNER = "ftkit inner state"
 """The key under which a checkpoint of LocalSGD or DiLoCo stores the script's own state.

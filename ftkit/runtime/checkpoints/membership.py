@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from ftkit.core.checkpoints import is_proven
 from ftkit.core.model import Quorum, Seat
 from ftkit.keeper import messages as msg
-from ftkit.runtime.quorums import Quorums
+from ftkit.runtime.quorum.quorums import Quorums
 
 _ANSWER_S = 1.0
 """How long to wait for an answer from the keeper process before asking again, in seconds.

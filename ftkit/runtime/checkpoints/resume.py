@@ -20,7 +20,7 @@ from ftkit.errors import Aborted, ConfigError, FtkitError, GroupError, StorageEr
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.contents import Contents, mismatch, version_of
 from ftkit.runtime.checkpoints.saver import Saver
-from ftkit.runtime.quorums import Quorums
+from ftkit.runtime.quorum.quorums import Quorums
 from transport import StateMismatch, UnsupportedState
 from transport.state.tree import flatten
 

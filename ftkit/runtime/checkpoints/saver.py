@@ -22,8 +22,8 @@ from ftkit.keeper.messages import CheckpointReport
 from ftkit.runtime.checkpoints.attempt import Assignment, Attempt, Directory, Outcome
 from ftkit.runtime.checkpoints.contents import INNER, Contents, Reason
 from ftkit.runtime.checkpoints.staging import Staging
-from ftkit.runtime.connections import first_line
-from ftkit.runtime.quorums import Quorums
+from ftkit.runtime.quorum.connections import first_line
+from ftkit.runtime.quorum.quorums import Quorums
 
 logger = logging.getLogger(__name__)
 

@@ -1,0 +1,1 @@
+"""Record what a rank spends its time on, for the keeper and the meter."""

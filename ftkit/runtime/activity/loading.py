@@ -1,0 +1,59 @@
+"""Measure how long the training thread waits for batches from torch's `DataLoader`.
+
+A loop may fetch its batch at any point of a step, and torch has no hook for that. This module therefore wraps
+one undocumented method of torch (invariant H7). ftkit's own loaders and those of the frameworks call that
+method too.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+from contextlib import ExitStack
+from typing import Any
+
+from torch.utils.data import dataloader
+
+from ftkit.runtime.activity.timer import StepTimer, Use
+
+_timers: dict[int, StepTimer] = {}
+"""The timer of each training thread, by thread id."""
+
+
+def time_loaders(timer: StepTimer, opened: ExitStack) -> None:
+    """Start measuring how long the calling thread waits for `DataLoader` batches.
+
+    The time is added to `timer`. The measurement ends when the exit stack `opened` is closed.
+    """
+    _wrap()
+    thread = threading.get_ident()
+    _timers[thread] = timer
+
+    @opened.callback
+    def forget() -> None:
+        if _timers.get(thread) is timer:  # The thread may have started to train with another manager.
+            del _timers[thread]
+
+
+@functools.cache
+def _wrap() -> None:
+    """Replace `__next__` of torch's `DataLoader` iterators with a wrapper that measures the call.
+
+    Only the first call of this function has an effect. On a thread without a timer, the wrapper just calls
+    the original method.
+    """
+    iterator: Any = dataloader._BaseDataLoaderIter
+    fetch = iterator.__next__
+
+    @functools.wraps(fetch)
+    def timed(self: object) -> object:
+        timer = _timers.get(threading.get_ident())
+        if timer is None:
+            return fetch(self)
+        before = timer.switch(Use.DATA)
+        try:
+            return fetch(self)
+        finally:
+            timer.switch(before)
+
+    iterator.__next__ = timed

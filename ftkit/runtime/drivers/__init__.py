@@ -1,0 +1,1 @@
+"""Run the steps for a script: synchronously, or in the rounds of local training."""

@@ -1,0 +1,345 @@
+"""The operations that the background thread of LocalSGD and DiLoCo uses: join, all-reduce and vote.
+
+With these algorithms, `Manager` counts each synchronization round as one step. Between two rounds, it has no
+step in progress.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+
+import torch
+
+from ftkit.core.model import BROKEN, Version
+from ftkit.core.rank import Phase
+from ftkit.errors import Aborted, GroupError
+from ftkit.groups.quantized import Codec
+from ftkit.runtime.quorum.connections import first_line
+from ftkit.runtime.state.registry import Load, StateRegistry
+from ftkit.runtime.step.collectives import Collective
+from ftkit.runtime.step.training_step import TrainingStep
+from transport import TransportError
+
+logger = logging.getLogger(__name__)
+
+_IN_FLIGHT = 3
+"""How many all-reduces may run at the same time."""
+
+_HOURS_S = 1e6
+"""How many seconds the ranks of a replica group wait for each other between synchronization rounds.
+
+A dead rank is still detected immediately.
+"""
+
+
+class Peers:
+    """The communication interface of LocalSGD and DiLoCo.
+
+    These algorithms train each replica on its own, and synchronize the replicas now and then. A background
+    thread does that work (`ftkit.local.round_thread`). It uses this class to join the job, all-reduce tensors
+    and vote on the result.
+    """
+
+    def __init__(self, step: TrainingStep, state: StateRegistry, join_job: Callable[[], None]) -> None:
+        """Switch `step` to LocalSGD or DiLoCo. One step then means one synchronization of the replicas.
+
+        `join_job` is a callback that registers this replica group with the job. It does not register the
+        group twice.
+        """
+        quorums, settings = step.quorums, step.quorums.settings
+        self.inner = state.take("user")
+        """The load and save functions for the script's own state, or None.
+
+        That state is everything except the synchronized parameters. An example is the inner optimizer's
+        state.
+        """
+        state.beside_training = True
+        self.name = settings.replica_id
+        self.num_ranks = settings.group_world_size
+        self.apply_round: Callable[[], bool] = lambda: False
+        """A callback that applies the result of the last synchronization to this replica's parameters.
+
+        A failure can keep this replica from learning that the other replicas have committed that result. The
+        callback then lets it catch up. The callback returns False if this replica does not have the result.
+        """
+        self.checkpoints = quorums.checkpoints
+        self._step = step
+        self._rank = step.rank
+        self._mailbox = quorums.mailbox
+        self._connections = quorums.connections
+        self._join_job = join_job
+        self._quorum_timeout_s = settings.quorum_timeout
+        self._attempted = BROKEN
+        """The version that the parameters will have if the latest synchronization is committed."""
+        self._awaits = self._stopped = False
+        self.has_ended = False
+        """Whether the background thread has stopped."""
+        # These methods are delegated unchanged.
+        self.members, self.note_inner_step = quorums.members, quorums.progress.inner_step
+        self.vote, self.finish, self.told = step.vote, step.finish, step.told
+        self.wait, self.wake = quorums.mailbox.wait, quorums.mailbox.wake
+        step.by_rounds = True
+
+    # -- between rounds ------------------------------------------------------------------------------
+
+    def join(self) -> None:
+        """Connect to the other replicas, and download their state if this replica is behind.
+
+        This does not start a synchronization. It raises the same errors as `Manager.start_step`.
+        """
+        self._join_job()
+        self._step.join()
+        if not self._step.stays_until:  # from now on, this replica must send its updates before it leaves
+            self._step.stays_until = math.inf
+
+    def greet(self, values: Sequence[int]) -> list[int]:
+        """Wait until every replica has the current state, and mark this rank as training.
+
+        The wait is implemented as an all-reduce of `values` with MAX. Return the result of that all-reduce.
+        """
+        greatest = self.in_group(self.agree(values))
+        self._rank.rest()
+        self._step.quorums.settled()
+        return greatest
+
+    def share_inner_state(self, ask: Callable[[Callable[[], None]], None], *, new: bool, old: bool) -> None:
+        """Copy the script's own state, such as its inner optimizer, to the replicas that have just joined.
+
+        The state comes from a replica that has already trained. `old` is True on such a replica, and `new` is
+        True on a replica that has just joined.
+
+        `ask` runs the script's save or load function on the training thread. Training pauses only while that
+        function runs. If the copy fails, a warning is logged and training continues.
+        """
+        quorums, inner = self._step.quorums, self.inner
+        quorum, names, healer = quorums.quorum, self.members(), quorums.healer
+        assert quorum is not None, "a quorum has been joined"
+        shares = inner is not None and healer.can_lend
+        place = (len(names) - names.index(self.name)) if shares and old else 0
+        asked, first = self.agree([shares and new, place])
+        if not (asked and first):
+            return
+        with healer.lending(quorum.id):
+            if inner is not None and first == place:
+                ask(lambda: healer.lend(quorum.id, inner[1]))
+            elif inner is not None and new:
+                state = self._borrow(quorum.id, names[len(names) - first])
+                ask(lambda: hand_over(inner[0], state))
+            # no round starts before this barrier, so training does not wait for new replicas
+            self.agree([0], wait_long=True)
+
+    def _borrow(self, quorum_id: int, name: str) -> dict[str, object]:
+        """Receive the script's state from the replica `name`. Return an empty dict on failure."""
+        quorums, self._awaits = self._step.quorums, True
+        try:
+            source = quorums.offers[quorum_id].records[name]
+            return quorums.healer.borrow(quorum_id, source, limit_s=quorums.settings.timeout)
+        except TransportError as error:
+            if not self._rank.error:  # otherwise the next quorum retries the transfer
+                logger.warning(
+                    "could not receive the script's state from %s; starting without it: %s",
+                    name,
+                    first_line(error),
+                )
+            return {}
+        finally:
+            self._awaits = False
+
+    def rest(self, until: Callable[[], bool]) -> None:
+        """Sleep between synchronizations until `until()` is true.
+
+        Return earlier if the current set of replicas (the quorum) has ended.
+        """
+        self.wait(lambda: until() or self.is_over())
+
+    def is_over(self) -> bool:
+        """Return whether the set of replicas (the quorum) has ended or was replaced.
+
+        The caller must then join again before it synchronizes.
+        """
+        return (
+            self._rank.phase is not Phase.READY or bool(self._rank.error) or self._mailbox.fatal is not None
+        )
+
+    def can_move_on(self) -> bool:
+        """Return whether the next quorum (set of replicas) is ready, so that this replica can switch to it.
+
+        The replicas switch together when they next vote on a synchronization.
+        """
+        return self._step.quorums.enterable() is not None
+
+    def must_leave(self) -> bool:
+        """Return whether this replica must leave the job now, without waiting for its peers to regroup."""
+        return self._rank.leaves_now(time.monotonic())
+
+    def end_quorum(self, why: str) -> None:
+        """Dissolve the current set of replicas (the quorum) on purpose. This does not count as a failure."""
+        if self._step.quorums.fail(Aborted(why)) and self.num_ranks > 1:
+            self._step.quorums.cut()  # abort the connections so that the group's other ranks notice
+
+    # -- the other ranks of this group ---------------------------------------------------------------
+
+    def in_group(self, values: Sequence[int], *, comes_late: bool = False) -> list[int]:
+        """All-reduce with MAX over the ranks of this replica group, and return the result.
+
+        Set `comes_late` if the other ranks may take hours to reach this call. A longer timeout then applies.
+
+        Raises:
+            FtkitError: another rank has exited, so this rank must exit too. A graceful exit raises `Left`.
+        """
+        try:
+            return self._connections.agree(list(values), timeout_s=_HOURS_S if comes_late else None)
+        except GroupError as error:
+            if not self._stopped:
+                self._step.quorums.end_with_group(error)
+            raise
+
+    # -- leaving -------------------------------------------------------------------------------------
+
+    def is_leaving(self) -> bool:
+        """Return True if this replica has been asked to leave."""
+        return bool(self._step.signalled)
+
+    def leave_within(self, seconds: float) -> None:
+        """Make this replica leave the job after `seconds` seconds."""
+        self._step.stays_until = time.monotonic() + seconds
+        self._step.signalled = self._step.signalled or "another rank of the group leaves"
+
+    def stop(self, *, finished: bool) -> None:
+        """Stop waiting for peers, because this replica has stopped training. Any thread may call this."""
+        quorums, why = self._step.quorums, "training has ended"
+        if not finished and self._connections.group_votes is not None:
+            self._stopped = True
+            self._connections.group_votes.abort(why)  # the other ranks may not have noticed the error
+        if self._step.started or self._awaits:
+            self._step.abort(0, f"{why} at {self.name}")
+        elif self.is_over():  # the round thread is waiting for a new quorum
+            quorums.finished = finished
+            quorums.leave(why, asked=self.is_leaving())
+        self.wake()
+
+    def let_go_on(self) -> None:
+        """Record that this replica's synchronization thread has stopped.
+
+        The watchdog then removes this replica from the job if the other replicas keep training. Otherwise
+        they would wait for it.
+        """
+        self._step.has_ended = self.has_ended = True
+
+    # -- a round -------------------------------------------------------------------------------------
+
+    def start_round(self) -> None:
+        """Start a synchronization round in the current quorum."""
+        quorum = self._step.quorums.quorum
+        assert quorum is not None, "a quorum has been joined"
+        self._attempted = Version(quorum.id, self._rank.version.step + 1)
+        self._step.start()
+
+    @property
+    def version(self) -> Version:
+        """The version of the synchronized (global) parameters.
+
+        While a committed update is being applied, this is already the new version.
+        """
+        return self._attempted if self._rank.phase is Phase.APPLYING else self._rank.version
+
+    def agree(self, values: Sequence[int], *, wait_long: bool = False) -> list[int]:
+        """All-reduce `values` over all replicas with MAX, and return the result.
+
+        Each rank communicates with the same rank of the other replica groups. If one rank fails, its whole
+        group fails. `wait_long` selects a longer timeout, for replicas that may arrive late.
+
+        Raises:
+            GroupError: the quorum has ended.
+        """
+        failure: GroupError | None = None
+        greatest: list[int] = []
+        self._awaits = True
+        try:
+            timeout = self._quorum_timeout_s if wait_long else None
+            greatest = self._connections.votes.highest(list(values), timeout_s=timeout)
+        except GroupError as error:
+            failure = error
+        finally:
+            self._awaits = False
+        if self.in_group([failure is not None])[0]:
+            failure = failure or GroupError("another rank of this group could not reach the other replicas")
+            self._step.fail(failure)
+            raise failure
+        return greatest
+
+    def total(self, value: float) -> float:
+        """Return the sum of `value` over all replicas. Call this after `start_round`.
+
+        Raise GroupError if the current set of replicas (the quorum) has ended.
+        """
+        try:
+            # Use the long timeout, because a replica may be running an evaluation before its snapshot.
+            return self._connections.votes.total(value, timeout_s=self._quorum_timeout_s)
+        except GroupError as error:
+            self._step.fail(error)
+            raise
+
+    def reduce(
+        self,
+        parts: Sequence[torch.Tensor],
+        codec: Codec | None = None,
+        sent: Sequence[torch.Tensor | None] | None = None,
+    ) -> None:
+        """All-reduce tensors in place, a few at a time. Raise GroupError if the quorum has ended.
+
+        `codec` selects a quantization. If the tensors `sent` are given, they receive this replica's values
+        after quantization.
+        """
+        collectives = self._step.collectives
+        in_flight: deque[Collective] = deque()
+        for part, dequantized in zip(parts, sent or [None] * len(parts), strict=True):
+            call = Collective(collectives, part, average=False, codec=codec, sent=dequantized)
+            in_flight.append(collectives.reduce(call))
+            if len(in_flight) == _IN_FLIGHT:
+                self._wait(in_flight.popleft())
+        for call in in_flight:
+            self._wait(call)
+
+    def _wait(self, call: Collective) -> None:
+        if not call.wait():
+            raise GroupError(self._rank.error or "a collective has failed")
+
+    def heal(self, why: str) -> None:
+        """Mark this replica's state as corrupt, and raise GroupError.
+
+        The next `join` replaces the state with a peer's state.
+        """
+        error = GroupError(f"{self.name}: {why}")
+        self._rank.begin_heal()
+        self._step.report_error(error)
+        raise error
+
+    def settle(self, version: Version) -> bool:
+        """Try to catch up to `version` without a download, and return True on success.
+
+        A failure can keep this replica from learning that a synchronization was committed. The others commit
+        only after this replica has confirmed that its all-reduce finished. It therefore has the result, and
+        only needs to apply it.
+        """
+        whole = self._rank.version != BROKEN  # otherwise a state transfer has started to overwrite the state
+        if not whole or version != self._attempted or not self.apply_round():
+            return False
+        self._step.count_batches()
+        return True
+
+
+def hand_over(load: Load, state: dict[str, object]) -> None:
+    """If a peer's state has arrived, load it with the script's load function."""
+    if "state" in state:
+        try:
+            load(state["state"])
+        except Exception:
+            logger.warning(
+                "`load_state_dict` failed on the state received from another replica or a checkpoint",
+                exc_info=True,
+            )

@@ -1,0 +1,211 @@
+"""Warn when replicas train on identical batches, or when a restarted replica repeats its data.
+
+In the first steps of each quorum, a forward hook hashes the inputs of the models. The hashes are added to the
+small all-reduce that ends each step, so the check needs no collective of its own. Later steps run without the
+hook.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from typing import Any
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from ftkit.runtime.state.host_copy import HostCopy
+
+logger = logging.getLogger(__name__)
+
+SLOTS = 8
+"""The length of the list of batch hashes that the replicas exchange at the end of a step.
+
+Each replica writes its hash to one slot. In a larger job, several replicas share a slot.
+"""
+
+_STEPS = 4
+"""How many steps are checked each time the set of replicas changes."""
+_REMEMBERED = 256
+"""The maximum number of batch hashes that are remembered. The job's earliest hashes are the ones kept."""
+_SAMPLE = 1 << 18
+"""The minimum number of elements that are sampled from a large input tensor for its hash."""
+_DEPTH = 4
+"""How deeply tensors may be nested in the arguments of a model."""
+
+_IDENTICAL = (
+    "this replica and another one train on identical batches, so one of them is wasted. The likely "
+    "cause is a DistributedSampler or a seed that depends on the torch.distributed rank, which is 0 of 1 in "
+    "every replica. Use ftkit.DataLoader, or call manager.seed() before you draw data (docs/porting.md)"
+)
+_REPEATED = (
+    "this replica has started in a running job and repeats batches that the job has already trained on. The "
+    "likely cause is a data iterator or a seed that starts from the beginning after each restart. Use "
+    "ftkit.DataLoader, or seed the data with manager.seed(base + manager.start_step()) (docs/porting.md)"
+)
+
+
+class BatchCheck:
+    """Detects replicas that train on the same batches, or that repeat old batches after a restart.
+
+    It hashes the model's inputs for a few steps, and compares the hashes with those of the other replicas.
+    """
+
+    def __init__(self) -> None:
+        self.seen: list[int] = []
+        """The hashes of the batches that were checked so far, on any replica.
+
+        A replica that joins receives this list. It can then notice that it repeats old data.
+        """
+        self._before: set[int] = set()
+        """The hashes of batches that the job trained on before this process started training.
+
+        A match suggests that the script has restarted its data from the beginning.
+        """
+        self._has_stepped = False
+        self._handles: list[RemovableHandle] = []
+        self._steps_left = 0
+        self._hash = 0
+        """The hash of the current step's inputs, or 0 if there were none."""
+        self._copies: deque[HostCopy] = deque()
+        """The inputs that are not in `_hash` yet, because a GPU is still copying them to the host."""
+        self._identical, self._repeated = _Evidence(_IDENTICAL), _Evidence(_REPEATED)
+
+    def load(self, seen: Iterable[int]) -> None:
+        """Store the list of batch hashes that another replica has sent to this one."""
+        self.seen = list(seen)
+        if not self._has_stepped:
+            self._before = set(self.seen)
+
+    def start(self, models: Iterable[torch.nn.Module], *, data_is_healed: bool) -> None:
+        """Hook `models` so that their inputs are hashed in the next few steps.
+
+        `data_is_healed` means that a data loader restores its position from peers. The check for repeated
+        data is then skipped.
+        """
+        self.stop()
+        self._steps_left = _STEPS
+        self._identical.reset()
+        if data_is_healed:
+            self._before = set()
+        for model in models:
+            with suppress(RuntimeError):  # TorchScript modules do not accept hooks.
+                self._handles.append(model.register_forward_pre_hook(_Hook(self._add), with_kwargs=True))
+
+    def stop(self) -> None:
+        """Remove the hooks."""
+        while self._handles:
+            self._handles.pop().remove()
+        self._steps_left = 0
+        self.end_step()
+
+    def _add(self, inputs: object) -> None:
+        for tensor in _tensors_in(inputs, _DEPTH):
+            with suppress(RuntimeError, TypeError):  # Some tensor subclasses do not expose their memory.
+                self._copies.append(HostCopy(_sample_of(tensor)))
+            while self._copies and self._copies[0].is_ready():
+                self._hash_next()
+
+    def _hash_next(self) -> None:
+        copy = self._copies.popleft().get()
+        data = ctypes.string_at(copy.data_ptr(), copy.nbytes) if copy.data_ptr() else b""
+        self._hash = zlib.crc32(data, self._hash) or 1
+
+    def ballot(self, place: int) -> list[int]:
+        """Return `SLOTS` integers that carry this replica's batch hash in the all-reduce that ends the step.
+
+        One item is the hash, and the others are 0. `place` is this replica's rank.
+        """
+        while self._copies:
+            self._hash_next()
+        slots = [0] * SLOTS
+        slots[place % SLOTS] = self._hash
+        return slots
+
+    def compare(self, slots: Sequence[int], place: int) -> None:
+        """Compare this replica's batch hash with all replicas' hashes after a committed step."""
+        self._has_stepped = True
+        if not self._steps_left:
+            return
+        if self._hash:
+            others = [value for slot, value in enumerate(slots) if value and slot != place % SLOTS]
+            self._identical.add(self._hash, matches=self._hash in others)
+            # If the peers repeat their batches too, the job has begun another epoch in the same order.
+            is_new_epoch = bool(others) and self._before.issuperset(others)
+            self._repeated.add(self._hash, matches=self._hash in self._before and not is_new_epoch)
+        new = [value for value in dict.fromkeys(slots) if value and value not in self.seen]
+        self.seen = [*self.seen, *new][:_REMEMBERED]
+        self._steps_left -= 1
+        if not self._steps_left:
+            self._before = set()
+            self.stop()
+
+    def end_step(self) -> None:
+        """Forget the inputs of the step that has ended."""
+        self._hash = 0
+        self._copies.clear()
+
+
+class _Evidence:
+    """Collects matches between batch hashes, and logs a warning once if they are convincing.
+
+    The warning needs matches for at least two distinct batches, and no batch without a match. A single
+    matching hash proves nothing, because a model may get the same constant input in every step.
+    """
+
+    def __init__(self, message: str) -> None:
+        self._message = message
+        self._warned = False
+        self.reset()
+
+    def reset(self) -> None:
+        self._matched: set[int] = set()
+        self._refuted = False
+
+    def add(self, value: int, *, matches: bool) -> None:
+        self._refuted = self._refuted or not matches
+        self._matched.add(value)
+        if len(self._matched) > 1 and not (self._refuted or self._warned):
+            self._warned = True
+            logger.warning("%s", self._message)
+
+
+class _Hook:
+    """A forward pre-hook that reports training inputs.
+
+    If the module is copied, the hook of the copy does nothing.
+    """
+
+    def __init__(self, report: Callable[[object], None]) -> None:
+        self._report = report
+
+    def __call__(self, module: torch.nn.Module, args: Any, kwargs: Any = None) -> None:
+        if not torch.compiler.is_compiling() and torch.is_grad_enabled():
+            self._report((args, kwargs))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The copy is a no-op from the standard library, so that a saved module loads without ftkit.
+        return getattr, (nullcontext(), "__exit__")
+
+
+def _tensors_in(value: object, depth: int) -> Iterator[torch.Tensor]:
+    """Yield the tensors in nested containers and in the attributes of batch objects."""
+    if isinstance(value, torch.Tensor):
+        yield value
+    elif depth >= 0 and not isinstance(value, torch.nn.Module | type):
+        if not isinstance(value, Mapping | list | tuple):
+            value = getattr(value, "__dict__", ())
+        items: Any = value.values() if isinstance(value, Mapping) else value
+        for item in items:
+            yield from _tensors_in(item, depth - 1)
+
+
+def _sample_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the elements of a tensor, or evenly spaced elements if it is large."""
+    flat = tensor.detach().reshape(-1)
+    # An odd stride does not select the same column of every row.
+    return flat[:: (flat.numel() // _SAMPLE - 1) | 1] if flat.numel() > 2 * _SAMPLE else flat

@@ -1,0 +1,299 @@
+"""Measure how much of the job's time is useful training (goodput), and find slow replicas (stragglers).
+
+Each rank records the times of its own steps. The replicas add these numbers to every eighth commit vote,
+which is the all-reduce that ends a step. The exchange therefore needs no extra collective. The results go to
+the keeper, the process that coordinates this replica group with the others.
+
+The decisions are made in `core/goodput.py` and `core/stragglers.py`.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from ftkit.core.goodput import NUM_WORDS, Disruption, Ledger, Totals
+from ftkit.core.model import Quorum
+from ftkit.core.stragglers import WINDOW, Detector, DrainPolicy, Member, OwnTimes, Straggler, read_window
+from ftkit.keeper import messages as msg
+from ftkit.runtime.activity.timer import Use
+from ftkit.runtime.quorum.quorums import Quorums
+
+logger = logging.getLogger(__name__)
+
+REPORT_S = 0.25
+"""The seconds between two regular reports to the keeper."""
+_FIRST_EXCHANGE = 2
+"""After a membership change, the replicas first exchange their step times after this many steps.
+
+One step would be too few, because the time lost to the change is recorded only after the first step.
+"""
+
+
+class Meter:
+    """Records how long each committed step took, and what the time was spent on.
+
+    With LocalSGD or DiLoCo, one synchronization round counts as one step. Two threads then use the meter. The
+    training thread calls `end_inner_step`. The background thread that runs the rounds calls the other
+    methods.
+    """
+
+    def __init__(self, quorums: Quorums, share: Callable[[], float], leave: Callable[[str], None]) -> None:
+        """Create the meter.
+
+        `share` returns this replica's weight in the step's averages. `leave` makes the replica leave the job.
+        """
+        self._quorums, self._share, self._leave = quorums, share, leave
+        self._settings, self._timer = quorums.settings, quorums.timer
+        self._ledger, self._own = Ledger(), OwnTimes()
+        self._detector, self._policy = Detector(), DrainPolicy()
+        self._inner: deque[list[float]] | None = None
+        """With LocalSGD or DiLoCo, the times of each optimizer step since the last synchronization.
+
+        The value is None in other kinds of training.
+        """
+        self._quorum: Quorum | None = None
+        """The quorum that has committed the last step."""
+        self._change: Disruption | None = None
+        """How the set of replicas changed just before the last step, for example through a failure.
+
+        The value is None if the same quorum has committed the last two steps.
+        """
+        self._rank_share = 0.0
+        """The fraction of all ranks that are in this replica group, such as 0.25 for 2 of 8."""
+        self._channel: object = None
+        self._votes_left = 0
+        """The number of steps left until the replicas next exchange their step times.
+
+        All replicas count down together, so they exchange their times in the same step. The countdown
+        restarts when the replicas switch to a new connection. `_channel` is the current connection.
+        """
+        self._is_agreed = False
+        """Whether this replica has current totals of how the whole job has spent its time.
+
+        They are outdated on a replica that has just copied its state from a peer, until the replicas next
+        exchange their times.
+        """
+        self._uncounted: list[tuple[list[float], Sequence[int]]] = []
+        """The times of recent steps that have not been added to the job's time totals yet.
+
+        Each entry has two parts: this rank's times, and the times of the slowest rank in this replica group.
+        """
+        self._step = 0
+        """The number of the last step whose time is included in the job's time totals."""
+        self._committed = self._steps = 0
+        self._data_s = self._compute_s = self._wait_s = self._recovery_s = 0.0
+        self._committed_at = self._report_at = 0.0
+        quorums.before_goodbye = self._report
+
+    def train_locally(self, *, holds_up: bool) -> None:
+        """Prepare the meter for LocalSGD or DiLoCo.
+
+        `holds_up` says whether a slow replica makes the other replicas wait.
+        """
+        self._inner, self._detector.holds_up = deque(), holds_up
+
+    def totals(self) -> Totals | None:
+        """Return how the job has used its time, or None if this replica does not know that yet."""
+        if not self._is_agreed or self._quorum is None:
+            return None
+        self._catch_up()
+        committed_at = time.time() - (time.monotonic() - self._committed_at)
+        return self._ledger.totals(self._quorum.id, self._stored_run(), committed_at)
+
+    def _stored_run(self) -> str:
+        stored = self._quorums.mailbox.stored
+        return "" if stored is None else stored.run
+
+    # -- the vote ------------------------------------------------------------------------------------
+
+    def ballot(self) -> list[int]:
+        """Return this rank's step times as integers, to be sent with the all-reduce that ends the step.
+
+        The replicas exchange their times only every few steps, so the list is usually empty.
+        """
+        quorums = self._quorums
+        votes = quorums.connections.votes
+        if votes is not self._channel:
+            self._channel, self._votes_left = votes, _FIRST_EXCHANGE
+        self._votes_left -= 1
+        if self._votes_left:
+            return []
+        self._votes_left = WINDOW if self._inner is None else 1
+        self._catch_up()
+        quorum, plan = quorums.rank.quorum, quorums.rank.plan
+        assert quorum is not None, "a vote needs a quorum"
+        assert plan is not None, "the rendezvous has made a plan"
+        drains = self._settings.drain_stragglers and self._detector.holds_up and not quorums.rank.leaving
+        share = max(self._share(), self._rank_share)
+        own = self._own.words(
+            plan.replica_rank, len(quorum.seats), share=share, veto=not drains or self._policy.objects
+        )
+        return self._ledger.words(votes.rank) + own
+
+    def group_words(self) -> list[int]:
+        """Return two durations that this rank has measured in the current step, in microseconds.
+
+        The first is the time spent loading data. The second is the time spent loading data and computing. The
+        caller all-reduces both with MAX within the replica group, which gives the times of the slowest rank.
+        With LocalSGD or DiLoCo, the list is empty.
+        """
+        if self._inner is not None:
+            return []
+        data_s, compute_s = self._timer.own()
+        return [int(data_s * 1e6), int((data_s + compute_s) * 1e6)]
+
+    def commit(self, sent: Sequence[int], reduced: Sequence[int], of_group: Sequence[int]) -> None:
+        """Record the time of a step that the replicas have just voted to commit.
+
+        `sent` is the list that `ballot` returned for this vote. `reduced` is that list after the all-reduce
+        between the replicas. `of_group` is the list from `group_words` after the all-reduce within this
+        replica group.
+        """
+        rank, inner, timer = self._quorums.rank, self._inner, self._timer
+        quorum, previous, self._change = rank.quorum, self._change, None
+        if inner is None and quorum is self._quorum and not sent:
+            # Counting several ordinary steps at once is cheaper, because the code is then in the CPU's cache.
+            self._uncounted.append((timer.take(), of_group))
+            self._committed_at = timer.since
+            if timer.since >= self._report_at:
+                self._report()
+            return
+        assert quorum is not None, "a step was voted on"
+        self._catch_up()
+        if quorum is not self._quorum:
+            self._enter(quorum)
+        elif sent:
+            self._exchange(sent, reduced, quorum)
+        self._step, self._committed_at = rank.version.step, time.monotonic()
+        if inner is None:
+            self._count(timer.take(), of_group, self._change)
+        else:  # The wait for a round ends after that round's vote, so it is counted with the next round.
+            steps = [inner.popleft() for _ in range(len(inner))]
+            spent = [sum(step[use] for step in steps) for use in Use]
+            self._count(spent, of_group, self._change or previous, len(steps))
+        if self._committed_at >= self._report_at:
+            self._report()
+
+    def _catch_up(self) -> None:
+        uncounted, self._uncounted = self._uncounted, []
+        for spent, of_group in uncounted:
+            self._count(spent, of_group, None)
+
+    def _count(
+        self, spent: list[float], of_group: Sequence[int], change: Disruption | None, size: int = 1
+    ) -> None:
+        """Add the times of one more step to all totals, and advance `_step`.
+
+        `size` is the number of optimizer steps that these times cover. With LocalSGD or DiLoCo, they cover a
+        whole synchronization round.
+        """
+        self._step += 1
+        data_s, compute_s, wait_s, checkpoint_s, quorum_s, regroup_s, discarded_s = spent
+        work_s, recovery_s = data_s + compute_s + wait_s, quorum_s + regroup_s + discarded_s
+        if of_group:  # A group is as slow as its slowest rank.
+            own_s = min(of_group[1] / 1e6, work_s)
+            data_s = min(of_group[0] / 1e6, own_s)
+            compute_s, wait_s = own_s - data_s, work_s - own_s
+        if change is not None or recovery_s:
+            failed, joined, *_ = change or Disruption(failed=True)
+            hidden_s = self._quorums.take_salvage_wait()
+            change = Disruption(failed or discarded_s > 0, joined, quorum_s, regroup_s, discarded_s, hidden_s)
+            self._report_at = 0.0
+        elif self._inner is None:
+            self._own.add(data_s + compute_s, data_s, work_s)
+        if lost_s := self._ledger.add(self._step, work_s, checkpoint_s, change, size):
+            lost_s = min(lost_s, wait_s)  # The replica has waited for a failed or a new peer.
+        if not self._ledger.is_open and (stored := self._quorums.mailbox.stored) is not None:
+            self._ledger.open(stored.totals, stored.run, time.time())
+        self._committed += 1
+        self._steps += size
+        self._data_s += data_s
+        self._compute_s += compute_s
+        self._wait_s += wait_s - lost_s
+        self._recovery_s += recovery_s + lost_s
+
+    def discard(self) -> None:
+        """Count the current step's time as lost, because the step was not committed.
+
+        This does nothing with LocalSGD or DiLoCo. There, a replica keeps training when a synchronization
+        fails.
+        """
+        if self._inner is None:
+            self._timer.discard()
+
+    def end_inner_step(self) -> None:
+        """Count one optimizer step of LocalSGD or DiLoCo."""
+        assert self._inner is not None, "the replica trains locally"
+        spent = self._timer.take()
+        own_s = spent[Use.DATA] + spent[Use.COMPUTE]
+        self._own.add(own_s, spent[Use.DATA], own_s + spent[Use.WAIT])
+        self._inner.append(spent)
+
+    def _enter(self, quorum: Quorum) -> None:
+        """Adjust to a new set of replicas, which has just committed its first step.
+
+        The method records whether replicas have failed or joined, and starts a new measurement of this rank's
+        speed.
+        """
+        before = set() if self._quorum is None else {seat[:2] for seat in self._quorum.seats}
+        members = {seat[:2] for seat in quorum.seats}
+        failed = not quorum.after and not before < members
+        self._quorum, self._change = quorum, Disruption(failed, joined=not members <= before)
+        offer = self._quorums.offers.get(quorum.id)
+        num_ranks = 0 if offer is None else sum(len(record.transports) for record in offer.records.values())
+        self._rank_share = self._settings.group_world_size / max(num_ranks, len(members))
+        plan = self._quorums.rank.plan
+        self._is_agreed = self._is_agreed and plan is not None and not plan.heals
+        self._own = OwnTimes()
+        self._detector.keep(quorum.seats)
+        self._policy.restart()
+
+    def _exchange(self, sent: Sequence[int], reduced: Sequence[int], quorum: Quorum) -> None:
+        self._ledger.adopt(sent, reduced[:NUM_WORDS])
+        if self._ledger.is_open and not self._is_agreed:
+            self._is_agreed, self._report_at = True, 0.0
+        window = read_window(reduced[NUM_WORDS:], quorum.seats)
+        if window is None:
+            return
+        if not window.summaries and self._inner is None:  # Frequent exchanges would slow such short steps.
+            self._votes_left = 2 * WINDOW
+        self._own, detector, before = OwnTimes(), self._detector, self._detector.named
+        detector.add(window)
+        if detector.named is not before:
+            for member in sorted(detector.named.keys() - before.keys()):
+                self._announce("straggler", member, detector.named[member], "is a straggler: it is %s")
+            for member in sorted(before.keys() - detector.named.keys()):
+                self._announce("straggler_recovered", member, before[member], "is no longer %s")
+        drained = self._policy.add(window, len(quorum.seats) - self._settings.min_replicas)
+        for member in drained:
+            found = detector.measure(member, drained)
+            self._announce("straggler_drained", member, found, "is drained (drain_stragglers): it is %s")
+            if member[0] == self._settings.replica_id and self._settings.group_rank == 0:
+                self._leave("drained as a straggler")
+
+    def _announce(self, kind: str, member: Member, found: Straggler, text: str) -> None:
+        """Report an event about a slow replica.
+
+        Every rank records the event. To keep the logs short, at most two replicas also log a warning: the
+        slow replica and the first member of the quorum.
+        """
+        name, settings = member[0], self._settings
+        self._quorums.record(kind, replica_id=name, **msgspec.structs.asdict(found))
+        self._report_at = 0.0
+        if settings.group_rank == 0 and settings.replica_id in (name, self._quorums.members()[0]):
+            logger.warning("%s %s", name, text % found)
+
+    def _report(self) -> None:
+        self._catch_up()
+        self._report_at = self._committed_at + REPORT_S
+        if self._settings.group_rank == 0 and self._steps:
+            named = self._detector.named.items()
+            times = (self._data_s, self._compute_s, self._wait_s, self._recovery_s)
+            found = next((its for (name, _), its in named if name == self._settings.replica_id), None)
+            counts = (self._committed, self._committed_at, self._steps)
+            self._quorums.tell_keeper(msg.Timings(*counts, times, found, self.totals()))

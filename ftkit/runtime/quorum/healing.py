@@ -1,0 +1,436 @@
+"""Transfer the quorum's newest state to the members that are behind, at a step boundary.
+
+This transfer is called a heal. The members with the newest state are the sources. They pause training and
+serve their live tensors. A member that is behind receives the state in place. It also serves the received
+data to other members that are behind. The tensors do not change until all members have finished.
+
+`ftkit.core.heal_plan` decides who serves and who fetches. The transport moves the bytes. This module decides
+when all members may continue.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+
+from ftkit.config import Settings
+from ftkit.core.drift import digest_of
+from ftkit.core.heal_plan import Plan
+from ftkit.core.model import Record, Version
+from ftkit.core.rank import Rank
+from ftkit.errors import ConfigError, GroupError, HealError, JobMismatch
+from ftkit.groups.nccl import ProcessGroupNCCL
+from ftkit.runtime.quorum.connections import Connections, first_line
+from ftkit.runtime.quorum.transfer_report import TransferReport
+from ftkit.runtime.state.registry import Save, StateRegistry
+from ftkit.runtime.state.unchanged.survey import Survey
+from transport import (
+    DistributedTransport,
+    HTTPTransport,
+    Progress,
+    SourceError,
+    StateMismatch,
+    Transport,
+    TransportAborted,
+    TransportError,
+    TransportTimeout,
+    UnsupportedState,
+)
+from transport.pg import Group
+from transport.state.tree import flatten
+
+logger = logging.getLogger(__name__)
+
+
+class Healer:
+    """Copies the training state from up-to-date replicas to replicas that are behind.
+
+    For example, a restarted replica needs the current weights and optimizer state. This copy is called a
+    heal. Each rank has one `Healer`, which can both send and receive.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        state: StateRegistry,
+        connections: Connections,
+        settings: Settings,
+    ) -> None:
+        self._transport = transport
+        self._state = state
+        self._connections = connections
+        self._group_rank = settings.group_rank
+        self._timeout_s = settings.heal_timeout
+        """The time limit for a whole state transfer. It applies to both receivers and senders."""
+        self.survey = None
+        """Tracks the large tensors that training does not change, which a joining replica can copy early.
+
+        The value is None if the transport does not support such a copy.
+        """
+        if isinstance(transport, HTTPTransport) and not settings.alone:
+            self.survey = Survey(state, transport)
+        self.show_progress: Callable[[int, int], None] = lambda done, total: None
+        """A callback that receives the finished and the total bytes of a long transfer."""
+        self._lock = threading.Lock()
+        self._name = ""
+        """The name that identifies the running state transfer to the transport, or "" if there is none."""
+        self._others_failed = False
+        """Whether a peer failed to receive the state.
+
+        One possible cause is that LocalSGD or DiLoCo changed the tensors during the transfer.
+        """
+        self.settle: Callable[[Version], bool] = lambda version: False
+        """A callback that tries to catch up without downloading the state.
+
+        It receives the version of the state to reach, and returns True on success. LocalSGD and DiLoCo use it
+        to apply an all-reduce result that this replica already has.
+        """
+        self._over = 0
+        """The id of the newest quorum that was aborted.
+
+        A transfer for that quorum, or for an older one, is refused.
+        """
+        self._lends = threading.Lock()
+        self._lends_in = 0
+        """The id of the quorum in which `lend` may currently publish the script's state, or 0.
+
+        `lend` does nothing for another id, because no replica is waiting for that state any more.
+        """
+
+    @property
+    def forms_meanwhile(self) -> bool:
+        """Whether to create the gradients' process group during a state transfer instead of after it.
+
+        This is True if the state is sent over that group. It is also True for NCCL, which is slow to connect.
+        A gloo group is otherwise created later, while the replicas compute. Creating it earlier would take
+        CPU time from the transfer, for which all replicas wait.
+
+        The value matters only for a planned membership change, such as a join. After an unplanned change, the
+        group is always created at once.
+        """
+        return (
+            isinstance(self._transport, DistributedTransport) or not self._connections.data.takes_host_tensors
+        )
+
+    def digest(self) -> int:
+        """Return a hash of this rank's part of the replicated state.
+
+        If the groups have different sharding layouts, the hash covers the whole group, and all ranks of all
+        groups must call this method.
+        """
+        shares = self._connections.shares
+        return self._state.digest() if shares is None else self._connections.add_up(self._state.total(shares))
+
+    def compare(self, rank: Rank) -> list[int]:
+        """Check whether the replicas hold the same state, by exchanging hashes.
+
+        The result is a list of integers that encodes the hashes. `Rank.compared` interprets it.
+        """
+        numbers = self._exchange_digests(rank)
+        if len(set(numbers[::2]) - {0}) > 1 and self._connections.shares is None:
+            highest = partial(self._connections.votes.highest, timeout_s=self._timeout_s)
+            self._state.examine(highest, is_up_to_date=rank.is_up_to_date)
+            numbers = self._exchange_digests(rank)  # the members may have exempted more parameters
+        return numbers
+
+    def differing(self) -> str:
+        """Return the names of the tensors that last differed between replicas, or "" if they are unknown."""
+        return self._state.divergence.report()
+
+    def _exchange_digests(self, rank: Rank) -> list[int]:
+        digest = 0
+        if self._connections.shares is not None:
+            digest = self.digest() * rank.is_up_to_date
+        elif rank.is_up_to_date:
+            digest = digest_of(self._connections.gather(self.digest()))
+        return self._connections.votes.highest(rank.holding(digest), timeout_s=self._timeout_s)
+
+    def heal(self, plan: Plan, records: Mapping[str, Record], rank: Rank) -> Progress | None:
+        """Send or receive the training state, and wait until all replicas have it.
+
+        Return the download's statistics, or None if this rank has downloaded nothing.
+
+        Raises:
+            HealError: the transfer failed. A receiver must not train until a heal succeeds (invariant I5).
+            GroupError: another member failed to heal, or disappeared.
+            JobMismatch: the received state does not fit this replica's objects.
+            ConfigError: the state cannot be sent, and no member has trained yet.
+        """
+        try:
+            healed, failure = self.exchange(plan, records, rank)
+            if isinstance(failure, UnsupportedState) and plan.version.step == 0:
+                raise ConfigError(
+                    f"`state_dict` returns a value that cannot be sent to a joining replica: {failure}"
+                ) from None
+            failures = 0
+            if failure is None or plan.heals:  # a failed source must not let the others wait for its state
+                # The others must learn of a failure, and a source must not train while its tensors are being
+                # read.
+                votes, told = self._connections.votes, [int(failure is not None)]
+                with self._connections.script_waits():  # a failed transfer may abort NCCL at once (H8)
+                    (failures,) = votes.highest(told, timeout_s=self._timeout_s)
+        finally:
+            with self._connections.script_waits():
+                self.end()
+        if isinstance(failure, JobMismatch):
+            raise failure
+        if failure is not None:
+            what = "heal to" if plan.heals else "serve"
+            text = first_line(failure) if isinstance(failure, TransportError) else repr(failure)
+            raise HealError(f"could not {what} version {plan.version}: {text}") from failure
+        if failures:
+            self._others_failed = True
+            raise GroupError("a member of the quorum could not heal")
+        return healed
+
+    def exchange(
+        self, plan: Plan, records: Mapping[str, Record], rank: Rank
+    ) -> tuple[Progress | None, Exception | None]:
+        """Do this rank's part of a state transfer.
+
+        An up-to-date rank makes its state available for download. A rank that is behind downloads and loads
+        the state. Return a pair: the download's statistics or None, and the error or None.
+        """
+        name = f"{plan.quorum_id}.{plan.version}"
+        received: tuple[object, Progress] | None = None
+        failure: Exception | None = None
+        is_rebuild = 0
+        try:
+            if plan.heals and self.settle(plan.version):
+                rank.end_heal()
+                return None, None
+            try:
+                state = self._state.save()  # before anything that may fail on only one rank (H5)
+            finally:
+                self._use_group(plan.quorum_id)  # the other members may need this rank to form the group
+            if plan.version.step == 0:
+                flatten(state)  # every member, not only the source, must find what cannot be sent
+            if self.survey is not None:
+                self.survey.saved(state)
+            self._begin(plan.quorum_id, name)
+            if plan.heals:
+                report = TransferReport(f"healing to version {plan.version}", self.show_progress)
+                with report, self._connections.script_waits():
+                    received = self._receive(name, state, plan, records, rank, report)
+                is_rebuild = int(self._state.is_rebuild(received[0], state))
+            else:
+                changes = self._others_failed and self._state.beside_training and self.can_lend
+                self._transport.publish(name, state, **({"snapshot": True} if changes else {}))
+        except Exception as error:
+            failure = error
+        if plan.heals and not self._state.beside_training:
+            failed, is_rebuild = self._connections.agree([int(failure is not None), is_rebuild])
+            if failed and failure is None:
+                return None, GroupError("another rank of the group has not received its state")
+        if received is None:
+            return None, failure
+        try:
+            self._state.load(received[0], is_rebuild=bool(is_rebuild))
+        except Exception as error:
+            return None, error
+        rank.end_heal()
+        return received[1], None
+
+    @staticmethod
+    def is_own_fault(error: Exception) -> bool:
+        """Return whether the transfer failed for a local reason, such as an error in a callback.
+
+        A retry with other peers would then fail too.
+        """
+        cause = error.__cause__
+        peers = (SourceError, TransportAborted, TransportTimeout, GroupError)
+        return isinstance(error, HealError) and cause is not None and not isinstance(cause, peers)
+
+    def _begin(self, quorum_id: int, name: str) -> None:
+        """Record the transfer's name, so that `abort` can cancel the transfer.
+
+        Raise `TransportAborted` if the quorum `quorum_id` was already aborted.
+        """
+        with self._lock:
+            self._name = name
+            if self._over >= quorum_id:
+                raise TransportAborted(f"quorum {quorum_id} is over")
+
+    def end(self) -> None:
+        """Stop offering the training state to other replicas for download."""
+        with self._lock:
+            self._name = ""
+        if isinstance(self._transport, HTTPTransport):
+            self._transport.withdraw(keep=False)  # all have healed, or will in another quorum
+        else:
+            self._transport.withdraw()
+        if isinstance(self._transport, DistributedTransport):
+            self._transport.configure(None)
+
+    def step_ended(self) -> None:
+        """After a committed step, run the periodic search for tensors that training does not change."""
+        if self.survey is not None:
+            self.survey.step_ended()
+
+    def close(self) -> None:
+        """Stop the background work on unchanged tensors."""
+        if self.survey is not None:
+            self.survey.close()
+
+    def abort(self, quorum_id: int) -> None:
+        """Cancel the state download that belongs to the quorum `quorum_id`, because that quorum has ended.
+
+        A download that has not started yet is refused later. Any thread may call this method.
+        """
+        with self._lock:
+            self._over = max(self._over, quorum_id)
+            name = self._name
+        if name:
+            self._transport.abort(name)
+
+    # -- the script's own state in local training ------------------------------------------------------
+
+    @contextmanager
+    def lending(self, quorum_id: int) -> Iterator[None]:
+        """Mark the `with` block in which joining replicas may download a copy of the script's state.
+
+        `lend` publishes the copy only inside this block. The copy is withdrawn when the block ends.
+        """
+        self._lends_in = quorum_id
+        try:
+            yield
+        finally:
+            with self._lends:
+                self._lends_in = 0
+                self._transport.withdraw()
+
+    def lend(self, quorum_id: int, save: Save) -> None:
+        """Publish a copy of the result of `save`, for joining replicas to download with `borrow`.
+
+        This runs on the training thread. An error affects only the joining replicas.
+        """
+        assert isinstance(self._transport, HTTPTransport), "only this transport can lend"
+        with self._lends:
+            if self._lends_in != quorum_id:  # the borrowers are no longer waiting
+                return
+            try:
+                self._transport.publish(f"{quorum_id}.inner", {"state": save()}, snapshot=True)
+            except Exception as error:
+                logger.warning(
+                    "could not send the script's `state_dict` to a joining replica, which will start "
+                    "without that state: %r",
+                    error,
+                )
+                with suppress(TransportError):  # this process may be about to exit
+                    self._transport.publish(f"{quorum_id}.inner", {}, snapshot=True)
+
+    def borrow(self, quorum_id: int, source: Record, *, limit_s: float) -> dict[str, object]:
+        """Download the state that the replica `source` has published with `lend`.
+
+        Return `{"state": ...}`, or an empty dict if `source` could not publish its state.
+        """
+        name = f"{quorum_id}.inner"
+        self._begin(quorum_id, name)
+        try:
+            address = source.transports[self._group_rank]
+            found = self._transport.fetch([address], name, None, deadline_s=limit_s)
+        finally:
+            self.end()
+        assert isinstance(found, dict), "as published"
+        return found
+
+    @property
+    def can_lend(self) -> bool:
+        """Whether the transport can offer a copy of the state for download while training continues.
+
+        Only the HTTP transport can.
+        """
+        return isinstance(self._transport, HTTPTransport)
+
+    def _use_group(self, quorum_id: int) -> None:
+        """Make the transport send the state over the quorum's process group, if it can.
+
+        Such a transfer has no checksums. Instead, the replicas compare hashes of their states afterwards.
+        LocalSGD and DiLoCo never transfer state this way. They do not compare such hashes, and the script may
+        change the tensors during the transfer.
+        """
+        if not isinstance(self._transport, DistributedTransport) or self._state.beside_training:
+            return
+        try:
+            data = self._connections.formed()
+            rank, size = data.rank, data.size
+        except GroupError as error:  # another quorum will follow, and need not repeat the heal
+            logger.warning(
+                "the process group is unavailable, so the training state is sent over HTTP: %s",
+                first_line(error),
+            )
+            return
+        group = Group(
+            data,
+            f"quorum {quorum_id}",
+            rank=rank,
+            size=size,
+            abort=lambda: data.abort("a heal over this group was aborted"),
+            timeout_s=data.timeout_s,
+            device=data.device if isinstance(data, ProcessGroupNCCL) else None,
+        )
+        self._transport.configure(group)
+
+    def _receive(
+        self,
+        name: str,
+        into: dict[str, object],
+        plan: Plan,
+        records: Mapping[str, Record],
+        rank: Rank,
+        report: TransferReport,
+    ) -> tuple[object, Progress]:
+        """Download the training state, directly into this rank's tensors if possible.
+
+        Return the state to load and the download's statistics.
+        """
+        own = records[rank.replica_id].cut
+        sources = _largest_alike(plan.sources, records, own)
+        healing = [records[r].transports[self._group_rank] for r in plan.healing if records[r].cut == own]
+        transport = self._transport
+        rank.begin_heal()
+        if records[sources[0]].cut == own:
+            fetch = partial(
+                transport.fetch,
+                [records[r].transports[self._group_rank] for r in sources],
+                name,
+                deadline_s=self._timeout_s,
+                progress=report.update,
+                joiners=healing if len(healing) > 1 else (),
+            )
+            try:
+                with self._state.checksums.scanned_ahead():
+                    state = fetch(into, reuse=True)
+            except StateMismatch as error:
+                logger.info(
+                    "the peer's state does not match this replica's tensors, so it is received into new "
+                    "tensors and passed to `load_state_dict`: %s",
+                    error,
+                )
+                state = fetch(None)
+        elif isinstance(transport, HTTPTransport):
+            shards = list(zip(*(records[r].transports for r in sources), strict=True))
+            state = transport.fetch_shards(
+                shards, name, into, deadline_s=self._timeout_s, progress=report.update, reuse=True
+            )
+        else:
+            raise ConfigError(
+                "this transport cannot receive the state of a group with another sharding layout; use the "
+                "default HTTP transport, or shard all replica groups in the same way"
+            )
+        assert report.last is not None, "a transport reports the end of a fetch"
+        return state, report.last
+
+
+def _largest_alike(sources: Sequence[str], records: Mapping[str, Record], own: str) -> list[str]:
+    """Choose the replicas to download the state from. All chosen replicas have the same sharding layout.
+
+    Prefer this group's layout, `own`. If no source has that layout, choose the most common layout.
+    """
+    by_cut: dict[str, list[str]] = {}
+    for replica_id in sources:
+        by_cut.setdefault(records[replica_id].cut, []).append(replica_id)
+    return by_cut.get(own) or max(by_cut.values(), key=len)

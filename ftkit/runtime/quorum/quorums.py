@@ -1,0 +1,633 @@
+"""Move a rank from one quorum to the next: request a quorum, connect to its members, heal, or leave.
+
+The state machine `Rank` makes all decisions, and this module carries them out on the calling thread. This
+module does not handle gradients or commit votes.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ftkit.config import Settings
+from ftkit.core import events as ev
+from ftkit.core.model import BROKEN, Quorum, newest_quorums
+from ftkit.core.rank import FINISHED, Phase, Rank
+from ftkit.errors import (
+    Aborted,
+    AlreadyFinished,
+    GroupError,
+    HealError,
+    JobMismatch,
+    Left,
+    QuorumTimeout,
+    StateDiffers,
+    StepFailed,
+)
+from ftkit.groups.reach import unreachable
+from ftkit.groups.store import host_of
+from ftkit.keeper.client import KeeperClient
+from ftkit.keeper.hangs import patience_s
+from ftkit.keeper.progress import StepPhase
+from ftkit.runtime.activity.progress import ProgressReporter
+from ftkit.runtime.activity.timer import StepTimer, Use
+from ftkit.runtime.quorum.connections import Connections, first_line
+from ftkit.runtime.quorum.healing import Healer
+from ftkit.runtime.quorum.mailbox import Mailbox
+from ftkit.runtime.telemetry import Timeline
+
+if TYPE_CHECKING:
+    from ftkit.runtime.checkpoints.checkpointer import Checkpointer
+from ftkit.runtime.quorum.copy_ahead import CopyAhead
+
+logger = logging.getLogger(__name__)
+
+LAST_WORD_S = 2.0
+"""The timeout in seconds for two short waits that occur when a process exits.
+
+When another rank closes its connections, this rank waits for the sidecar process to report why. At shutdown,
+the replicas wait for each other, so that all of them receive the last commit vote.
+"""
+
+SAVE_S = 2.0
+"""How many seconds the remaining replicas get to regroup when a replica dies during a step.
+
+After that, they abandon the step. The limit is long enough to regroup after an etcd lease has expired, and
+short enough not to delay training much. It does not apply between steps.
+"""
+
+PREPARE_S = 10.0
+"""How many more seconds a leaving replica keeps training while the others prepare their next NCCL group.
+
+The limit leaves time to exit within the 30 s that schedulers usually allow after SIGTERM.
+"""
+
+JUST_NOW_S = 0.3
+"""A failure is blamed on slow replicas if it occurs within this many seconds of a long wait for them."""
+
+LOOK_AROUND_S = 1.0
+REPORT_WAIT_S = 10.0
+
+REACH_S = 1.0
+"""How many seconds a host gets to answer a connection test. This allows for one retransmitted packet."""
+
+REPROBE_S = 5.0
+"""The seconds between two connection tests of unreachable hosts, while this rank waits for a quorum."""
+
+
+class Quorums:
+    """Handles changes in the set of replicas that train together, for one rank.
+
+    Such a set is called a quorum. This class asks for a new quorum and connects to its members. It also runs
+    the state transfer to outdated replicas, and leaves the job.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        *,
+        keeper: KeeperClient,
+        mailbox: Mailbox,
+        connections: Connections,
+        healer: Healer,
+        timeline: Timeline,
+    ) -> None:
+        self.settings = settings
+        self.rank = Rank(
+            settings.replica_id,
+            min_replicas=settings.min_replicas,
+            max_retries=settings.max_retries,
+            init_sync=settings.init_sync,
+            digest_every=settings.digest_every,
+            patience_s=patience_s(settings),
+        )
+        self._keeper = keeper
+        self.tell_keeper = keeper.send
+        self.mailbox = mailbox
+        self.connections = connections
+        self.healer = healer
+        self.checkpoints: Checkpointer | None = None
+        """The job's checkpoints, or None without `checkpoint_dir`."""
+        self.progress = ProgressReporter()
+        self.timer = StepTimer()
+        self._salvage_wait_s = 0.0
+        self.before_goodbye: Callable[[], None] = lambda: None
+        """A callback that runs before the keeper is told that this rank exits."""
+        self._timeline = timeline
+        self.digest = healer.digest
+        self.driving = threading.RLock()
+        """The lock for advancing the `Rank` state machine during a step.
+
+        Both the training thread and the recovery thread (`Salvager`) advance it. Only one may do so at a
+        time.
+        """
+        self._lock = threading.Lock()
+        """The lock for short updates of `rank`.
+
+        Other threads also change `rank`, for example to report a failure.
+        """
+        self.offers: dict[int, ev.Offer] = {}
+        """The sets of replicas (quorums) that the sidecar process has announced most recently, by quorum id.
+
+        Each announcement includes details such as the replicas' addresses.
+        """
+        self._unmet: dict[str, str] = {}
+        """The addresses of the replicas that this rank has not managed to connect to yet, by name.
+
+        If the rendezvous fails, these addresses are probed to find unreachable hosts. A successful rendezvous
+        clears them.
+        """
+        self.quorum: Quorum | None = None
+        """The quorum that this rank last connected to. These replicas take part in the current step."""
+        self._form: Callable[[], None] | None = None
+        """The postponed call that creates the process group for gradients.
+
+        It is set to None when the call is made, so that the group is created only once.
+        """
+        self._reported_quorum = 0
+        """The id of the last quorum that `settled` has reported to the keeper. Each is reported only once."""
+        self.error: Exception | None = None
+        """The error of the last quorum that failed."""
+        self.blocked_since: float | None = None
+        """The monotonic time since which this rank has waited for its peers, or None."""
+        self.waited_long_at = -math.inf
+        """When the watchdog last saw a collective that had been waiting long for other replicas.
+
+        The time is monotonic. A failure just after it is blamed on slow replicas.
+        """
+        self.finished = False
+        """Whether training has reached its end."""
+        self._has_discarded = False
+        mailbox.on_offer = self._offered
+        healer.show_progress = self.progress.transfer
+        self.copy_ahead = CopyAhead(
+            healer.survey,
+            settings,
+            self.rank,
+            keeper=keeper,
+            mailbox=mailbox,
+            progress=self.progress,
+            record=self.record,
+        )
+
+    def members(self) -> tuple[str, ...]:
+        """Return the ids of the replicas that this rank last connected to, in rank order."""
+        return () if self.quorum is None else tuple(seat.replica_id for seat in self.quorum.seats)
+
+    def enterable(self) -> Quorum | None:
+        """Return the next set of replicas (quorum) if this rank is ready to switch to it, or else None.
+
+        The rank is ready once it has connected to the new members. The switch happens at the next commit
+        vote.
+        """
+        following = self.rank.following
+        if following is None or following.seat(self.rank.replica_id) is None:
+            return following  # a member that it excludes needs no connections
+        return following if self.connections.is_ready(following.id) else None
+
+    # -- calls from other threads ----------------------------------------------------------------------
+
+    def fail(
+        self, error: Exception, *, quorum_id: int = 0, own: bool = False, left_out: bool = False
+    ) -> bool:
+        """Record that a quorum has failed with `error`. Return True if this is the first such report.
+
+        A `quorum_id` of 0 means the current quorum.
+        """
+        waited = not own and time.monotonic() - self.waited_long_at < JUST_NOW_S
+        with self._lock:
+            news = self.rank.fail(
+                first_line(error), quorum_id=quorum_id, own=own, left_out=left_out, waited=waited
+            )
+            if news:
+                self.error, self.waited_long_at = error, -math.inf
+        if news:
+            self.record("abort", why=first_line(error))
+        elif quorum_id:
+            self.connections.abort_ahead(quorum_id, first_line(error))
+        return news
+
+    def cut(self) -> None:
+        """Abort the running collectives and state transfers after a failure.
+
+        This does nothing unless the current quorum has failed.
+        """
+        quorum, why = self.rank.quorum, self.rank.error
+        if quorum is None or not why:
+            return
+        # Other ranks of this group may be in a collective that still works. NCCL does not tell the peers of
+        # an abort and needs up to half a second for it, so the peers must not start theirs only afterwards.
+        if self.connections.group_votes is not None or not self.connections.data.takes_host_tensors:
+            self._keeper.send(ev.Failed(quorum.id, why, self.rank.has_waited))
+        self.healer.abort(quorum.id)
+        self.connections.abort(why)
+        self.record("aborted")
+
+    def leave(self, why: str, *, asked: bool = True) -> None:
+        """Notify the keeper that this group is leaving the job, and stop waiting for other members.
+
+        `asked` means that an operator or a signal told the group to leave before its training had ended.
+        """
+        if self.rank.leaving:
+            return
+        self.rank.leave(why, time.monotonic())
+        self._keeper.send(ev.Leaving(asked))
+        self.mailbox.wake()
+        if self.rank.joins and self.fail(Aborted(f"{self.settings.replica_id} leaves")):
+            self.cut()
+
+    def _offered(self, offer: ev.Offer) -> bool:
+        """Handle the announcement of the next set of replicas while the current set is still training.
+
+        If this replica is in the new set, start connecting in the background. Return whether the announcement
+        was accepted.
+        """
+        if not self._take(offer, follows=True):
+            return False
+        self.record("closing")
+        if offer.quorum.seat(self.settings.replica_id) is not None:
+            self.connections.beside(lambda: self._meet_ahead(offer))
+        return True
+
+    def _meet_ahead(self, offer: ev.Offer) -> None:
+        try:
+            self.connections.meet_ahead(offer.quorum, offer.records)
+            self.mailbox.wake()
+        except GroupError as error:
+            logger.debug(
+                "could not connect in advance to the members of the next quorum (id %d): %s",
+                offer.quorum.id,
+                first_line(error),
+            )
+            following = self.rank.following
+            if following is offer.quorum and self.rank.must_meet(following) and self.fail(error):
+                self.cut()
+
+    def _take(self, offer: ev.Offer, *, follows: bool) -> bool:
+        """Accept an announced set of replicas (quorum) if it is usable. Return True if so.
+
+        With `follows=True`, this rank must still be in a quorum, which the new one will replace. With
+        `follows=False`, this rank must not be in a quorum.
+        """
+        with self._lock:
+            if follows == (self.rank.quorum is None) or not self.rank.offer(offer.quorum):
+                return False
+            self.offers = newest_quorums({**self.offers, offer.quorum.id: offer})
+        return True
+
+    # -- the driver --------------------------------------------------------------------------------------
+
+    def advance(self, *, can_resume: Callable[[], bool] | None = None) -> None:
+        """Do whatever is needed before a step can begin, such as connecting to new replicas or healing.
+
+        To rescue a step that a failure has interrupted, pass `can_resume`. That callback returns whether the
+        step's gradients can be all-reduced again. The method then returns as soon as the step can continue or
+        has failed. It waits at most `SAVE_S` seconds for a new set of replicas.
+
+        The method raises the same errors as `Manager.start_step`.
+        """
+        rank = self.rank
+        is_calm = not (rank.error or rank.leaving or self.owes_checkpoint)
+        if rank.phase is Phase.READY and is_calm and not self.connections.group_votes:
+            return  # the usual case: a single rank has nothing to agree on
+        until = None if can_resume is None else time.monotonic() + SAVE_S
+        while True:
+            self.agree()
+            if rank.phase is Phase.READY:
+                self._form_once()
+            if self.checkpoints is not None and self.checkpoints.prepare(may_block=until is None):
+                continue
+            if rank.phase is Phase.OUT:
+                if until is not None and not rank.resumes:  # the ranks have just agreed that the step is lost
+                    return
+                began = time.monotonic()
+                with self.timer.spend(Use.QUORUM), self.copy_ahead.running():
+                    self._ask(until)
+                if until is not None:
+                    self._salvage_wait_s += time.monotonic() - began
+            elif rank.phase is Phase.MEETING:
+                self._meet(can_resume)
+            elif rank.phase is Phase.COMPARING and until is None:
+                self._compare()
+            elif rank.phase is Phase.HEALING and until is None:
+                self._heal()
+            elif rank.phase is Phase.LEAVING and until is None:
+                self._leave_job()
+            elif until is not None or not rank.loop.is_ahead:
+                break
+        if until is None:
+            self.progress.return_to_script()
+
+    def take_salvage_wait(self) -> float:
+        """Return and reset the seconds spent waiting for a new quorum in the middle of a step."""
+        seconds, self._salvage_wait_s = self._salvage_wait_s, 0.0
+        return seconds
+
+    @property
+    def owes_checkpoint(self) -> bool:
+        """Whether the members must read or write a checkpoint before they run any other collective."""
+        return self.checkpoints is not None and self.checkpoints.is_owed
+
+    def agree(self, *, can_salvage: bool = False) -> bool:
+        """Exchange status with the other ranks of this replica group, so that all of them act alike.
+
+        Return whether the quorum has ended. If one rank has seen it end, it has ended for all. `can_salvage`
+        says whether this rank could redo the step's all-reduces with a new set of replicas.
+        """
+        now, rank = time.monotonic(), self.rank
+        # The status uses the time only to decide whether a leaving replica has waited long enough.
+        leaving_clock = now - PREPARE_S if self._peers_prepare else now
+        try:
+            words = self.connections.agree(rank.group_status(leaving_clock, can_salvage=can_salvage))
+        except GroupError as error:
+            self.end_with_group(error)
+        with self._lock:
+            before = rank.quorum
+            rank.apply_group_status(words, now)
+        if before is not None and rank.quorum is None:
+            self.connections.abort(rank.failed)
+            self.connections.drop_ahead(rank.failed)
+        if rank.gave_up:
+            self.say_goodbye(how=f"gave up: {rank.gave_up}")
+            limit = self.settings.max_retries
+            raise StepFailed(f"{self.settings.replica_id}: {rank.gave_up} (max_retries={limit})")
+        return bool(words[0])
+
+    @property
+    def _peers_prepare(self) -> bool:
+        """Whether this replica is leaving while the others may still be creating their next NCCL group."""
+        following = self.rank.following
+        is_excluded = following is not None and following.seat(self.rank.replica_id) is None
+        return is_excluded and self.connections.prepares
+
+    def end_with_group(self, error: GroupError) -> None:
+        """Stop this rank because another rank of its group has exited.
+
+        Raises:
+            FtkitError: the other rank has failed. The message has the cause if the keeper reported one.
+            Left: the group was asked to leave.
+        """
+        mailbox = self.mailbox
+        mailbox.wait(lambda: mailbox.fatal or mailbox.leave is not None or mailbox.gone, LAST_WORD_S)
+        if mailbox.fatal is None and mailbox.leave is not None:
+            self.rank.leave(mailbox.leave, time.monotonic())
+            self._leave_job()
+        mailbox.check()
+        raise StepFailed(f"a rank of this group has stopped: {error}") from error
+
+    # -- the phases --------------------------------------------------------------------------------------
+
+    def _ask(self, until: float | None) -> None:
+        """Ask the sidecar process for a new set of replicas (quorum), and wait for the answer.
+
+        If a failure has interrupted a step, `until` is the monotonic time at which to give up on that step.
+        """
+        rank, mailbox = self.rank, self.mailbox
+        self.connections.allow_meeting()
+        if until is None:  # the salvager reports no progress, because the training thread may hang meanwhile
+            self.progress.mark(StepPhase.WAITING)
+            rank.give_step_up()
+        begun = reported = time.monotonic()
+        asked: float | None = None
+        unreached: tuple[str, ...] = ()
+        version = rank.version
+        while True:
+            offer, offered = mailbox.take_offer()
+            if offer is not None and self._take(offer, follows=False):
+                others = offer.records.keys() - {self.settings.replica_id}
+                self._unmet = {name: offer.records[name].rendezvous for name in others}
+                self.record("epoch", members=[seat.replica_id for seat in offer.quorum.seats])
+                return
+            now = time.monotonic()
+            if asked is None:
+                self.record("want")
+            # Ask again if the offer was unusable, if copying ahead has overwritten the state, or if an
+            # unreachable host may have become reachable.
+            is_outdated = offer is not None or version != rank.version
+            if asked is None or is_outdated or (unreached and now - asked >= REPROBE_S):
+                asked, version, unreached = now, rank.version, self._want(offered)
+            limit = self.settings.quorum_timeout
+            if version == BROKEN:  # a spare may wait for as long as other replicas hold the state
+                served_s = max(0.0, self.copy_ahead.source_seen_at - begun)
+                limit = min(limit, served_s + self.settings.takeover_after)
+            if rank.leaving:
+                return
+            left = (begun + limit if until is None else until) - now
+            if left <= 0:
+                if until is None and rank.version == BROKEN:
+                    raise HealError(
+                        "the state transfer was interrupted, and no replica with a complete state joined "
+                        f"within {limit:g} s; restart this replica"
+                    )
+                if until is None:
+                    raise QuorumTimeout(f"no quorum formed within {limit:g} s: {mailbox.waiting}")
+                rank.give_step_up()
+                return
+            if now - reported >= REPORT_WAIT_S:
+                reported = now
+                logger.warning("still waiting after %.0f s: %s", now - begun, mailbox.waiting)
+            mailbox.wait(lambda: mailbox.offer or mailbox.fatal or rank.leaving, min(LOOK_AROUND_S, left))
+            mailbox.check()
+
+    def _want(self, offered: int) -> tuple[str, ...]:
+        unreached = unreachable(self._unmet, REACH_S) if self._unmet else ()
+        if unreached:
+            named = ", ".join(f"{name} at {host_of(self._unmet[name])}" for name in unreached)
+            logger.warning("cannot connect to %s; check the network, and FTKIT_BIND on those hosts", named)
+        unsaved = self.checkpoints is not None and self.checkpoints.is_unsaved
+        self._keeper.send(self.rank.want(offered=offered, unreached=unreached, unsaved=unsaved))
+        return unreached
+
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Wrap a block that waits for peers, and abort the quorum if that wait fails."""
+        self.blocked_since = time.monotonic()
+        quorum = self.rank.quorum
+        try:
+            with self.timer.spend(Use.REGROUP):
+                yield
+        except (GroupError, HealError) as error:
+            # A joining replica has lost nothing: the training members only left their quorum differently than
+            # planned.
+            level = logging.INFO if self.rank.joins else logging.WARNING
+            logger.log(level, "quorum %d failed to start: %s", quorum.id if quorum else 0, first_line(error))
+            own, plan = self.healer.is_own_fault(error), self.rank.plan
+            if own and plan is not None and not plan.heals:
+                self.rank.could_not_serve()
+            self.fail(error, own=own)
+            self.cut()
+        finally:
+            self.blocked_since = None
+
+    def _meet(self, can_resume: Callable[[], bool] | None) -> None:
+        """Connect to the other replicas of the new quorum.
+
+        A joining replica waits here until the running replicas have finished their current step.
+        """
+        rank, quorum = self.rank, self.rank.quorum
+        assert quorum is not None, "the rank is in a quorum"
+        if can_resume is None:
+            self.progress.mark(StepPhase.CONFIGURING)
+        with self._waiting():
+            self._form = partial(self.connections.form, quorum, self.offers[quorum.id].records)
+            if not quorum.after:  # no member is training, and gradients may already be waiting
+                self._form_once()
+            self.connections.meet(quorum, self.offers[quorum.id].records)
+            if rank.resumes and not (can_resume is not None and can_resume()):
+                rank.give_step_up()
+            timeout = self.settings.quorum_timeout if rank.joins else None
+            more = [] if self.checkpoints is None else self.checkpoints.greeting()
+            greetings = self.connections.votes.highest([*more, *rank.greeting()], timeout_s=timeout)
+            self.connections.close_previous()
+            with self._lock:
+                rank.met(greetings[len(more) :])
+            self.quorum, self._unmet = quorum, {}
+            if self.checkpoints is not None:
+                self.checkpoints.met(quorum, self.offers[quorum.id].records, greetings[: len(more)])
+            if rank.phase not in (Phase.COMPARING, Phase.HEALING) or self.healer.forms_meanwhile:
+                self._form_once()
+            if quorum.after:
+                self._keeper.send(ev.Entered(quorum.id))
+            self.record("configured")
+            names = ", ".join(self.members()[:8])
+            logger.info(
+                "quorum %d with %d members: %s (%s)", quorum.id, len(quorum.seats), names, quorum.reason
+            )
+
+    def _form_once(self) -> None:
+        form, self._form = self._form, None
+        if form is not None:
+            form()
+
+    def _compare(self) -> None:
+        """Find the replicas whose state differs from the majority's.
+
+        These replicas then receive the majority's state. They do not send their own state to any peer.
+        """
+        rank, own = self.rank, self.settings.replica_id
+        self.progress.mark(StepPhase.HEALING)
+        with self._waiting():
+            numbers = self.healer.compare(rank)
+            with self._lock:
+                plan = rank.compared(numbers)
+            if plan.drifted:
+                names, others = ", ".join(plan.drifted), ", ".join(plan.sources)
+                tensors = self.healer.differing() or "unknown"
+                text = "%s diverged from %s at version %s; tensors that differ: %s"
+                logger.warning(text, names, others, plan.version, tensors)
+                self.record("drifted", members=list(plan.drifted), kept=list(plan.sources))
+            if own in plan.drifted:
+                self.progress.drifted(plan.version)
+        if rank.drift.own_again:
+            self.say_goodbye(how="gave up: its state differed from the others' twice in a row")
+            raise StateDiffers(own, self.healer.differing())
+
+    def _heal(self) -> None:
+        """Send the state to the members that are behind, or receive it."""
+        rank, quorum, plan = self.rank, self.rank.quorum, self.rank.plan
+        assert quorum is not None, "there are members"
+        assert plan is not None, "the rendezvous has made a plan"
+        self.progress.mark(StepPhase.HEALING)
+        if plan.heals:
+            self.record("healing", sources=list(plan.sources))
+        with self._waiting():
+            try:
+                healed = self.healer.heal(plan, self.offers[quorum.id].records, rank)
+            except JobMismatch as error:
+                self.say_goodbye(how=f"gave up: {first_line(error)}")
+                raise
+            with self._lock:
+                rank.healed()
+            if healed is not None:
+                kept, seconds, names = healed.bytes_kept, healed.elapsed_s, ", ".join(plan.sources)
+                num = healed.bytes_done - kept
+                self.progress.healed(num, rank.version)
+                over_group = healed.bytes_over_group
+                self.record(
+                    "healed", bytes=num, bytes_kept=kept, bytes_over_group=over_group, seconds=seconds
+                )
+                rate = num / max(seconds, 1e-9) / 1e9
+                text = "healed to version %s: %.1f MB in %.3f s (%.2f GB/s) from %s%s"
+                names += " over the process group" if over_group else ""
+                present = f"; {kept / 1e6:.1f} MB were already present" if kept else ""
+                logger.info(text, plan.version, num / 1e6, seconds, rate, names, present)
+
+    def warn_of_discarded_step(self) -> None:
+        """Warn, once, that this replica's latest steps are discarded.
+
+        That happens if the script keeps stepping after another replica has finished the job.
+        """
+        if self.rank.holds_result and not self._has_discarded:
+            self._has_discarded = True
+            logger.warning(
+                "another replica has finished the job, so the steps of this replica after step %d are "
+                "discarded. This can happen if a replica joins in the middle of an inner loop, and starts "
+                "that loop at 0. Compute the inner loop's counter from manager.start_step()",
+                self.rank.version.step,
+            )
+
+    def settled(self) -> bool:
+        """Tell the sidecar process that all replicas now have the same version of the training state.
+
+        The report is sent only once for each quorum. Return True if this call sent it.
+        """
+        quorum = self.quorum
+        if quorum is None or self._reported_quorum == quorum.id:
+            return False
+        self._reported_quorum = quorum.id
+        self._keeper.send(ev.Entered(quorum.id, self.rank.version))
+        return True
+
+    # -- the end -----------------------------------------------------------------------------------------
+
+    def _leave_job(self) -> None:
+        """Leave the job gracefully, and stop training in this process."""
+        why = self.rank.leaving
+        if self.checkpoints is not None and why != FINISHED:
+            self.checkpoints.before_exit(ended=self.finished)
+        self.say_goodbye(planned=self.rank.planned, finished=self.finished)
+        if why == FINISHED:
+            logger.warning(
+                "nothing is left to do: the others have finished training job %r. To train again, "
+                "give all members a new run_id (FTKIT_RUN_ID) or another job name",
+                self.settings.job,
+            )
+            raise AlreadyFinished(0)
+        logger.info("left the job at step %d: %s", self.rank.version.step, why)
+        raise Left(f"left the job gracefully ({why})")
+
+    def say_goodbye(self, *, planned: bool = False, how: str = "left", finished: bool = False) -> None:
+        """Tell the sidecar process that this replica exits on purpose. Wait until etcd has recorded that.
+
+        `finished` means that training is complete. A replica that restarts later then has nothing left to do.
+        """
+        self.progress.mark(StepPhase.LEAVING)
+        self.record("left")
+        self.before_goodbye()
+        version, since = self.rank.version, self.rank.trains_since or 0
+        self._keeper.send(
+            ev.Goodbye(how=how, version=version, planned=planned, finished=finished, trains_since=since)
+        )
+        self.mailbox.wait(lambda: self.mailbox.gone or self.mailbox.fatal, self.settings.lease_ttl)
+
+    def record(self, kind: str, **detail: object) -> None:
+        """Add an event to the timeline, labeled with the current quorum id and step."""
+        quorum = self.rank.quorum
+        self._timeline.record(kind, 0 if quorum is None else quorum.id, self.rank.version.step, **detail)
+
+    def fence(self) -> str | None:
+        """Return the reason why this replica must not commit a step, or None if it may commit.
+
+        A replica must not commit if etcd has been silent for longer than `outage_grace`. The job may have
+        replaced the replica in that time (invariant I3).
+        """
+        silence = self.mailbox.silence_s()
+        if silence <= self.settings.outage_grace:
+            return None
+        return f"no response from etcd for {silence:.0f} s (outage_grace)"

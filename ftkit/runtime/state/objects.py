@@ -1,0 +1,90 @@
+"""Save and load the named objects that a script passes as `Manager(state=...)`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Protocol
+
+import torch
+
+from ftkit.errors import ConfigError
+from ftkit.runtime.state.optimizer_state import load_optimizer_state, members_of
+
+_METHODS = ("state_dict", "load_state_dict")
+_EXAMPLE = 'state={"model": model, "optimizer": optimizer}'
+
+
+class Stateful(Protocol):
+    """An object whose state can be saved and loaded, such as a module, an optimizer or a scheduler."""
+
+    def state_dict(self) -> Any:
+        """Return the live state."""
+
+    def load_state_dict(self, state: Any, /) -> Any:
+        """Load what `state_dict` returned."""
+
+
+def check_objects(objects: object) -> dict[str, Stateful]:
+    """Return a copy of `objects`, or raise a `ConfigError` if it does not map names to stateful objects."""
+    if not isinstance(objects, Mapping):
+        raise ConfigError(f"state must map names to objects, as in {_EXAMPLE}; got {type(objects).__name__}")
+    for name, item in objects.items():
+        if not isinstance(name, str) or not name:
+            raise ConfigError(f"the names in state must be non-empty strings; got {name!r}")
+        if isinstance(item, type):
+            raise ConfigError(f"state[{name!r}] is the class {item.__name__}; pass an instance of it")
+        missing = [f"{m}()" for m in _METHODS if not callable(getattr(item, m, None))]
+        if missing:
+            raise ConfigError(
+                f"state[{name!r}] is of type {type(item).__name__}, which has no {' and no '.join(missing)}. "
+                f"Pass the objects themselves, as in {_EXAMPLE}, and not their state dicts. Register plain "
+                "values with manager.register_state_dict_fn(name, load, save)"
+            )
+    return dict(objects)
+
+
+class StateObjects:
+    """The objects that a script passes as `Manager(state=...)`, such as its model and optimizer.
+
+    They are saved and loaded together when a replica copies the training state from another one.
+    """
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, Stateful] = {}
+
+    def add(self, objects: Mapping[str, Stateful]) -> None:
+        """Add objects under names that are not in use yet."""
+        if taken := sorted(self.by_name.keys() & objects.keys()):
+            raise ConfigError(f"the state already has an object named {taken[0]!r}; choose another name")
+        self.by_name.update(objects)
+
+    def save(self) -> dict[str, Any]:
+        """Return the state of each object under its name."""
+        return {name: item.state_dict() for name, item in self.by_name.items()}
+
+    def load(self, state: Any) -> None:
+        """Load the state of each object, in the order in which the objects were added."""
+        if set(state) != set(self.by_name):
+            raise ValueError(
+                f"the received state has the objects {sorted(state)}, but this replica has "
+                f"{sorted(self.by_name)}; all replicas must register the same names in `state`"
+            )
+        for name, item in self.by_name.items():
+            saved = state[name]
+            if isinstance(item, torch.optim.Optimizer) and isinstance(saved, dict):
+                load_optimizer_state(item, saved)
+            else:
+                item.load_state_dict(saved)
+
+    def modules(self) -> dict[str, torch.nn.Module]:
+        """Return the objects that are modules."""
+        return {name: item for name, item in self.by_name.items() if isinstance(item, torch.nn.Module)}
+
+    def optimizers(self) -> Iterator[torch.optim.Optimizer]:
+        """Yield all optimizers among the objects.
+
+        Some objects wrap several optimizers, as in torchtitan. The wrapped optimizers are then yielded.
+        """
+        for item in self.by_name.values():
+            if isinstance(item, torch.optim.Optimizer):
+                yield from members_of(item)

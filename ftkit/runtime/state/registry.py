@@ -1,0 +1,434 @@
+"""Collect the replicated state of a trainer from its parts, and load a received state into them.
+
+The module knows the names and callbacks of the parts. It does not know how the state is transferred.
+"""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import logging
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+
+import torch
+from torch.distributed.tensor import DTensor
+
+from ftkit.errors import ConfigError, FtkitError, JobMismatch
+from ftkit.groups.recut import Part, Shares
+from ftkit.runtime.state.digest import digest, total
+from ftkit.runtime.state.divergence import Divergence, Highest
+from ftkit.runtime.state.sharding import boxes_of, cut_of, is_elementwise
+from ftkit.runtime.state.structure.describe import Declared, Description
+from ftkit.runtime.state.structure.layout import layout_of
+from ftkit.runtime.state.structure.restore import Restoration
+from ftkit.runtime.state.structure.specs import is_plain
+from ftkit.runtime.state.unchanged.checksums import Checksums
+from transport.errors import UnsupportedState
+from transport.state.boxes import Box
+from transport.state.tree import flatten
+
+logger = logging.getLogger(__name__)
+
+Load = Callable[[object], None]
+Save = Callable[[], object]
+CreateState = Callable[[torch.optim.Optimizer], None]
+
+_STRUCTURE = "ftkit structure"
+"""The state dict key for a description of the models' and optimizers' structure.
+
+A replica that loads the state uses the description to reproduce changes such as pruning.
+"""
+
+_PLACES = {"last_epoch", "base_values"}
+"""The keys that identify a state dict as that of a torch or timm learning rate scheduler."""
+_MISFITS = (LookupError, TypeError, ValueError, AttributeError)
+"""The exception types that a load callback raises if a received state does not fit its object.
+
+torch's modules raise RuntimeError instead. `StateRegistry.load` recognizes that error by its message.
+"""
+
+
+class StateRegistry:
+    """The training state that a joining replica copies from a running one.
+
+    The state consists of named parts, such as the script's objects or ftkit's counters. Each part has a save
+    function and a load function.
+    """
+
+    def __init__(self) -> None:
+        self._parts: dict[str, tuple[Load, Save]] = {}
+        self._models: dict[str, torch.nn.Module] = {}
+        self._declared: dict[str, Declared] = {}
+        self._layouts: dict[str, list[str]] = {}
+        self._ways: list[str] = []
+        """For each model, a description of how its gradients are sent."""
+        self._optimizers: list[torch.optim.Optimizer] = []
+        self._create_state: CreateState | None = None
+        """A function that creates an optimizer's initial state before its first step."""
+        self._any_cut = False
+        """Whether all models allow each replica group to use its own sharding layout."""
+        self._cut: str | None = None
+        self._numbers: dict[torch.Tensor, int] = {}
+        """Gives each sharded parameter an index.
+
+        All replica groups use the same indices, so they can refer to a parameter even if they shard it
+        differently.
+        """
+        self.boxes: list[Box] = []
+        """The offset and shape of this rank's shard of each parameter, in the order of `_numbers`."""
+        self.divergence = Divergence()
+        self.checksums = Checksums()
+        """The remembered checksums of large tensors that do not change."""
+        self._has_looked = False
+        """Whether ftkit has already checked that the script registered its learning rate scheduler."""
+        self.before_save: list[Callable[[], None]] = []
+        """The callbacks that run before the training state is saved, to make its parts consistent."""
+        self.in_callback = False
+        """Whether one of the script's callbacks is saving or loading a part of the training state."""
+        self.received = False
+        """Whether this replica has just loaded the state of another replica.
+
+        The flag is cleared when the script's `on_heal` hooks run.
+        """
+        self.beside_training = False
+        """Whether the state is saved and loaded on a background thread, as with LocalSGD and DiLoCo.
+
+        Training keeps using the models during that time.
+        """
+
+    def register(self, name: str, load: Load, save: Save) -> None:
+        """Add a part to the training state, with its load and save functions. `name` must be unused."""
+        if name in self._parts:
+            raise FtkitError(f"the state part {name!r} is registered already; choose another name")
+        self._parts[name] = (load, save)
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all registered parts of the training state."""
+        return sorted(self._parts)
+
+    def take(self, name: str) -> tuple[Load, Save] | None:
+        """Unregister a part of the state. Return its load and save functions, or None if it is unknown."""
+        return self._parts.pop(name, None)
+
+    def save(self) -> dict[str, object]:
+        """Return the training state as a dict of its parts, sorted by name. Tensors are not copied."""
+        for settle in self.before_save:
+            settle()
+        for model in () if self.beside_training else self._models.values():
+            reshard(model)
+        for optimizer in self._optimizers:
+            if self._create_state and not optimizer.state:
+                # torch's `get_state_dict` would create the state by running a step. Adam counts that step,
+                # and its first real update would be a quarter smaller.
+                with suppress(ConfigError):
+                    self._create_state(optimizer)
+        with self._calling():
+            state = {name: self._parts[name][1]() for name in sorted(self._parts)}
+        if not self._has_looked:
+            self._has_looked = True
+            self._look_for_schedules(state)
+        if (self._models or self._optimizers) and not self.beside_training:
+            state[_STRUCTURE] = Description(self._declared, self._optimizers).as_state()
+        return state
+
+    def _look_for_schedules(self, state: object) -> None:
+        """Warn if a learning rate scheduler is in use but is missing from `state`.
+
+        A joining replica would otherwise restart the schedule.
+        """
+        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
+        if any("initial_lr" in group for group in groups) and not _has_key(state, _PLACES):
+            logger.warning(
+                "the learning rate follows a schedule, but the scheduler is not in the replicated state. "
+                "A replica that rejoins would train with a different rate and diverge. Pass the scheduler to "
+                "ftkit.Optimizer, or add it to the manager's state"
+            )
+
+    def is_rebuild(self, state: object, own: object = None) -> bool:
+        """Return whether loading `state` would change the structure of the models or optimizers.
+
+        That is the case if `state` has other modules, parameters or parameter groups than this replica.
+
+        To speed up the check, pass this replica's own state, from `save`, as `own`. If both states describe
+        the same structure, the models need not be inspected.
+        """
+        if own is not None and _structure_of(state) == _structure_of(own):
+            return False
+        restoration = self._restoration(state)
+        return restoration is not None and restoration.is_rebuild()
+
+    def _restoration(self, state: object) -> Restoration | None:
+        if not isinstance(state, Mapping) or _STRUCTURE not in state:
+            return None
+        return Restoration(state[_STRUCTURE], self._declared, self._optimizers)
+
+    def load(self, state: object, *, is_rebuild: bool | None = None) -> None:
+        """Restore the structure of the models and optimizers, then pass each part its received state.
+
+        `is_rebuild` says whether the received state has different modules, parameters or parameter groups. If
+        so, the load callbacks run twice. The callbacks may use collectives, so all ranks of a replica group
+        must pass the same value (invariant H5). By default, this rank computes the value on its own.
+
+        Raises:
+            JobMismatch: the state does not fit this replica's objects. A retry would fail too.
+        """
+        if not isinstance(state, Mapping) or set(state) - {_STRUCTURE} != set(self._parts):
+            have = sorted(set(state) - {_STRUCTURE}) if isinstance(state, Mapping) else type(state).__name__
+            raise JobMismatch(
+                f"the received state has the parts {have}, but this trainer has {sorted(self._parts)}; "
+                "all replicas must register the same parts"
+            )
+        if self.is_rebuild(state) if is_rebuild is None else is_rebuild:
+            state = self._detached(state)
+            self._let_script_rebuild(state)
+        restoration = self._restoration(state)
+        if restoration is not None:
+            restoration.restore()
+        with self._calling():
+            for name in sorted(self._parts):
+                try:
+                    self._parts[name][0](state[name])
+                except (*_MISFITS, RuntimeError) as error:
+                    if isinstance(error, _MISFITS) or "in loading state_dict" in str(error):
+                        raise _misfit(name, error) from error
+                    raise
+        if restoration is not None:
+            restoration.finish()
+        self.received = True
+
+    def _detached(self, state: Mapping[str, object]) -> dict[str, object]:
+        """Return a copy of `state` that shares no memory with the models.
+
+        Only tensors that share memory are cloned. This is needed because restoring a model's structure may
+        move its tensors to other names.
+        """
+        tensors = (t for model in self._models.values() for t in (*model.parameters(), *model.buffers()))
+        live = {tensor.untyped_storage().data_ptr() for tensor in tensors if is_plain(tensor)}
+
+        def detach(tensor: torch.Tensor) -> torch.Tensor:
+            is_live = is_plain(tensor) and tensor.untyped_storage().data_ptr() in live
+            return tensor.detach().clone() if is_live else tensor
+
+        return {name: map_tensors(part, detach) for name, part in state.items()}
+
+    def _let_script_rebuild(self, state: Mapping[str, object]) -> None:
+        """Give the script a chance to change the model's structure itself, by calling its `load_state_dict`.
+
+        Some scripts make structural changes while loading, including changes that ftkit cannot reproduce.
+        This call must come before ftkit restores the structure, or such a change would be applied twice.
+
+        If the script makes no such changes, loading fails at this point, so errors are ignored. The callbacks
+        get copies of the state's dicts and lists, because they may remove entries.
+        """
+        with self._calling():
+            for name in sorted(self._parts):
+                try:
+                    self._parts[name][0](map_tensors(state[name], lambda tensor: tensor))
+                except Exception as error:
+                    logger.debug(
+                        "could not load the state part %r yet; retrying after the model structure is "
+                        "restored: %r",
+                        name,
+                        error,
+                    )
+
+    @contextmanager
+    def _calling(self) -> Iterator[None]:
+        self.in_callback = True
+        try:
+            yield
+        finally:
+            self.in_callback = False
+
+    def declare_model(
+        self, module: torch.nn.Module, name: str = "", *, any_cut: bool = False, sent: str = ""
+    ) -> None:
+        """Register a model whose structure must be the same on all replicas.
+
+        The job refuses a joining replica whose model differs. Loading a peer's state also reproduces the
+        peer's later changes to the structure, such as pruning.
+
+        `any_cut` says whether each replica group may use its own sharding layout. `sent` is a text that
+        describes how the gradients are sent. That text must also be the same on all replicas.
+        """
+        if sent:
+            self._ways.append(f"sent {sent}")
+        self._any_cut = any_cut and (self._any_cut or not self._models)
+        name = name or f"model{len(self._models) or ''}"
+        reshard(module)
+        self._models[name], self._declared[name] = module, Declared(module)
+        self._layouts[name] = layout_of(name, module)
+
+    def declare_optimizer(
+        self, optimizer: torch.optim.Optimizer, create_state: CreateState | None = None
+    ) -> None:
+        """Declare an optimizer, whose parameters and state must be equal on all replicas."""
+        self._create_state = create_state or self._create_state
+        mine = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        replaced = [
+            index
+            for index, other in enumerate(self._optimizers)
+            if not mine.isdisjoint(id(p) for group in other.param_groups for p in group["params"])
+        ]
+        self._optimizers = [other for index, other in enumerate(self._optimizers) if index not in replaced]
+        # A replacement keeps the position, because a joiner matches its optimizers by position.
+        self._optimizers.insert(replaced[0] if replaced else len(self._optimizers), optimizer)
+
+    def digest(self) -> int:
+        """Return a hash of all declared state that must be equal on all replicas."""
+        return digest(self._parameters(), self._optimizers, self.divergence.exempt, self.checksums.total)
+
+    def examine(self, highest: Highest, *, is_up_to_date: bool) -> None:
+        """Find out which tensors differ between the replicas. All replicas must call this together."""
+        self.checksums.forget()  # the heal that follows must compare the memory itself
+        self.divergence.examine(self._models, self._optimizers, highest, is_up_to_date=is_up_to_date)
+
+    def _parameters(self) -> list[torch.Tensor]:
+        """Return the parameters of all models, after freeing any weights that FSDP2 has gathered."""
+        for model in self._models.values():
+            reshard(model)
+        return self.declared_parameters()
+
+    def declared_parameters(self) -> list[torch.Tensor]:
+        """Return the parameters that the models have at the moment."""
+        return [p for model in self._models.values() for p in model.parameters()]
+
+    def unsharded_weights(self) -> list[torch.Tensor]:
+        """Return the trainable parameters that must be equal on all replicas, or none if any is a DTensor."""
+        stepped = (p for o in self._optimizers for group in o.param_groups for p in group["params"])
+        found = dict.fromkeys([*self._parameters(), *stepped])
+        if any(isinstance(parameter, DTensor) for parameter in found):
+            return []
+        return [p for p in found if p.requires_grad and p not in self.divergence.exempt]
+
+    def trained(self) -> list[torch.Tensor]:
+        """Return the parameters and optimizer state, which normally change only in an optimizer step."""
+        states = (state for optimizer in self._optimizers for state in optimizer.state.values())
+        values = (value for state in states if isinstance(state, Mapping) for value in state.values())
+        return [*self._parameters(), *(value for value in values if isinstance(value, torch.Tensor))]
+
+    def cut(self, ranks: int) -> str:
+        """Return a hash of this rank's sharding layout, and store this rank's shards in `boxes`.
+
+        The result is empty if all replica groups must use the same layout. `ranks` is the number of ranks in
+        this group. The result is cached, so that later calls need not read the models while training uses
+        them.
+        """
+        if self._cut is None:
+            known = self._optimizers and all(map(is_elementwise, self._optimizers))
+            parameters = self._parameters() if self._any_cut and known else []
+            self._numbers = {parameter: number for number, parameter in enumerate(parameters)}
+            self._cut = cut_of(parameters, alone=ranks == 1) if parameters else ""
+            self.boxes = boxes_of(parameters) if self._cut else []
+        return self._cut
+
+    def numbered(self, parts: Mapping[torch.Tensor, torch.Tensor]) -> list[Part]:
+        """Turn a mapping from parameters to local shards into a list of (parameter index, shard) pairs.
+
+        An index means the same parameter in all replica groups.
+        """
+        return [(self._numbers[parameter], part) for parameter, part in parts.items()]
+
+    def total(self, shares: Shares) -> int:
+        """Hash this rank's share of the parameters and optimizer state.
+
+        This is used if the replica groups shard the model differently. The sum over a group's ranks does not
+        depend on the sharding, so the groups can compare their sums.
+        """
+
+        def counts(parameter: torch.Tensor, tensor: torch.Tensor) -> bool:
+            number = self._numbers.get(parameter)
+            divided = number is not None and tensor.shape == parameter.shape
+            return shares.speaks(self._numbers[parameter]) if divided else shares.plane.speaks
+
+        exempt, remember = self.divergence.exempt, self.checksums.remember
+        return total(self._parameters(), self._optimizers, counts, exempt, remember)
+
+    def gpu(self) -> torch.device | None:
+        """Return the GPU that holds all trainable parameters, or None if some are not on a GPU.
+
+        With CPU offload, FSDP2 keeps parameters and gradients on the host.
+        """
+        found = {p.device for model in self._models.values() for p in model.parameters() if p.requires_grad}
+        if {device.type for device in found} != {"cuda"}:
+            return None
+        return min(found, key=lambda device: device.index or 0)
+
+    def layout(self) -> tuple[str, ...]:
+        """Return a description of the models as lines of text. All replicas must have the same lines.
+
+        The lines say how gradients are sent. They also list the parameters that each model had when it was
+        registered.
+        """
+        return (*self._ways, *self.parameter_layout())
+
+    def parameter_layout(self) -> tuple[str, ...]:
+        """Return one line for each parameter that the models had when they were registered."""
+        return tuple(line for lines in self._layouts.values() for line in lines)
+
+
+def map_tensors(state: object, function: Callable[[torch.Tensor], torch.Tensor]) -> object:
+    """Copy the containers of a state, and apply a function to its tensors."""
+    if isinstance(state, torch.Tensor):
+        return function(state)
+    if isinstance(state, dict):
+        copied = copy.copy(state)  # keeps the type, and the `_metadata` of a module's state dict
+        for key, value in state.items():
+            copied[key] = map_tensors(value, function)
+        return copied
+    if isinstance(state, list | tuple) and type(state) in (list, tuple):
+        return type(state)(map_tensors(value, function) for value in state)
+    return state
+
+
+def _structure_of(state: object) -> object:
+    """Return the text that describes the structure of a state's models and optimizers, or None."""
+    description = state.get(_STRUCTURE) if isinstance(state, Mapping) else None
+    return description.get("structure") if isinstance(description, Mapping) else None
+
+
+def _has_key(state: object, keys: set[str]) -> bool:
+    """Return whether any dict in a state has one of these keys."""
+    if isinstance(state, Mapping):
+        return not keys.isdisjoint(state) or any(_has_key(value, keys) for value in state.values())
+    return isinstance(state, list | tuple) and any(_has_key(value, keys) for value in state)
+
+
+def _misfit(name: str, error: Exception) -> JobMismatch:
+    return JobMismatch(
+        f"the received state does not fit this replica ({type(error).__name__} in the part {name!r}: "
+        f"{error}). All replicas must run the same script with the same arguments. ftkit restores the "
+        "structure of the models and optimizers that it has wrapped or was given as `state`. If the script "
+        "changes the structure of another object, `load_state_dict` must repeat that change before it loads "
+        "the values"
+    )
+
+
+def can_be_sent(part: object) -> bool:
+    """Return whether a value can be sent to a joining replica."""
+    try:
+        flatten(part)
+    except UnsupportedState:
+        return False
+    return True
+
+
+def reshard(model: torch.nn.Module) -> None:
+    """Free the unsharded weights that FSDP2 has gathered.
+
+    Otherwise the next forward pass would use these stale weights instead of the ones received from a peer.
+    """
+    fsdp = sys.modules.get("torch.distributed.fsdp")
+    if fsdp is None:  # nothing is sharded, and the import would be slow
+        return
+    for part in model.modules():
+        if isinstance(part, fsdp.FSDPModule):
+            part.reshard()
+
+
+def fingerprint(layout: tuple[str, ...]) -> str:
+    """Return a short hash of the model description from `StateRegistry.layout`, or "" if it is empty."""
+    return hashlib.sha256("\n".join(layout).encode()).hexdigest()[:32] if layout else ""

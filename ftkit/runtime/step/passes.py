@@ -1,0 +1,258 @@
+"""Record the forward and backward passes of the current step, as the model wrappers report them.
+
+A script may catch an exception at any point and continue with its next batch. The gradient of a batch exists
+only if its backward pass has completed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence, Set
+from typing import Protocol
+
+import torch
+
+from ftkit.runtime.activity.timer import StepTimer
+from ftkit.runtime.step.turns import Turns
+from ftkit.runtime.step.updates import Updates
+
+
+class Replica(Protocol):
+    """A wrapper that averages the gradients of some parameters during the backward pass."""
+
+    parameters: Set[torch.Tensor]
+    num_shards: int
+    """The number of ranks over which FSDP shards the model; each rank processes its own samples."""
+    pipeline: torch.distributed.ProcessGroup | None
+    """The process group of the pipeline stages. It is None until a pipeline schedule has run."""
+    came: int | None
+    """The id of the most recent backward pass that ran through the wrapped model.
+
+    If two models share a parameter, this tells which of them a backward pass has used.
+    """
+
+    def average_what_is_owed(self) -> None:
+        """Average the gradients that were accumulated in this step without being averaged."""
+
+    def state_dict(self) -> object:
+        """Return the wrapper's metadata, which is sent to joining replicas so that all have the same."""
+
+    def remove(self) -> None:
+        """Remove the hooks and stop averaging."""
+
+
+class Passes:
+    """The record of the current step's forward and backward passes.
+
+    Model wrappers, optimizers and data loaders report events by calling the methods. They may read the
+    attributes, but only this class assigns them.
+    """
+
+    def __init__(self, timer: StepTimer | None = None) -> None:
+        """Create an empty record.
+
+        `timer` is told about the intervals between passes, in which the script may be loading a batch.
+        """
+        self.timer = timer or StepTimer()
+        self._has_several_passes = False
+        """Whether a forward pass has ever followed a backward pass within one step."""
+        self.step = 0
+        """A counter that grows each time this rank begins a step.
+
+        Other code compares it with an earlier value to see whether a new step has begun.
+        """
+        self.watched = False
+        """Whether a wrapped model reports its passes."""
+        self.shares_scale = False
+        """Whether to skip the warning that the replicas' loss scales may differ.
+
+        This is True if ftkit's GradScaler keeps the scales equal, or if the warning was already logged.
+        """
+        self._ends: list[Callable[[], None]] = []
+        """The callbacks that average any remaining gradients after a step's last backward pass.
+
+        They may be called more than once in a step.
+        """
+        self._drops: list[Callable[[], None]] = []
+        """The callbacks that run when the script discards gradients of the current step."""
+        self.replicas: list[Replica] = []
+        self._received: tuple[int, Sequence[object]] = (0, ())
+        """The metadata of the model wrappers, as last received from another replica.
+
+        The value is a pair: the value of `step` when the metadata arrived, and a list with one entry per
+        wrapper.
+        """
+        self.turns = Turns()
+        self.updates = Updates(self)
+        self.begin()
+
+    def begin(self) -> None:
+        """Reset the record for a new step."""
+        self.step += 1
+        self.num_forwards = 0
+        """The number of training forward passes in this step.
+
+        It stays 0 if the script calls the model's submodules directly.
+        """
+        self.num_ended = 0
+        """The number of forward passes whose backward pass has completed."""
+        self.num_begun = 0
+        """The number of forward passes whose backward pass has begun."""
+        self.by_hand = False
+        """Whether the latest forward or backward pass ran inside `no_sync()`.
+
+        The script is then accumulating gradients on its own.
+        """
+        self.more_follow = False
+        """Whether more batches follow in this step, so that the gradients are not averaged yet."""
+        self.stands_in = False
+        """Whether the current batch is a filler whose samples do not count.
+
+        A rank gets such a batch when there are fewer samples than ranks.
+        """
+        self.gathered = (0, 0)
+        """The size of the last `all_gather` result, and this replica's position in it.
+
+        The first item is the total number of rows. The second is the index at which this replica's own rows
+        start.
+        """
+        self.dropped = False
+        """Whether the script has dropped gradients that it had computed in this step."""
+        self.by_script = 0.0
+        """The number of tensor elements that the script itself has averaged over the replicas.
+
+        The value is infinite if the script averages all gradients.
+        """
+        self.taken = 0
+        """A number that identifies how far the data loaders have read, including this step.
+
+        The replicas compare this number at the end of the step, to check that they agree on the position.
+        """
+        self.computes = True
+        """Whether this step computes gradients.
+
+        It is False for an empty step, in which the replicas only agree on whether to commit.
+        """
+
+    def add_replica(self, replica: Replica, end: Callable[[], None]) -> None:
+        """Register a model wrapper. Its callback `end` runs after the last backward pass of each step.
+
+        A script may wrap a model again. An earlier wrapper is therefore removed if the new one covers all of
+        its parameters.
+        """
+        for other in [*self.replicas]:
+            if other.parameters <= replica.parameters:  # a script may wrap its model again
+                other.remove()
+                self.replicas.remove(other)
+        self.replicas.append(replica)
+        self.on_end(end)
+
+    def receive(self, states: Sequence[object]) -> None:
+        """Store the metadata of another replica's model wrappers.
+
+        Each wrapper here fetches its entry with `received_for`. This also works for a model that is wrapped
+        later.
+        """
+        self._received = self.step, states
+
+    def received_for(self, replica: Replica) -> object:
+        """Return the metadata that another replica has sent for the model wrapper `replica`.
+
+        Wrappers are matched by the order of their registration. The metadata is available only until the end
+        of the first step after its arrival. At other times, the result is None.
+        """
+        step, states = self._received
+        index = self.replicas.index(replica)
+        return states[index] if index < len(states) and self.step <= step + 1 else None
+
+    def on_end(self, fn: Callable[[], None]) -> None:
+        """Register `fn` to run after the last backward pass of each step. `fn` may run repeatedly."""
+        self._ends.append(fn)
+
+    def on_drop(self, fn: Callable[[], None]) -> None:
+        """Call `fn` when the script discards gradients that it has computed in the current step."""
+        self._drops.append(fn)
+
+    def watch(self) -> None:
+        """Record that a wrapped model reports its passes."""
+        self.watched = True
+
+    def share_scale(self) -> None:
+        """Turn off the warning that the replicas may use different loss scales.
+
+        Either ftkit's GradScaler keeps the scales equal, or the warning was already logged.
+        """
+        self.shares_scale = True
+
+    def begin_batch(self, *, is_last: bool, stands_in: bool) -> None:
+        """Record that a data loader has yielded a batch.
+
+        `stands_in` marks a filler batch whose samples do not count.
+        """
+        self.more_follow, self.stands_in = not is_last, stands_in
+
+    def begin_forward(self, *, accumulates: bool) -> None:
+        """Record a training forward pass; `accumulates` means that the script has disabled averaging."""
+        self.num_forwards += 1
+        if self.num_ended:
+            self._has_several_passes = True
+            self.timer.close_gap()
+        self.by_hand = accumulates
+
+    def begin_backward(self, *, accumulates: bool) -> None:
+        """Record that a backward pass has reached the output of a forward pass."""
+        self.num_begun += 1
+        self.by_hand = accumulates
+
+    def end_backward(self) -> None:
+        """Record that backpropagation through one forward pass has finished."""
+        self.num_ended += 1
+        if self._has_several_passes:
+            self.timer.open_gap()
+
+    def skip_gradients(self) -> None:
+        """Record that this step computes no gradients. The replicas only agree on whether to commit it."""
+        self.computes = False
+
+    def add_position(self, position: int) -> None:
+        """Record a data loader's position, encoded as a number, in the attribute `taken`.
+
+        At the end of the step, the replicas check that `taken` is the same on all of them.
+        """
+        self.taken += position
+
+    def note_gathered(self, num_rows: int, own_start: int) -> None:
+        """Record the size of an `all_gather` result and the offset of this replica's rows in it."""
+        self.gathered = num_rows, own_start
+
+    def note_averaged(self, num_elements: float) -> None:
+        """Record that the script itself has averaged `num_elements` more tensor elements."""
+        self.by_script += num_elements
+
+    def reset_averaged(self, num_elements: float = 0.0) -> None:
+        """Set the count of tensor elements that the script has averaged back to `num_elements`.
+
+        ftkit calls this after its own all-reduces, so that they are not attributed to the script.
+        """
+        self.by_script = num_elements
+
+    def is_of_another(self, number: int, parameter: torch.Tensor, replica: Replica) -> bool:
+        """Return whether a shared parameter got its gradient only through another wrapped model.
+
+        Two wrapped models may share `parameter`. The result is True if the backward pass ran through the
+        other model, but not through the model of `replica`. `number` is the id of that backward pass.
+        """
+        return replica.came != number and any(
+            other.came == number and parameter in other.parameters for other in self.replicas
+        )
+
+    def drop(self) -> None:
+        """Record that the script has discarded its gradients."""
+        if self.num_ended and not self.dropped:
+            self.dropped = True
+            for drop in self._drops:
+                drop()
+
+    def end(self) -> None:
+        """Average the remaining gradients, because no further backward pass follows in this step."""
+        for end in self._ends:
+            end()

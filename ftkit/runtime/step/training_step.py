@@ -1,0 +1,617 @@
+"""Run one rank's training steps: all-reduce the gradients, vote on success, and commit or repeat the step.
+
+This code runs on the training thread, and the state machine `Rank` makes all decisions. `Quorums` connects
+the replicas before a step. `Salvager` regroups them if one dies during the step. Other threads only report
+failures.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+from zlib import crc32
+
+from torch.distributed import Work
+
+from ftkit.core.rank import Phase
+from ftkit.errors import Aborted, FtkitError, GroupError
+from ftkit.groups.ballots import ALL, BallotBox
+from ftkit.keeper.progress import StepPhase
+from ftkit.runtime.features.batch_check import SLOTS, BatchCheck
+from ftkit.runtime.features.meter import Meter
+from ftkit.runtime.features.rank_check import RankCheck
+from ftkit.runtime.quorum.connections import first_line
+from ftkit.runtime.quorum.quorums import LAST_WORD_S, Quorums
+from ftkit.runtime.step.collectives import Collective, Collectives
+from ftkit.runtime.step.passes import Passes
+from ftkit.runtime.step.salvager import Salvager
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class TrainingStep:
+    """Runs the training steps of one rank.
+
+    In each step, the replicas average their gradients. They then vote on whether the step succeeded. Either
+    they apply the update (commit), or they repeat the step.
+    """
+
+    def __init__(self, quorums: Quorums, rank_check: RankCheck) -> None:
+        self._rank_check = rank_check
+        self.quorums = quorums
+        self.rank = quorums.rank
+        self._mailbox = quorums.mailbox
+        self._connections = quorums.connections
+        self._checkpoints = quorums.checkpoints
+        self._progress = quorums.progress
+        self.started = False
+        """Whether the script has begun a step and not voted on it yet."""
+        self.begun_by: tuple[str, ...] = ()
+        """The ids of the replicas that began the current step. Between steps, the value is unchanged."""
+        self._begun_in = 0
+        """The id of the quorum (the set of replicas) with which the latest step began."""
+        self.cuts_differ = False
+        """Whether the replica groups in the current step use different sharding layouts."""
+        self._timer = quorums.timer
+        self.meter = Meter(quorums, self.share, self.leave)
+        self.passes = Passes(self._timer)
+        self.batch_check = BatchCheck()
+        self.signalled = ""
+        """The name of the signal that asks this process to leave the job.
+
+        The signal handler sets this attribute. The watchdog thread then starts the graceful exit.
+        """
+        self.stays_until = 0.0
+        """The earliest time at which this replica may leave the job, on the monotonic clock.
+
+        LocalSGD and DiLoCo delay the exit, so that the replica can first send its local progress.
+        """
+        self.by_rounds = False
+        """Whether LocalSGD or DiLoCo is in use.
+
+        One step then means one synchronization of the replicas. These algorithms retry a failed
+        synchronization themselves.
+        """
+        self.has_ended = False
+        """Whether LocalSGD or DiLoCo has stopped on this replica. The peers then continue without it."""
+        self.batches_committed = 0
+        """The number of batches in the committed steps, counting one per replica and step."""
+        self._computing = False
+        self._bound = False
+        """Whether this step has used a value that depends on all replicas, such as their total weight.
+
+        If a replica dies, that value is wrong for the remaining ones. They must then repeat the whole step.
+        """
+        self._num_questions = 0
+        """How many collectives the script has run between steps, counted since the last step began."""
+        self._is_behind = False
+        """Whether the other replicas have already begun the next step, while this rank has not.
+
+        A collective between steps, such as averaging metrics, would then get no answer.
+        """
+        self._weight: float | None = None
+        """This replica's weight in the averages, or None if `set_weight` was not used in this step."""
+        self.collectives = Collectives(self._launch, self.fail, self._gate, self._timer)
+        self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
+        self._mailbox.on_abort = lambda message: self.abort(
+            message.quorum_id, message.why, left_out=message.left_out
+        )
+        self._mailbox.on_leave = self.leave
+
+    @property
+    def committing(self) -> bool:
+        """Whether the replicas have voted to commit the step, but the update is not applied yet."""
+        return self.rank.phase is Phase.APPLYING
+
+    # -- callable from other threads ---------------------------------------------------------------
+
+    def fail(self, error: Exception, *, quorum_id: int = 0) -> None:
+        """Report that a collective has failed in the quorum `quorum_id` (0: the current one)."""
+        self.quorums.fail(error, quorum_id=quorum_id)
+        if self._computing:
+            self._salvager.wake()
+
+    def abort(self, quorum_id: int, why: str, *, left_out: bool = False) -> None:
+        """End the current set of replicas (quorum) after a failure, and abort its running collectives.
+
+        A nonzero `quorum_id` selects a specific quorum. `left_out` means that the other replicas have
+        continued without this one.
+        """
+        news = self.quorums.fail(Aborted(why), quorum_id=quorum_id, left_out=left_out)
+        # The quorum may also have ended through an error of this member while its work is still in flight.
+        reported = bool(self.rank.error) and self.rank.error_is_own and self._computing
+        if news or (reported and not self.collectives.failed):
+            self.quorums.cut()
+            if self._computing:
+                self._salvager.wake()
+            self._mailbox.wake()
+
+    def _may_salvage(self) -> bool:
+        return self._computing and not (self._bound or self.by_rounds) and self.collectives.can_salvage()
+
+    def _gate(self, current: Callable[[], bool] = lambda: True) -> bool:
+        """Return whether the script may use the averaged gradients of a backward pass.
+
+        The result is True only if all ranks of this replica group have received their averages. The ranks
+        must decide together, because the all-reduce cannot be redone once any rank has used the result.
+
+        This runs on the thread that waited for the last average. The callback `current` returns whether the
+        averages are still valid.
+        """
+        if self._connections.group_votes is None:
+            return True
+        collectives, rank = self.collectives, self.rank
+        with self.quorums.driving:
+            if not current() or rank.phase is not Phase.COMPUTING or rank.resumes or collectives.failed:
+                return False
+            if self._is_held_back:  # The averages are those of the previous quorum.
+                return False
+            if collectives.opened:  # An earlier backward pass of this step has passed the gate.
+                return True
+            try:
+                collectives.opened = not self.quorums.agree(can_salvage=self._may_salvage())
+            except (FtkitError, SystemExit) as error:  # The next step raises it, outside autograd.
+                self.quorums.fail(GroupError(first_line(error)))
+            if not collectives.opened and not rank.resumes:
+                collectives.fail()
+        if rank.resumes:  # The quorum has ended for another rank, so all ranks salvage the step.
+            self._salvager.wake()
+        return collectives.opened
+
+    def leave(self, why: str) -> None:
+        """Leave the job because an operator has asked for it.
+
+        With LocalSGD or DiLoCo, the exit is delayed so that this replica can send its local progress.
+        """
+        if time.monotonic() < self.stays_until:
+            self.signalled = self.signalled or why
+            self._mailbox.wake()
+        else:
+            self.quorums.leave(why)
+
+    def report_error(self, error: Exception, *, at_once: bool = False) -> None:
+        """Fail the step because of a local error.
+
+        Peers learn of the failure immediately if `at_once` is set, and otherwise from the commit vote.
+        """
+        self._salvager.wait_idle()
+        if self.started and self.collectives.failed:  # The step is lost, and a new quorum is in place.
+            return
+        if self.quorums.fail(error, own=True) and at_once and self._computing:
+            self._salvager.wake()
+
+    def waits(self) -> list[float]:
+        """Return one timestamp for each operation that is waiting for other replicas.
+
+        The timestamp is the monotonic time at which the operation last made progress. The watchdog uses it to
+        detect stalls.
+        """
+        since = [
+            self.quorums.blocked_since,
+            self._connections.votes.waiting_since(),
+            self._connections.forming_since,
+            time.monotonic() if self._salvager.busy else None,
+        ]
+        pending = [self.collectives.moved_at] * self.collectives.num_pending()
+        return [moved_at for moved_at in since if moved_at is not None] + pending
+
+    # -- the step ----------------------------------------------------------------------------------
+
+    def join(self) -> None:
+        """Join a quorum and fetch the peers' state if necessary, without beginning a step.
+
+        The call is cheap if the quorum has not changed.
+        """
+        if self.started:
+            return
+        if self.committing:
+            self.finish()
+        self._salvager.wait_idle()
+        if self.rank.loop.place != self.passes.turns.following:  # Another optimizer has shared the vote.
+            self.rank.loop.end(self.passes.turns.following)
+        if self.rank.lacks_members:
+            self.quorums.fail(GroupError("fewer than min_replicas replica groups are left"))
+        self._advance()
+
+    def _advance(self) -> None:
+        try:
+            self.quorums.advance()
+            self._mailbox.check()
+        except BaseException:
+            self._tell()
+            raise
+
+    def _tell(self) -> None:
+        """Record that a fatal error is being raised to the script.
+
+        The watchdog then does not need to kill the process.
+        """
+        if not self.by_rounds:  # In local training, it has yet to reach the training thread.
+            self.told()
+
+    def told(self) -> None:
+        """Record that the training thread has received the fatal error.
+
+        The watchdog then does not kill the process as stuck.
+        """
+        self._mailbox.untold_since = None
+
+    def start(self) -> bool:
+        """Begin a step, unless one is already running.
+
+        Return True if this is the first step since the set of replicas changed.
+        """
+        if self.started:
+            self.collectives.end_backward()
+            return False
+        self.collectives.begin()
+        assert self.quorums.quorum is not None, "it has been joined"
+        self.passes.begin()
+        self.begun_by = self.quorums.members()
+        self.cuts_differ = self._connections.shares is not None
+        self._bound, self._weight = False, None
+        self._num_questions, self._is_behind = 0, False
+        self.rank.loop.has_top = self.passes.turns.has_top
+        self.rank.begin()
+        self.started = True
+        if self.rank.loop.astray:
+            self.collectives.fail()
+            return False
+        before, self._begun_in = self._begun_in, self.quorums.quorum.id
+        if self._connections.is_postponed and self.num_replicas() > 1:
+            self.collectives.pause()
+        self._computing = True
+        self._progress.mark(StepPhase.COMPUTE)
+        if self.rank.error:  # The quorum has failed just now.
+            self._salvager.wake()
+        return self._begun_in != before
+
+    def num_replicas(self) -> int:
+        """Return how many replica groups take part in the current step."""
+        return 0 if self.quorums.quorum is None else len(self.quorums.quorum.seats)
+
+    def num_contributors(self) -> int:
+        """Return the number by which a sum over the replicas is divided to get an average.
+
+        Normally this is the number of replicas. It is 1 if the replicas have weights in this step.
+        """
+        return 1 if self._bound else max(self.num_replicas(), 1)
+
+    def share(self) -> float:
+        """Return this replica's weight in the current step's weighted averages."""
+        return 1 / max(self.num_replicas(), 1) if self._weight is None else self._weight
+
+    def reduce(self, call: Collective) -> Collective:
+        """Start an all-reduce of the current step. Call this on the thread that runs the script.
+
+        After the set of replicas has changed, the new NCCL group may not exist yet. Gradient buckets are then
+        queued. The group is created at the last bucket, or at an earlier all-reduce that is not a bucket.
+        Blocking is safe at these two points, because all ranks of all replicas reach them in the same order
+        (invariants H1 and H8).
+        """
+        with self._connections.script_waits():
+            self.collectives.reduce(call)
+            if not (call.handed_out if call.last else call.held or call.started):
+                self._start_held_back()
+        return call
+
+    @property
+    def _is_held_back(self) -> bool:
+        """Whether the step's all-reduces wait for the training thread to create the NCCL group."""
+        return self.collectives.paused and self._connections.is_postponed
+
+    def _start_held_back(self) -> None:
+        """Create the postponed NCCL group, and start the queued all-reduces.
+
+        If a replica dies meanwhile, try again with the survivors until the all-reduces start or the step
+        fails.
+        """
+        if not self._connections.shares_device:
+            return
+        waiting = self._timer.begin_wait()
+        try:
+            while True:
+                self._salvager.wait_idle()
+                with self.quorums.driving:
+                    if not self._is_held_back:
+                        if not self._salvager.busy:
+                            return
+                    elif self.rank.error or self.rank.resumes:
+                        self._salvager.wake()
+                    else:
+                        self.collectives.resume()
+        finally:
+            self._timer.end_wait(waiting)
+
+    def _launch(self, call: Collective) -> Work | None:
+        num = self.num_replicas()
+        if call.average:  # Scaling before the sum prevents an overflow in reduced precision.
+            # torch's reducer does the same, so the results are bitwise equal.
+            factor = call.divided_by / num if self._weight is None else self._weight * call.divided_by
+            if factor != 1.0:
+                call.tensor.mul_(factor)
+        if not (call.parts or self._connections.speaks):
+            call.tensor.zero_()  # Only each group's first rank contributes to the script's own reductions.
+        if num == 1:
+            return None
+        return self._connections.reduce(call.tensor, call.codec, call.sent, call.parts, is_bucket=call.held)
+
+    def ask(self, question: Callable[[BallotBox], T], *, binds: bool = False) -> T | None:
+        """Run a small collective over all replicas. Return the result, or None if the step has failed.
+
+        All replicas must call this method at the same point. Set `binds` if the step's computation depends on
+        the result. If a replica then dies, the survivors repeat the whole step.
+
+        Between steps, the collective includes the replicas of the last step, but not those that are about to
+        join.
+        """
+        self._salvager.wait_idle()
+        before, self._bound = self._bound, True  # If it fails, some members may have the answer.
+        self._salvager.wait_idle()  # The salvager may have started just before.
+        if self._owes_heal or (self.started and (self.rank.error or self.collectives.failed)):
+            return None
+        self._connections.votes.reduced = self.collectives.num_begun if self.started else 0
+        waiting = self._timer.begin_wait()
+        try:
+            answer = question(self._connections.votes)
+        except GroupError as error:
+            self.fail(error, quorum_id=0 if self.quorums.quorum is None else self.quorums.quorum.id)
+            return None
+        finally:
+            self._timer.end_wait(waiting)
+        self._bound = before or binds
+        return answer
+
+    @property
+    def _owes_heal(self) -> bool:
+        """Whether the replicas have regrouped, and still have to compare or copy their training state.
+
+        No other collective may run before that.
+        """
+        return self.rank.phase in (Phase.COMPARING, Phase.HEALING) or self.quorums.owes_checkpoint
+
+    def _ask_those_left(self, question: Callable[[BallotBox], T]) -> T | None:
+        """Run a small collective between two steps, for example to average metrics.
+
+        If a replica dies, the remaining replicas run the collective again. All ranks of each replica group
+        must call this method. Return None if the other replicas have already begun their next step.
+        """
+        self._num_questions += 1
+        self._salvager.wait_idle()
+        self._is_behind |= self._owes_heal
+        while not self._is_behind:
+            answer = self.ask(question)
+            (failed,) = self._agree([int(answer is None)])
+            if not failed:
+                return answer
+            self.rank.question = self._num_questions
+            try:
+                self._advance()
+            finally:
+                self.rank.question = 0
+            (self._is_behind,) = map(bool, self._agree([int(not self.rank.all_ask)]))
+        return None
+
+    def _agree(self, words: list[int]) -> list[int]:
+        """Return the elementwise maximum over the ranks of this group."""
+        return self._in_group(lambda: self._connections.agree(words))
+
+    def _in_group(self, ask: Callable[[], T]) -> T:
+        """Call `ask`, which runs a collective among the ranks of this replica group.
+
+        If another rank of the group has exited, raise an error that stops this rank too.
+        """
+        try:
+            return ask()
+        except GroupError as error:
+            try:
+                self.quorums.end_with_group(error)
+            finally:
+                self._tell()
+            raise  # This is not reached, because `end_with_group` always raises.
+
+    def set_weight(self, weight: float) -> None:
+        """Set this member's weight in the step's averages; every member must call this in the same step.
+
+        Raises:
+            FtkitError: the weight is negative or not finite, or all weights are zero.
+        """
+        if not 0.0 <= weight < float("inf"):
+            raise FtkitError(f"a weight must be finite and not negative, got {weight}")
+        own = weight if self._connections.speaks else 0.0
+        total = self.ask(lambda votes: votes.total(own), binds=True)
+        if total == 0.0:
+            raise FtkitError("the weights of all members are zero in this step")
+        if total is not None:
+            self._weight = weight / total
+
+    def average(self, metrics: Mapping[str, float], weight: float, *, by_all_ranks: bool) -> dict[str, float]:
+        """Average `metrics` over the replicas.
+
+        Return this replica's own values if the collective fails, or if the replicas pass different names.
+        """
+        names = sorted(metrics)
+        tag = float(crc32("\n".join(names).encode()))
+        # A replica without samples may report NaN.
+        values = [1.0, tag, weight, *(weight * metrics[name] if weight else 0.0 for name in names)]
+        limit = None if self.started else self.quorums.settings.heal_timeout
+        is_between_steps = by_all_ranks and not (self.started or self.committing)
+        ask = self._ask_those_left if is_between_steps else self.ask
+        totals = ask(lambda votes: votes.totals(values, timeout_s=limit))
+        if totals is None:
+            if not self.started:
+                logger.warning(
+                    "could not average the metrics %s, because the other replicas are not averaging them "
+                    "now; the result is this replica's own values",
+                    names,
+                )
+            return dict(metrics)
+        if is_between_steps:
+            totals = self._in_group(partial(self._connections.total_in_group, totals))
+        if totals[1] != tag * totals[0]:
+            logger.warning(
+                "the metrics were not averaged, because the replicas passed different metrics; this "
+                "replica has %s. Pass the same metric names on all replicas",
+                ", ".join(names),
+            )
+            return dict(metrics)
+        sums = dict(zip(names, totals[3:], strict=True))
+        return {name: sums[name] / totals[2] if totals[2] else math.nan for name in metrics}
+
+    # -- the vote ----------------------------------------------------------------------------------
+
+    def vote(self) -> bool:
+        """Ask all replicas whether the step has succeeded. This is the commit vote, and it ends the step.
+
+        If the result is True, the caller must apply the optimizer update.
+        """
+        self._progress.mark(StepPhase.VOTING)
+        waiting = self._timer.begin_wait()
+        try:
+            with self._connections.script_waits():
+                self._end_reductions()
+            if self._checkpoints is not None:
+                self._checkpoints.before_vote()
+            self.started = False
+            self.rank.loop.end(self.passes.turns.following)
+            # In any other phase, salvaging the step has failed.
+            committed = self.rank.phase is Phase.COMPUTING and self._decide()
+        finally:
+            self._timer.end_wait(waiting)
+        self.batch_check.end_step()
+        if not committed:
+            self.meter.discard()
+            why = self.rank.error or self.rank.failed
+            self.quorums.record("failed_step", why=why)
+            self.quorums.warn_of_discarded_step()
+        return committed
+
+    def _decide(self) -> bool:
+        """Return whether to commit the step. All replicas, and all ranks within each, must agree to it."""
+        times = self.meter.ballot()
+        saving = [] if self._checkpoints is None else self._checkpoints.ballot()
+        reduced = self._cast(times + saving)
+        if reduced and saving:
+            reduced, saving = reduced[: -len(saving)], reduced[-len(saving) :]
+        end = 0 if reduced is None else len(reduced) - len(times)
+        outcome = self.rank.count(reduced and reduced[: end - SLOTS])
+        if self._connections.group_votes is None:
+            agreed = outcome + saving
+        else:
+            weights = self._rank_check.ballot()
+            agreed = self._agree(weights + outcome + saving + self.meter.group_words())
+            self._rank_check.compare(agreed[: len(weights)])
+            agreed = agreed[len(weights) :]
+        committed = self.rank.conclude(agreed[: len(outcome)])
+        if committed and reduced:
+            middle = len(outcome) + len(saving)
+            self.batch_check.compare(reduced[end - SLOTS : end], self._replica_rank())
+            self.meter.commit(times, reduced[end:], agreed[middle:])
+            if self._checkpoints is not None:
+                self._checkpoints.count(agreed[len(outcome) : middle])
+        return committed
+
+    def _replica_rank(self) -> int:
+        return 0 if self.rank.plan is None else self.rank.plan.replica_rank
+
+    def _end_reductions(self) -> None:
+        """Wait until every rank of this replica group has its averaged gradients, or the step has failed."""
+        while True:
+            self._start_held_back()
+            self.collectives.drain()
+            self._salvager.wait_idle()
+            done = (
+                self.collectives.opened or self.collectives.failed or self.rank.phase is not Phase.COMPUTING
+            )
+            if done or self._connections.group_votes is None or self._gate():
+                break
+        self._computing = False
+        self._salvager.wait_idle()
+
+    def _cast(self, more: list[int]) -> list[int] | None:
+        """Send this rank's vote on the step, and return the combined votes of all replicas.
+
+        A vote is a list of integers, and the lists are all-reduced with MAX. Return None if the step had
+        already failed, or if the exchange fails. `more` holds extra integers that travel in the same
+        all-reduce, but do not affect the decision.
+        """
+        rank = self.rank
+        if rank.error or self.collectives.failed:
+            self.quorums.cut()  # The peers may be blocked in a collective.
+            return None
+        fence = self.quorums.fence()
+        try:
+            digest = self.quorums.digest() if rank.compares(finite=self.collectives.finite) else 0
+            ready, taken = self.quorums.enterable(), self.passes.taken
+            ballot = rank.ballot(ok=fence is None, ready=ready, digest=digest, taken=taken)
+            ballot += self.batch_check.ballot(self._replica_rank()) + more
+            self._connections.votes.reduced = self.collectives.num_begun
+            reduced = self._connections.votes.highest(ballot)
+        except GroupError as error:
+            self.quorums.fail(error)
+            self.quorums.cut()
+            return None
+        fence = fence or self.quorums.fence()  # I3: this member may have been replaced during the vote.
+        if fence is not None:
+            self.quorums.fail(FtkitError(fence))
+            return None
+        return reduced
+
+    def finish(self, error: BaseException | None = None) -> None:
+        """Record that the committed update was applied, or that it failed partway with `error`."""
+        if not self.committing:
+            return
+        if error is not None:
+            self.rank.broke(f"{type(error).__name__}: {first_line(error)}")
+            return
+        self.count_batches()
+        self.rank.applied()
+        if self.quorums.settled():
+            self.quorums.record("commit")
+        self._progress.committed(self.rank.version)
+        self.quorums.healer.step_ended()
+
+    def count_batches(self) -> None:
+        """Add one batch per replica to `batches_committed`, after a committed step."""
+        self.batches_committed += self.num_replicas()
+
+    @property
+    def current_step(self) -> int:
+        """The number of committed steps, including one whose update is being applied."""
+        return max(self.rank.version.step, 0) + int(self.committing)
+
+    # -- shutdown -----------------------------------------------------------------------------------
+
+    def stop(self) -> None:
+        """Stop the background threads that redo all-reduces and hash tensors. A second call is harmless."""
+        self._computing = False
+        self._salvager.close()
+        self.quorums.healer.close()
+
+    def close(self, *, finished: bool, ended: bool, saves: bool) -> None:
+        """Wait until the peers know whether the last step was committed, and then leave the job.
+
+        `ended` means that training is complete. With `finished`, this replica also marks the job as finished
+        in etcd. With `saves`, it writes a checkpoint if no other replica continues training.
+        """
+        if self.committing:
+            self.finish()
+        self.stop()
+        if not self.started and self.rank.quorum is not None and not self.rank.error:
+            # If a step had begun, the peers would wait for gradients and would not answer.
+            with suppress(GroupError):
+                self._connections.votes.reduced = ALL  # Peers within a step then notice the exit quickly.
+                self._connections.votes.highest([0], timeout_s=LAST_WORD_S)
+        if saves and self._checkpoints is not None:
+            if not ended:  # The peers must not wait for this replica meanwhile.
+                self.quorums.leave("the script has exited", asked=bool(self.signalled))
+                self.abort(0, f"{self.quorums.settings.replica_id} leaves")
+            self._checkpoints.before_exit(ended=ended)
+        self.quorums.say_goodbye(finished=finished)

@@ -1,0 +1,166 @@
+"""A thread that notices failures while the training thread is blocked.
+
+It checks for expired etcd leases, a lost connection to etcd, and stuck collectives. It only aborts the
+running operations. The training thread then does the recovery.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import Callable
+
+from ftkit.groups.ballots import ALL
+from ftkit.keeper.hangs import patience_s
+from ftkit.keeper.stacks import own_stacks
+from ftkit.runtime.step.training_step import TrainingStep
+
+logger = logging.getLogger(__name__)
+
+CALM_S = 0.05
+ALERT_S = 0.02
+
+PARTED_S = 0.3
+"""After how many seconds of waiting the watchdog checks for mismatched collectives.
+
+For example, this rank may wait for gradients while another replica is already ending its step.
+"""
+
+BLOCKED_S = 0.5
+"""After how many seconds of waiting for other replicas a rank is reported as blocked.
+
+The report keeps the rank from being mistaken for a hung one. The short waits during the recovery from a
+replica's death stay below this limit.
+"""
+
+LAST_WORD_S = 1.2
+"""How many seconds the training thread gets to notice a fatal error in its replica group.
+
+After that, the watchdog ends the process.
+"""
+
+
+class Watchdog:
+    """The thread that monitors one rank's training step."""
+
+    def __init__(self, step: TrainingStep) -> None:
+        self._step = step
+        self._mailbox = step.quorums.mailbox
+        self._num_ranks = step.quorums.settings.group_world_size
+        self._suspect_grace = step.quorums.settings.suspect_grace
+        self._patience_s = patience_s(step.quorums.settings)
+        self._has_warned = False
+        """Whether the warning about replicas that run different code has been logged."""
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="ftkit-watchdog", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop the thread."""
+        self._stop.set()
+        self._thread.join()
+
+    def _run(self) -> None:
+        self._step.quorums.progress.watched_by(threading.get_native_id())
+        while not self._stop.wait(ALERT_S if self._suspects()[0] else CALM_S):
+            if self._step.signalled and time.monotonic() >= self._step.stays_until:
+                self._step.quorums.leave(self._step.signalled)
+            self._end_with_group()
+            self._let_go_on()
+            self._report_waits()
+            self._check(self._stalled_suspect)
+            self._check(self._out_of_step)
+            self._check(self._step.quorums.fence)
+
+    def _report_waits(self) -> None:
+        """Report how many operations are waiting for other replicas.
+
+        The sidecar process reads the report. Without it, a rank that is only waiting would look hung.
+        """
+        quorums, waits, now = self._step.quorums, self._step.waits(), time.monotonic()
+        waited_s = now - min(waits, default=now)
+        quorums.progress.pending(len(waits), blocked=waited_s >= min(BLOCKED_S, self._patience_s / 4))
+        # A rendezvous or a heal may be slow although no script is, and rounds have their own retries.
+        if waited_s >= self._patience_s and quorums.blocked_since is None and not self._step.by_rounds:
+            quorums.waited_long_at = now
+
+    def _end_with_group(self) -> None:
+        """Exit the process if another rank of the group has died and the training thread is still blocked.
+
+        A collective within the group can block for minutes. NCCL does not detect the failure, and gloo
+        reports the failure only to the neighboring ranks.
+        """
+        since = self._mailbox.untold_since
+        if self._num_ranks > 1 and since is not None and time.monotonic() - since > LAST_WORD_S:
+            logger.error(
+                "exiting this process, because its training thread is stuck after a fatal error: %s\n%s",
+                self._mailbox.fatal,
+                own_stacks(),
+            )
+            logging.shutdown()
+            os._exit(1)
+
+    def _let_go_on(self) -> None:
+        """Leave the job if this replica has finished LocalSGD or DiLoCo training and is holding up its peers.
+
+        A finished replica leaves only when another replica keeps training, or when the quorum ends. If it
+        left earlier, a restarting replica could find the job empty and train again from the beginning.
+        """
+        step, quorums = self._step, self._step.quorums
+        if step.has_ended and (step.rank.error or quorums.connections.votes.is_missed(ALL)):
+            step.has_ended = False
+            why = "local training has ended on this replica"
+            logger.info("%s: %s leaves the quorum", why, quorums.settings.replica_id)
+            quorums.leave(why, asked=False)
+            step.abort(0, f"{why}: {quorums.settings.replica_id}")
+
+    def _suspects(self) -> tuple[tuple[str, ...], float]:
+        quorum = self._step.rank.quorum
+        return ((), 0.0) if quorum is None else self._mailbox.suspects(quorum.id)
+
+    def _check(self, reason: Callable[[], str | None]) -> None:
+        why = reason()
+        if why is not None and not self._step.rank.error:
+            self._step.abort(0, why)
+
+    def _stalled_suspect(self) -> str | None:
+        """Return a reason to abort if another replica seems to be dead, or else None.
+
+        Two signs are required (invariant I7). The replica's etcd lease has expired, and the collectives make
+        no progress.
+        """
+        suspects, since = self._suspects()
+        if not suspects or self._step.rank.joins:  # a joining replica waits for a step that may be long
+            return None
+        since = max(since, min(self._step.waits(), default=math.inf))
+        if time.monotonic() - since < self._suspect_grace:
+            return None
+        return f"the lease of {', '.join(suspects)} has expired and the collective makes no progress"
+
+    def _out_of_step(self) -> str | None:
+        """Return a reason to abort if the replicas are waiting in different collectives, or else None.
+
+        For example, one replica waits for gradients while another is already ending its step. This happens
+        when the script takes different code paths on different replicas.
+        """
+        reductions, connections = self._step.collectives, self._step.quorums.connections
+        votes, since = connections.votes, connections.votes.waiting_since()
+        if since is not None and time.monotonic() - since > PARTED_S:
+            votes.say_waiting()
+            parted = connections.is_missed_before()
+        else:
+            parted = reductions.is_stuck(PARTED_S) and votes.is_missed(reductions.num_begun)
+        if not parted:
+            return None
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "this replica computes gradients while others end the step or average metrics, so all "
+                "replicas repeat the step. There are two common causes. If a joining replica restarts a "
+                "loop counter, derive that counter from current_step(). If the script skips a batch, skip "
+                "it before its backward pass (docs/data.md)"
+            )
+        return "the replicas are at different points in their scripts"
