@@ -1,4 +1,4 @@
-"""Find the checkpoints in a directory, sort them, and decide which old files may be deleted."""
+"""Find the checkpoints in a directory, and sort them."""
 
 from __future__ import annotations
 
@@ -45,6 +45,11 @@ class Checkpoint:
     def step(self) -> int:
         """Return how many training steps had been completed when the checkpoint was taken."""
         return step_of(self.name)
+
+    @property
+    def number(self) -> int:
+        """Return the number by which checkpoints are sorted, or 0 if the manifest cannot be read."""
+        return self.manifest.number if self.manifest else 0
 
     @property
     def problem(self) -> str:
@@ -174,26 +179,10 @@ class Catalog:
             if isinstance(one.error, CheckpointTooNew):
                 raise one.error
 
-    def expendable(self, keep: int) -> dict[str, list[str]]:
-        """Return the files that may be deleted in order to keep only the newest `keep` good checkpoints.
-
-        The result maps each folder to a list of file names. Damaged checkpoints do not count towards `keep`.
-
-        A folder without a manifest may belong to a checkpoint that is still being written. Its files are
-        returned only once a checkpoint of a later step is complete.
-        """
+    def is_tidy(self) -> bool:
+        """Return whether every folder holds a finished checkpoint, without reading any manifest."""
         listings = in_parallel(self.files, self.folders, self._storage.threads)
-        if not keep and all(MANIFEST in files and COMMITTING not in files for files in listings):
-            return {}
-        self.refuse_newer_format()  # Its manifest may refer to any shard.
-        good = [index for index, one in enumerate(self.checkpoints) if not one.problem]
-        if not good:
-            return {}
-        kept = self.checkpoints[: good[keep - 1] + 1] if 0 < keep <= len(good) else self.checkpoints
-        newest = self.checkpoints[good[0]].step
-        old = [one.name for one in reversed(self.checkpoints[len(kept) :])]
-        abandoned = [name for name in self.folders if self.find(name) is None and step_of(name) < newest]
-        return self.unneeded([*old, *abandoned], kept)
+        return all(MANIFEST in files and COMMITTING not in files for files in listings)
 
     def unneeded(self, folders: list[str], kept: list[Checkpoint]) -> dict[str, list[str]]:
         """Return the files in `folders` that no checkpoint in `kept` needs, keyed by folder."""

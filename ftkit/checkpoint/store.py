@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ftkit.checkpoint.catalog import Catalog, Checkpoint
+from ftkit.checkpoint.lineage import LINEAGE, Lineage, refuse_to_save
 from ftkit.checkpoint.manifest import (
     COMMITTED,
     COMMITTING,
@@ -35,6 +36,7 @@ from ftkit.checkpoint.manifest import (
 )
 from ftkit.checkpoint.parallel import in_parallel
 from ftkit.checkpoint.reader import Reader
+from ftkit.checkpoint.retention import expendable
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.storage import Storage
 from ftkit.checkpoint.writer import write_share
@@ -97,6 +99,8 @@ class CheckpointStore:
 
         Callers poll that method, and the cache avoids reading the same files again.
         """
+        self._owned: tuple[Lineage | None, set[str]] = None, set()
+        """The last lineage that was passed to `commit`, and the checkpoints that it is known to own."""
 
     def checkpoints(self) -> list[Checkpoint]:
         """Return all checkpoints, newest first, including those that are damaged."""
@@ -152,6 +156,7 @@ class CheckpointStore:
         *,
         info: Mapping[str, Any] | None = None,
         number: int | None = None,
+        lineage: Lineage | None = None,
         allowed: Callable[[], bool] = lambda: True,
     ) -> Checkpoint | None:
         """Complete a checkpoint by writing its manifest, and return the checkpoint.
@@ -165,17 +170,23 @@ class CheckpointStore:
         `allowed` is called right before the manifest is written. If `allowed` returns False, this method
         stops and returns None.
 
-        Raise `CheckpointError` if a part is missing, or if the processes held different tensors.
+        Raises:
+            CheckpointDirInUse: the directory holds checkpoints that `lineage` does not descend from.
+            CheckpointError: a part is missing, or the processes held different tensors.
         """
         receipts = sorted(receipts, key=lambda receipt: (receipt.rank, receipt.writer))
         catalog = Catalog(self._storage)
         if committed := catalog.find(name):
             return committed
         if number is None:
-            number = 1 + max((one.manifest.number for one in catalog.checkpoints if one.manifest), default=0)
+            number = 1 + max((one.number for one in catalog.checkpoints), default=0)
+        info = dict(info or {})
+        if lineage is not None:
+            self._refuse_foreign(catalog, lineage)
+            info[LINEAGE] = msgspec.to_builtins(lineage)
         try:
             indexes = in_parallel(lambda receipt: self._index(name, receipt), receipts, self._storage.threads)
-            manifest = _merge(name, indexes, number, dict(info or {}))
+            manifest = _merge(name, indexes, number, info)
             if missing := catalog.find_missing(manifest):
                 raise CheckpointError(f"cannot commit the checkpoint {name}: {missing}")
             raw = dump(manifest)
@@ -194,6 +205,15 @@ class CheckpointStore:
             in_parallel(self._storage.delete, leftovers, self._storage.threads)
         return Checkpoint(name, manifest)
 
+    def _refuse_foreign(self, catalog: Catalog, lineage: Lineage) -> None:
+        # The directory may hold thousands of checkpoints, so each good manifest is read only once.
+        owned = self._owned[1].intersection(catalog.folders) if self._owned[0] == lineage else set()
+        unknown = [name for name in catalog.folders if name not in owned]
+        found = [one for one in in_parallel(catalog.find, unknown, self._storage.threads) if one]
+        if foreign := lineage.foreign(found):
+            raise refuse_to_save(foreign, self.url)
+        self._owned = lineage, owned.union(one.name for one in found if not one.problem)
+
     def _index(self, name: str, receipt: Receipt) -> Index:
         path = f"{name}/{receipt.file}"
         with suppress(FileNotFoundError):
@@ -207,16 +227,18 @@ class CheckpointStore:
 
     # -- deleting ----------------------------------------------------------------------------------------
 
-    def prune(self, keep: int, *, allowed: Callable[[], bool] = lambda: True) -> None:
+    def prune(
+        self, keep: int, *, lineage: Lineage | None = None, allowed: Callable[[], bool] = lambda: True
+    ) -> None:
         """Delete old checkpoints, and the files of checkpoints that were never completed.
 
         The newest `keep` good checkpoints remain, and everything older is deleted. With `keep=0`, all
         checkpoints remain. A file is not deleted while a remaining checkpoint refers to it. Files that ftkit
-        did not write are never deleted.
+        did not write are never deleted. With a `lineage`, neither are checkpoints that it does not own.
 
         `allowed` is called before each deletion. If it returns False, nothing more is deleted.
         """
-        self._delete(Catalog(self._storage).expendable(keep), allowed)
+        self._delete(expendable(Catalog(self._storage), keep, lineage), allowed)
 
     def discard(self, name: str) -> None:
         """Delete the files of an unfinished checkpoint that has been given up. Storage errors are ignored."""

@@ -192,6 +192,20 @@ def test_a_replica_that_restarts_into_a_running_job_does_not_use_storage(run: Jo
     assert "checkpoint" not in restarted[0].stderr()
 
 
+def test_a_replica_that_has_only_healed_knows_which_checkpoints_are_the_past_of_its_job(run: Job) -> None:
+    """The replica that has read the checkpoint is gone before the job writes its next one."""
+    run.cluster.wait_end(run.start(1, "--epochs", 1))
+    run.empty_etcd()
+    first = run.start(1, *ENDLESS, checkpoint_keep=1)
+    run.wait_step(first, 9)
+    joiner = [run.cluster.start("trainer-1", *ENDLESS, checkpoint_keep=1)]
+    run.wait_step(joiner, 10)
+    run.stop(first)
+    run.wait_step(joiner, last_step(first) + 2)
+    assert run.stop(joiner, signal.SIGTERM) == [0]
+    assert run.steps() == [last_step(joiner)]
+
+
 @pytest.mark.extended
 def test_an_older_live_state_yields_to_a_newer_checkpoint(run: Job) -> None:
     """The first replica is suspended while its peer trains on, saves and leaves."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shutil
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 import torch
 
 import ftkit
+from ftkit.checkpoint.manifest import dump
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch, ConfigError, NoUsableCheckpoint, StorageError
 from ftkit.manager import engine_of
@@ -291,3 +293,57 @@ def test_a_background_copy_holds_the_state_from_the_start_of_its_step(
             store.read(checkpoint)["user"]["model"], seen[checkpoint.step], rtol=0, atol=0
         )
     assert ("changed within a step" in caplog.text) == (changes != "nothing")
+
+
+def arrives(source: Path, target: Path, step: int, pattern: str = "step-*") -> Hook:
+    """Return a hook that copies checkpoints into the job's directory after `step`, as a late rsync would."""
+
+    def hook(manager: ftkit.Manager, _: object) -> None:
+        if manager.current_step() == step:
+            for folder in source.glob(pattern):
+                shutil.copytree(folder, target / folder.name, dirs_exist_ok=True)
+        manager.save_checkpoint()
+
+    return hook
+
+
+@pytest.mark.parametrize("present", [0, 2])
+def test_checkpoints_that_arrive_after_the_start_stop_the_saving_and_are_kept(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, present: int
+) -> None:
+    """The job has found nothing, or only an early checkpoint, and must not replace the real progress."""
+    real, late = tmp_path / "real", tmp_path / "late"
+    train(real, 2)
+    if present:
+        shutil.copytree(real, late)
+    train(real, 9, checkpoint_keep=1)
+    train(late, 6, after=arrives(real, late, 4), checkpoint_keep=1)
+    assert sorted(stored(late)) == [3, 9]
+    assert "could not write the checkpoint of step 6" in caplog.text
+    assert "does not descend from (step-000000009-" in caplog.text
+    with pytest.raises(CheckpointDirInUse, match="more than one training"):
+        train(late, 10)
+    shutil.rmtree(next(late.glob("step-000000003-*")))
+    torch.testing.assert_close(train(late, 10), plain_torch(10), rtol=0, atol=0)
+
+
+def test_a_job_that_found_nothing_keeps_the_first_files_of_a_copy(tmp_path: Path) -> None:
+    """A folder without a manifest may hold the frozen weights of checkpoints that have yet to arrive."""
+    real, late = tmp_path / "real", tmp_path / "late"
+    train(real, 1)
+    for name in ("manifest.json", "committed"):
+        next(real.glob(f"*/{name}")).unlink()
+    train(late, 4, after=arrives(real, late, 2), checkpoint_keep=1)
+    assert stored(late) == [4]
+    assert list(late.glob("step-000000001-*/*.safetensors"))
+
+
+def test_checkpoints_without_a_lineage_are_resumed_and_deleted_in_turn(tmp_path: Path) -> None:
+    """Earlier releases recorded no lineage."""
+    train(tmp_path, 3, after=lambda manager, _: manager.save_checkpoint(), checkpoint_keep=0)
+    for one in CheckpointStore(tmp_path).checkpoints():
+        del one.info["lineage"]
+        (tmp_path / one.name / "manifest.json").write_bytes(dump(one.manifest))
+    for steps, kept in ((4, [4, 3, 3]), (5, [5, 4, 3]), (6, [6, 5, 4])):
+        torch.testing.assert_close(train(tmp_path, steps), plain_torch(steps), rtol=0, atol=0)
+        assert stored(tmp_path) == kept

@@ -18,8 +18,9 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from ftkit.checkpoint.lineage import Lineage
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import CheckpointStore, Receipt
 from ftkit.config import Settings
@@ -27,6 +28,7 @@ from ftkit.core.model import Quorum, Seat, Version
 from ftkit.errors import CheckpointError
 from ftkit.runtime.checkpoints.claim import Claim
 from ftkit.runtime.checkpoints.membership import Membership
+from ftkit.runtime.checkpoints.origin import Origin
 
 logger = logging.getLogger(__name__)
 
@@ -52,13 +54,18 @@ class Directory:
     """The checkpoint directory, and the objects that check whether this rank may write there.
 
     `claim` checks that no other job has taken the directory. `membership` checks that this replica is still
-    in the job.
+    in the job. `origin` tells which checkpoints are the job's own past.
     """
 
     settings: Settings
     store: CheckpointStore
     claim: Claim
     membership: Membership
+    origin: Origin = field(default_factory=Origin)
+
+    def lineage(self) -> Lineage:
+        """Return the lineage of the running state. This may read the directory."""
+        return self.origin.lineage(self.store, self.claim.token)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -158,10 +165,13 @@ class Attempt:
         name, version, info = self.assignment.name, self.assignment.version, self.assignment.info
         if not self._is_allowed():
             return False
-        if not self._store.commit(name, receipts, info=info, number=version.epoch, allowed=self._is_allowed):
+        lineage, settings = self._directory.lineage(), self._directory.settings
+        if not self._store.commit(
+            name, receipts, info=info, number=version.epoch, lineage=lineage, allowed=self._is_allowed
+        ):
             return False
         try:
-            self._store.prune(self._directory.settings.checkpoint_keep, allowed=self._is_allowed)
+            self._store.prune(settings.checkpoint_keep, lineage=lineage, allowed=self._is_allowed)
         except CheckpointError as error:
             logger.warning("could not delete old checkpoints: %s", error)
         return True

@@ -68,6 +68,7 @@ class Checkpointer:
         self._claim = Claim(store, settings.job)
         self._membership = Membership(quorums)
         directory = Directory(settings, store, self._claim, self._membership)
+        self._origin = directory.origin
         self.schedule = Schedule(settings.checkpoint_every, settings.checkpoint_interval, time.monotonic())
         self.contents = Contents(registry, settings.job)
         self._saver = Saver(directory, quorums, self.contents, self.schedule)
@@ -156,7 +157,7 @@ class Checkpointer:
         The replicas combine these integers with a MAX all-reduce, and pass the result to `met`.
         """
         schedule = self.schedule.greeting(time.monotonic())
-        return [self._claim.token, self.is_unsaved, self._discarded_at, *schedule]
+        return [self._claim.token, self._origin.stamp, self.is_unsaved, self._discarded_at, *schedule]
 
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
         """Decide whether the replicas must load or save a checkpoint before they train together.
@@ -170,7 +171,7 @@ class Checkpointer:
         self._saver.staged.wait()  # A heal may follow.
         if not quorum.after:  # After a failure, some members may never have begun their shares.
             self._saver.stop()
-        self._claim.token, unsaved, discarded_at, *schedule = reduced
+        self._claim.token, self._origin.stamp, unsaved, discarded_at, *schedule = reduced
         self.schedule.met(schedule, time.monotonic())
         self.contents.cuts = {name: record.cut for name, record in records.items()}
         if self.contents.layout is None:

@@ -13,6 +13,7 @@ import logging
 import time
 from contextlib import suppress
 
+from ftkit.checkpoint.lineage import Lineage, refuse_to_choose
 from ftkit.checkpoint.store import Checkpoint
 from ftkit.core.checkpoints import is_newer
 from ftkit.core.model import BROKEN, Version
@@ -82,10 +83,24 @@ class Resumer:
 
         def look() -> None:
             with suppress(FtkitError):  # A storage failure must not stop a running job.
-                found.extend(version_of(one) for one in self._store.checkpoints() if not one.problem)
+                newest = self._choose(self._store.checkpoints())
+                if newest is not None and not newest.problem:
+                    found.append(version_of(newest))
 
         self._quorums.connections.pool.start(look, "ftkit-checkpoint-look").wait(LOOK_S)
         return max(found)
+
+    def _choose(self, checkpoints: list[Checkpoint]) -> Checkpoint | None:
+        """Return the checkpoint that the job would continue from. It is damaged only if all of them are.
+
+        Raises:
+            CheckpointDirInUse: the checkpoints belong to several trainings.
+        """
+        readable = [one for one in checkpoints if one.manifest is not None]
+        newest = min(readable, key=lambda one: bool(one.problem), default=None)
+        if newest is not None and (foreign := Lineage.after(newest, run=-1).foreign(readable)):
+            raise refuse_to_choose(newest, foreign, self._store.url)
+        return newest
 
     def resume(self, version: Version, *, leads: bool) -> None:
         """Lock the checkpoint directory for this job, and load the newest checkpoint.
@@ -100,22 +115,24 @@ class Resumer:
         claim, rank, limit_s = self._directory.claim, self._quorums.rank, self._settings.heal_timeout
         claim.token = self._everyone(claim.propose(), limit_s)
         claim.wait_until_free()
-        readable = [one for one in self._store.checkpoints() if one.manifest is not None]
-        if readable:
-            self._contents.check(readable[0], self._store.url)
+        chosen = self._choose(self._store.checkpoints())
+        if chosen is not None:
+            self._contents.check(chosen, self._store.url)
         if leads:
             try:
                 claim.renew()
                 claim.keep(lambda: True)  # The members may read for a long time.
             except StorageError as error:
                 logger.error("could not write to the checkpoint_dir: %s", error)
-        good = next((one for one in readable if not one.problem), None)
+        good = None if chosen is None or chosen.problem else chosen
         is_ahead = version.step > (0 if good is None else good.step)
         checkpoint = None if self._agree(is_ahead) else self._load_newest()
+        # A script that has loaded a later state by itself is taken to continue the directory's training.
+        self._directory.origin.set(checkpoint or chosen, claim.token)
         newest = checkpoint or good
         step, at = (None, 0.0) if newest is None else (newest.step, newest.time)
         self._saver.report(step, at, publishes=leads)
-        is_used = bool(readable) or checkpoint is not None
+        is_used = chosen is not None or checkpoint is not None
         if is_used:
             rank.resume(rank.version)
             self._compared = rank.version

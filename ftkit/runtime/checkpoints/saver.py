@@ -13,6 +13,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
+from ftkit.checkpoint.lineage import Lineage
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import checkpoint_name
 from ftkit.core.checkpoints import Schedule
@@ -98,11 +99,11 @@ class Saver:
         """
         settings, quorum, version = self._settings, self._quorums.quorum, self._quorums.rank.version
         assert quorum is not None, "a quorum has been joined"
-        key = repr(
-            (self._directory.claim.token, quorum.id, [seat[:2] for seat in writers], reason.value, salt)
-        )
+        run = self._directory.claim.token
+        key = repr((run, quorum.id, [seat[:2] for seat in writers], reason.value, salt))
+        digest = hashlib.blake2b(key.encode(), digest_size=6).hexdigest()
         assignment = Assignment(
-            name=checkpoint_name(version.step, hashlib.blake2b(key.encode(), digest_size=6).hexdigest()),
+            name=checkpoint_name(version.step, digest + Lineage(run).suffix),
             version=version,
             quorum=quorum,
             writers=tuple(writers),
@@ -282,8 +283,9 @@ class Saver:
 
     def _is_stored(self, reason: Reason) -> bool:
         """Return whether a peer has already saved a checkpoint of this rank's state or of a newer state."""
-        version = self._quorums.rank.version
-        found = next((one for one in self._directory.store.checkpoints() if not one.problem), None)
+        version, lineage = self._quorums.rank.version, self._directory.lineage()
+        stored = self._directory.store.checkpoints()
+        found = next((one for one in stored if not one.problem and lineage.owns(one)), None)
         if found is None or not self._contents.covers(found, version, reason):
             return False
         self.report(found.step, found.time)
