@@ -20,27 +20,21 @@ import argparse
 import contextlib
 import shlex
 import sys
-import tempfile
+import time
+from functools import partial
 from pathlib import Path
 
 from ftkit.cli.connect import CONNECTION, names_etcd
-from ftkit.config import (
-    FIELDS,
-    LAUNCH_NEWS,
-    Settings,
-    argument,
-    as_variables,
-    child_environment,
-)
+from ftkit.config import FIELDS, LAUNCH_NEWS, Settings, argument, as_variables, child_environment
 from ftkit.config import add_arguments as add_settings
+from ftkit.config.run import LAUNCH_TIME
 from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole, without_secrets
 from ftkit.errors import ConfigError
 from ftkit.launcher.embedded import embedded_etcd
 from ftkit.launcher.group import EARLY_RESTARTS
-from ftkit.launcher.guardian import Guardian
+from ftkit.launcher.loop import launch_context
 from ftkit.launcher.output import Console
 from ftkit.launcher.spec import LaunchSpec, command_line
-from ftkit.launcher.status_pipe import StatusReader
 from ftkit.launcher.supervisor import Supervisor
 
 EXAMPLES = """\
@@ -165,32 +159,23 @@ def run(args: argparse.Namespace) -> int:
     width = max(len(name) + (0 if spec.num_ranks == 1 else 2) for name in spec.replica_ids())
     colour = sys.stdout.isatty() and not args.no_color and not environ.get("NO_COLOR")
     console = Console(sys.stdout, colour=colour, width=width)
-    notices = Console(sys.stderr, colour=False, width=width)
-    folder = tempfile.mkdtemp(prefix="ftkit-launch-")  # Only the current user can read this folder.
-    with Guardian(folder, environ) as guardian, StatusReader(folder) as pipe, contextlib.ExitStack() as stack:
+    say = partial(Console(sys.stderr, colour=False, width=width).line, "ftkit")
+    with launch_context(settings.job, environ, say) as context, contextlib.ExitStack() as stack:
         if settings.embedded:
-            notices.line("ftkit", f"starting an etcd for this run{chosen}")
-            url = stack.enter_context(embedded_etcd(folder, lambda text: notices.line("ftkit", text)))
+            say(f"starting an etcd for this run{chosen}")
+            url = stack.enter_context(embedded_etcd(context.folder, say))
             # These variables configure a different etcd, whose certificates do not apply to the embedded one.
             environ = {k: v for k, v in environ.items() if not k.startswith(("ETCDCTL_", "FTKIT_ETCD_"))}
             environ |= {"FTKIT_ETCD": url, "FTKIT_JOB": settings.job}
         else:
             url = ",".join(settings.etcd)
             environ |= as_variables({name: getattr(settings, name) for name in CONNECTION})
-            pipe.probe_etcd(settings)
-        look = _status_command(settings, url)
-        notices.line("ftkit", f"job {settings.job} on {url}; check its status with: {look}")
+            context.pipe.probe_etcd(settings)
+        say(f"job {settings.job} on {url}; check its status with: {_status_command(settings, url)}")
         groups = f"{spec.num_groups} replica groups" if spec.num_groups > 1 else "1 replica group"
-        notices.line("ftkit", f"starting {groups} of {spec.num_ranks} rank(s): {without_secrets(spec.argv)}")
-        return Supervisor(
-            spec,
-            env=environ,
-            job=settings.job,
-            pipe=pipe,
-            console=console,
-            notices=notices,
-            guardian=guardian,
-        ).run()
+        say(f"starting {groups} of {spec.num_ranks} rank(s): {without_secrets(spec.argv)}")
+        own = {LAUNCH_TIME: str(time.time()), LAUNCH_NEWS: context.pipe.path}
+        return Supervisor(context, spec, environ | own, console).run()
 
 
 def _settings(args: argparse.Namespace) -> tuple[Settings, str]:

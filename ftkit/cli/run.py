@@ -15,7 +15,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import sys
-import tempfile
 import time
 import zlib
 from functools import partial
@@ -28,14 +27,13 @@ from ftkit.config.run import LAUNCH_TIME, run_of
 from ftkit.config.values import whole, without_secrets
 from ftkit.errors import ConfigError
 from ftkit.etcd.ports import free_port
-from ftkit.launcher.guardian import Guardian
 from ftkit.launcher.links import FirstNode, Hello, OtherNode, Rendezvous
+from ftkit.launcher.loop import launch_context
 from ftkit.launcher.node import NodeMachine
 from ftkit.launcher.output import Console
 from ftkit.launcher.placement import Placement, find_placement
 from ftkit.launcher.runner import Runner
 from ftkit.launcher.spec import group_environment, torchrun_variables
-from ftkit.launcher.status_pipe import StatusReader
 
 EXAMPLES = """\
 examples:
@@ -108,13 +106,10 @@ def run(args: argparse.Namespace) -> int:
             "FTKIT_RUN_ID is empty, so this job will not train if a job of the same name has already "
             "finished; set FTKIT_RUN_ID to a new value for each run"
         )
-    folder = tempfile.mkdtemp(prefix="ftkit-run-")  # Only the current user can read this folder.
-    with Guardian(folder, environ) as guardian, StatusReader(folder) as pipe, contextlib.ExitStack() as stack:
+    with launch_context(settings.job, environ, say) as context, contextlib.ExitStack() as stack:
         shared = group_environment(environ, name, place.index, settings.expected_replicas)
-        shared |= {
-            LAUNCH_NEWS: pipe.path,
-            **as_variables({"expected_replicas": settings.expected_replicas}),
-        }
+        shared |= as_variables({"expected_replicas": settings.expected_replicas})
+        shared[LAUNCH_NEWS] = context.pipe.path
         if me.nproc > 1:  # Otherwise each rank starts one thread per core.
             shared.setdefault("OMP_NUM_THREADS", "1")
         links, host, port = None, "127.0.0.1", settings.master_port or free_port()
@@ -124,24 +119,15 @@ def run(args: argparse.Namespace) -> int:
             stack.callback(links.close)
             host, port = rendezvous.host, free_port([rendezvous.port])
         if me.node == 0 and not settings.alone:
-            pipe.probe_etcd(settings)
+            context.pipe.probe_etcd(settings)
 
         def environment(local_rank: int, port: int) -> dict[str, str]:
             if args.nproc_per_node is None and me.nodes == 1:
                 return shared
             return shared | torchrun_variables(local_rank, me.nproc, host, port, node=me.node, nodes=me.nodes)
 
-        return Runner(
-            argv,
-            environment,
-            job=settings.job,
-            name=name,
-            machine=NodeMachine(me, port=port, give_up_at=time.monotonic() + settings.quorum_timeout),
-            links=links,
-            pipe=pipe,
-            guardian=guardian,
-            say=say,
-        ).run()
+        machine = NodeMachine(name, me, port=port, give_up_at=time.monotonic() + settings.quorum_timeout)
+        return Runner(context, argv, environment, machine, links).run()
 
 
 def _own_node(args: argparse.Namespace, place: Placement) -> Hello:

@@ -35,14 +35,17 @@ The wait is limited because a suspended node would never answer.
 class NodeMachine:
     """The state machine of one node, from the start of its replica group until the group exits."""
 
-    def __init__(self, me: Hello, *, port: int, give_up_at: float) -> None:
+    def __init__(self, name: str, me: Hello, *, port: int, give_up_at: float) -> None:
         """Create the state machine, which begins by waiting for the other nodes.
 
-        `me` describes this node. The node fails if the others have not connected by the time `give_up_at`.
-        `port` is the port for the ranks' rendezvous. Only node 0's port is used, and node 0 sends it to the
-        others.
+        `name` is the name of the replica group, and `me` describes this node. The node fails if the others
+        have not connected by the time `give_up_at`. `port` is the port for the ranks' rendezvous. Only node
+        0's port is used, and node 0 sends it to the others.
         """
+        self.name = name
         self.me = me
+        self.ranks = range(me.node * me.nproc, (me.node + 1) * me.nproc)
+        """The ranks of the group that run on this node."""
         self.port = port
         self.phase = Phase.WAITING
         self.outcome = Outcome()
@@ -134,8 +137,7 @@ class NodeMachine:
         return self._propagate(message.outcome, now)
 
     def _start(self) -> list[Effect]:
-        first = self.me.node * self.me.nproc
-        self.phase, self._due, self._alive = Phase.RUNNING, math.inf, {*range(first, first + self.me.nproc)}
+        self.phase, self._due, self._alive = Phase.RUNNING, math.inf, set(self.ranks)
         return [Action.SPAWN]
 
     def _propagate(self, outcome: Outcome, now: float) -> list[Effect]:

@@ -17,7 +17,7 @@ class Group:
     """Nodes of two ranks each. A message stays in its connection until `deliver` is called."""
 
     def __init__(self, size):
-        self.nodes = [NodeMachine(Hello(n, size, 2), port=n, give_up_at=1000) for n in range(size)]
+        self.nodes = [NodeMachine("a", Hello(n, size, 2), port=n, give_up_at=1000) for n in range(size)]
         self.wires = {pair: deque() for n in range(1, size) for pair in ((0, n), (n, 0))}
         self.acts = [[] for _ in range(size)]
         self.now = 0.0
@@ -117,7 +117,7 @@ def test_a_suspended_node_does_not_keep_a_failed_group_from_exiting():
 
 
 def test_a_node_may_be_replaced_before_the_start_but_the_wait_is_limited():
-    first = NodeMachine(Hello(0, 3, 1), port=1, give_up_at=10)
+    first = NodeMachine("a", Hello(0, 3, 1), port=1, give_up_at=10)
     for node, message in ((1, Hello(1, 3, 1)), (1, Lost("closed")), (2, Hello(2, 3, 1))):
         assert first.receive(node, message, 0) + first.tick(0) == []
     assert first.missing() == [1]
