@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-import base64
-import json
 import logging
+import os
+import zlib
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import torch
-
-from ftkit.frameworks.numbers import decode, encode, exchange
+from ftkit.frameworks.numbers import exchange
 from ftkit.frameworks.prepared import place_of
 from ftkit.manager import Manager
 from transport.errors import UnsupportedState
-from transport.state.tree import flatten, unflatten
+from transport.state.encoded import decode, encode
 
 logger = logging.getLogger(__name__)
+
+_PATH = b"\0ftkit path\0"
+"""The prefix of a byte string that stands for a `Path`, which a state cannot contain."""
 
 
 def broadcast(manager: Manager, value: Any, source: int) -> Any:
@@ -35,16 +37,24 @@ def broadcast(manager: Manager, value: Any, source: int) -> Any:
 
 
 def serialize(value: Any) -> bytes:
-    """Encode a value as JSON. The value may be a path, or anything that a state can contain."""
-    is_path = isinstance(value, Path)
-    tree, leaves = flatten(str(value) if is_path else value)
-    tensors = [[base64.b64encode(encode(leaf.tensor)).decode(), leaf.tensor.device.type] for leaf in leaves]
-    return json.dumps([tree, tensors, is_path]).encode()
+    """Encode a value that consists of paths and of anything that a state can contain."""
+    plain = _convert(value, lambda item: _PATH + bytes(item) if isinstance(item, Path) else item)
+    return zlib.compress(encode(plain).tobytes(), 1)  # the header alone is padded to 4 KiB
 
 
 def deserialize(data: bytes) -> Any:
     """Return the value that `serialize` has encoded."""
-    tree, tensors, is_path = json.loads(data)
-    leaves = [decode(base64.b64decode(text), torch.device(device)) for text, device in tensors]
-    value = unflatten(tree, leaves)
-    return Path(str(value)) if is_path else value
+    return _convert(decode(zlib.decompress(data)), _restore_path)
+
+
+def _restore_path(item: Any) -> Any:
+    is_path = isinstance(item, bytes) and item.startswith(_PATH)
+    return Path(os.fsdecode(item.removeprefix(_PATH))) if is_path else item
+
+
+def _convert(value: Any, convert: Callable[[Any], Any]) -> Any:
+    if type(value) in (list, tuple, set):
+        return type(value)(_convert(item, convert) for item in value)
+    if type(value) is dict:
+        return {convert(key): _convert(item, convert) for key, item in value.items()}
+    return convert(value)

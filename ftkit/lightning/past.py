@@ -8,7 +8,6 @@ the number of steps.
 from __future__ import annotations
 
 import logging
-import zlib
 from base64 import b85decode, b85encode
 from collections.abc import Callable
 from typing import Any
@@ -34,7 +33,7 @@ def ended() -> dict[str, str]:
 
     A restarted replica reads these results instead of running those fits again.
     """
-    text = b85encode(zlib.compress(serialize(fits))).decode()
+    text = b85encode(serialize(fits)).decode()
     return {_NAME: text} if fits and len(text) < _MOST_BYTES else {}
 
 
@@ -64,7 +63,7 @@ class Launcher:
                 len(fits) + 1,
             )
             text = error.user_data.get(_NAME)
-            theirs = [] if text is None else deserialize(zlib.decompress(b85decode(text)))
+            theirs = [] if text is None else deserialize(b85decode(text))
             fits.append(theirs[len(fits)] if len(fits) < len(theirs) else None)
             self._load(fits[-1])
             raise self._stop from error

@@ -17,7 +17,10 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
+from ftkit.errors import ConfigError
+from ftkit.lightning.objects import deserialize, serialize
 from ftkit.runtime.state.registry import reshard
+from transport.errors import UnsupportedState
 
 if TYPE_CHECKING:
     Base: Any
@@ -57,11 +60,27 @@ class RanksOfGroup(Base):  # type: ignore[misc]  # see above
 
 
 def tell_first(value: Any) -> Any:
-    """Broadcast a value, such as the checkpoint directory, from the first process of this replica group."""
-    found = [value]
-    if dist.is_initialized():
-        dist.broadcast_object_list(found)
-    return found[0]
+    """Broadcast a value, such as the checkpoint directory, from the first process of this replica group.
+
+    Raises:
+        ConfigError: on all processes of the group, if only pickle could serialize the value.
+    """
+    if not dist.is_initialized() or dist.get_world_size() == 1:
+        return value
+    is_first = dist.get_rank() == 0
+    try:
+        data = serialize({"value": value if is_first else None})
+    except UnsupportedState as error:
+        data = serialize({"refusal": str(error)})
+    device = "cpu" if "cpu:" in dist.get_backend_config() else "cuda"
+    size = torch.tensor([len(data)], device=device)
+    dist.broadcast(size, 0)
+    buffer = torch.frombuffer(bytearray(data if is_first else int(size)), dtype=torch.uint8).to(device)
+    dist.broadcast(buffer, 0)
+    found = deserialize(buffer.cpu().numpy().tobytes())
+    if "refusal" in found:
+        raise ConfigError(f"broadcast() does not use pickle, so it cannot send this value: {found['refusal']}")
+    return value if is_first else found["value"]
 
 
 def is_sharded(module: nn.Module) -> bool:

@@ -47,6 +47,7 @@ def main() -> None:
     if fabric.is_global_zero:
         torch.save({"model": plain.state_dict(), "optimizer": steps.state_dict()}, folder / "one.pt")
     fabric.barrier()
+    assert fabric.broadcast([folder] if fabric.is_global_zero else None) == [folder]
 
     state = dict(zip(("model", "optimizer"), fabric.setup(*make()), strict=True))
     fabric.load(folder / "one.pt", state)
