@@ -8,8 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from ftkit.accelerate.checkpoints import LoadFailure, finish_save, numbered, staged, with_older
 from ftkit.frameworks.prepared import Prepared
+from ftkit.frameworks.saving import LoadFailure, finish_save, numbered, staged, with_older
 from ftkit.manager import engine_of
 
 logger = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ from typing import Any
 
 from transformers.trainer import TRAINER_STATE_NAME
 
-from ftkit.accelerate.checkpoints import numbered, with_older
+from ftkit.frameworks.saving import numbered, with_older
 
 logger = logging.getLogger(__name__)
 

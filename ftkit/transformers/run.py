@@ -11,7 +11,6 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
 
-from ftkit.accelerate.checkpoints import LoadFailure
 from ftkit.accelerate.options import ddp_options
 from ftkit.accelerate.processes import Processes
 from ftkit.algorithms.hsdp import replicate
@@ -19,6 +18,7 @@ from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
+from ftkit.frameworks.saving import LoadFailure
 from ftkit.manager import Manager, engine_of
 from ftkit.transformers import checkpoints
 from ftkit.transformers.collectives import routed
