@@ -197,7 +197,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         if self.project_configuration.automatic_checkpoint_naming and not self.is_main_process:
             return None
         save = super().save_state
-        return self._checkpoints.save(lambda folder: save(folder, safe_serialization, **more), output_dir)
+        return self._checkpoints.save(
+            lambda folder: save(folder, safe_serialization, **more), output_dir, is_main=self.is_main_process
+        )
 
     def load_state(self, input_dir: Any = None, *arguments: Any, **more: Any) -> None:
         """Load a checkpoint.

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from ftkit.frameworks.prepared import Prepared
-from ftkit.frameworks.saving import LoadFailure, finish_save, numbered, staged, with_older
+from ftkit.frameworks.saving import LoadFailure, numbered, readable, staged, with_older
 from ftkit.manager import engine_of
 
 logger = logging.getLogger(__name__)
@@ -63,8 +63,11 @@ class Checkpoints:
     def _automatic(self) -> dict[int, Path]:
         return numbered(Path(self._project.project_dir, "checkpoints"), _PREFIX)
 
-    def save(self, write: Callable[[str], object], output_dir: Any) -> Path:
-        """Write a checkpoint with `write`, and only then delete old checkpoints beyond `total_limit`."""
+    def save(self, write: Callable[[str], object], output_dir: Any, *, is_main: bool) -> Path:
+        """Write a checkpoint with `write`, and only then delete old checkpoints beyond `total_limit`.
+
+        Only the main process writes the models and optimizers. The others write their random states.
+        """
         project, is_automatic = self._project, self._project.automatic_checkpoint_naming
         if is_automatic:
             project.iteration = max(project.iteration, max(self._automatic(), default=-1) + 1)
@@ -73,7 +76,7 @@ class Checkpoints:
         try:
             with (
                 self._manager.section("saving"),
-                staged(Path(output_dir), self._manager.replica_id) as staging,
+                staged(Path(output_dir), self._manager.replica_id, together=is_main) as staging,
             ):
                 write(str(staging))
         finally:
@@ -99,8 +102,7 @@ class Checkpoints:
         if not folders:
             read(input_dir)  # raises Accelerate's own error
         elif self._manager.quorum_id:  # for example, the best weights after training; the job's step stays
-            finish_save(folders[0])
-            read(str(folders[0]))
+            read(str(readable(folders[0])))
         else:
             self._resume(read, folders)
 
@@ -110,7 +112,7 @@ class Checkpoints:
                 logger.warning("skipping the checkpoint %s, which is incomplete", folder)
                 continue
             try:
-                read(str(folder))
+                read(str(readable(folder)))
             except Exception as error:  # the loaders of the various files raise errors of any type
                 self._failure.record(folder, error)
             else:
@@ -122,9 +124,5 @@ class Checkpoints:
 
 
 def _is_committed(folder: Path) -> bool:
-    """Return whether the folder holds a complete checkpoint.
-
-    A writer may have crashed while it moved its finished files into the folder. Those files are moved first.
-    """
-    finish_save(folder)
-    return any(not path.name.startswith(_OF_ANY_REPLICA) for path in folder.glob("*"))
+    """Return whether the folder holds a complete checkpoint."""
+    return any(not path.name.startswith(_OF_ANY_REPLICA) for path in readable(folder).glob("*"))

@@ -1,11 +1,21 @@
-"""Write checkpoint folders in a crash-safe way, and find older checkpoints to fall back on."""
+"""Keep a crash from damaging the checkpoints that a framework writes, and find older ones to fall back on.
+
+A framework that can be told where to write uses `staged`. The Hugging Face Trainer chooses the folder itself
+and records that path in its files, so it writes in place, inside `unfinished`.
+
+A mounted bucket may be unable to rename anything or to change a file's metadata. This module therefore marks
+a state by creating a file, and copies the bytes of a file that it cannot rename.
+"""
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import re
 import shutil
+import time
+import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -15,44 +25,128 @@ from ftkit.errors import FtkitError
 
 logger = logging.getLogger(__name__)
 
-_WRITING = ".ftkit-writing-"
-"""The prefix of a subfolder whose files are still being written."""
+UNFINISHED = "unfinished"
+"""The file that marks a folder while a checkpoint is written into it in place."""
 
-_WRITTEN = ".ftkit-written-"
-"""The prefix of a subfolder whose files are complete, and are being moved into the checkpoint folder."""
+_STAGING = ".ftkit-writing-"
+"""The prefix of a subfolder that receives the files of one save."""
+
+_COMPLETE = ".ftkit-complete"
+"""The file that marks a staging folder whose files are all written, and must all be moved."""
+
+_RENAMED = ".ftkit-written-"
+"""The prefix to which earlier releases renamed a complete staging folder, instead of marking it."""
+
+_ABANDONED_AFTER_S = 3600.0
+"""The time in seconds after which the writer of an unchanged staging folder is assumed to be dead."""
+
+_CANNOT_RENAME = (errno.ENOSYS, errno.ENOTSUP, errno.EPERM, errno.EXDEV)
 
 
 @contextmanager
-def staged(folder: Path, writer: str) -> Iterator[Path]:
+def staged(folder: Path, writer: str, *, together: bool) -> Iterator[Path]:
     """Yield an empty staging folder, whose files are moved into `folder` when the context exits.
 
-    The staging folder is first renamed to mark it as complete. A crash before the rename leaves the old files
-    unchanged. If the process crashes after the rename, the next call of `finish_save` moves the remaining
-    files. Files in `folder` that the save does not overwrite are kept.
+    A crash inside the context leaves the old files unchanged. Files in `folder` that the save does not
+    overwrite are kept.
+
+    Args:
+        folder: the destination.
+        writer: a name that no other live process uses.
+        together: whether the files are valid only as a set. `readable` then still finds the whole set after a
+            crash between two moves. Only one replica at a time should pass True.
     """
-    finish_save(folder)
-    name = quote(writer, safe="")
-    staging = folder / f"{_WRITING}{name}"
-    shutil.rmtree(staging, ignore_errors=True)  # what this writer left when it crashed
+    for complete in _complete_in(folder) if together else ():
+        _move_files(complete, may_copy=True)  # otherwise it would later overwrite the new files
+    prefix = f"{_STAGING}{quote(writer, safe='')}+"
+    _delete_abandoned(folder, prefix)
+    staging = folder / f"{prefix}{uuid.uuid4().hex}"
     staging.mkdir(parents=True)
-    yield staging
-    staging.rename(folder / f"{_WRITTEN}{name}")
-    finish_save(folder)
+    try:
+        yield staging
+        _flush(staging)
+    except BaseException:
+        shutil.rmtree(staging, ignore_errors=True)
+        raise
+    if together:
+        (staging / _COMPLETE).write_bytes(b"")
+    _move_files(staging, may_copy=True)
 
 
-def finish_save(folder: Path) -> None:
-    """Move completely written checkpoint files from their temporary subfolder into `folder`.
+def readable(folder: Path) -> Path:
+    """Finish any save into `folder` that has written all its files, and return the folder to load from.
 
-    This also completes a save whose writer crashed while moving the files. Several replicas may call this
-    function at the same time.
+    Several replicas may call this at the same time, also while the writer is alive. They cannot all copy to
+    the same file, so the result is the staging folder itself if its files cannot be renamed.
     """
-    for written in folder.glob(f"{_WRITTEN}*"):
-        for path in [Path(root, name) for root, _, names in os.walk(written) for name in names]:
-            target = folder / path.relative_to(written)
-            target.parent.mkdir(parents=True, exist_ok=True)
-            with suppress(FileNotFoundError):
+    return next((path for path in _complete_in(folder) if not _move_files(path, may_copy=False)), folder)
+
+
+@contextmanager
+def unfinished(folder: Path) -> Iterator[None]:
+    """Mark `folder` with the file `UNFINISHED` until the context has exited without an error."""
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / UNFINISHED).write_bytes(b"")
+    yield
+    _flush(folder)
+    (folder / UNFINISHED).unlink(missing_ok=True)
+
+
+def copy_missing(source: Path, folder: Path) -> None:
+    """Copy those files below `source` that `folder` lacks."""
+    for path, target in _destinations(source, folder):
+        if not target.exists():
+            shutil.copyfile(path, target)
+
+
+def _complete_in(folder: Path) -> list[Path]:
+    return [*folder.glob(f"{_RENAMED}*"), *(path.parent for path in folder.glob(f"{_STAGING}*/{_COMPLETE}"))]
+
+
+def _move_files(staging: Path, *, may_copy: bool) -> bool:
+    """Move the files of a staging folder into its parent. Return False if that needs a forbidden copy."""
+    for path, target in _destinations(staging, staging.parent):
+        try:
+            with suppress(FileNotFoundError):  # another replica has moved it
                 path.replace(target)
-        shutil.rmtree(written, ignore_errors=True)
+        except OSError as error:
+            if error.errno not in _CANNOT_RENAME:
+                raise
+            if not may_copy:
+                return False
+            shutil.copyfile(path, target)
+    (staging / _COMPLETE).unlink(missing_ok=True)  # first, because the folder is about to lose its files
+    shutil.rmtree(staging, ignore_errors=True)
+    return True
+
+
+def _delete_abandoned(folder: Path, own_prefix: str) -> None:
+    """Delete the incomplete staging folders of this writer's earlier crashes, and all old ones."""
+    for staging in folder.glob(f"{_STAGING}*"):
+        with suppress(OSError):  # its writer has just finished
+            age = time.time() - max(path.stat().st_mtime for path in (staging, *_files(staging)))
+            is_abandoned = staging.name.startswith(own_prefix) or age > _ABANDONED_AFTER_S
+            if is_abandoned and not (staging / _COMPLETE).exists():
+                shutil.rmtree(staging)
+
+
+def _files(folder: Path) -> list[Path]:
+    return [Path(root, name) for root, _, names in os.walk(folder) for name in names if name != _COMPLETE]
+
+
+def _destinations(source: Path, folder: Path) -> Iterator[tuple[Path, Path]]:
+    """Yield each file below `source` with its place below `folder`, and create that place's directory."""
+    for path in _files(source):
+        target = folder / path.relative_to(source)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        yield path, target
+
+
+def _flush(folder: Path) -> None:
+    """Write the files below `folder` to disk, before they replace an older checkpoint."""
+    for path in _files(folder):
+        with suppress(FileNotFoundError), path.open("rb") as file:  # it may be a link without a target
+            os.fsync(file.fileno())
 
 
 def numbered(parent: Path, prefix: str) -> dict[int, Path]:

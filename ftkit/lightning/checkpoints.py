@@ -7,24 +7,16 @@ from __future__ import annotations
 
 import logging
 import os
-import time
 import uuid
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ftkit.frameworks.saving import staged
 from ftkit.manager import Manager, engine_of
 
 logger = logging.getLogger(__name__)
-
-_SUFFIX = ".ftkit-partial"
-_ABANDONED_AFTER_S = 3600.0
-"""The age in seconds after which a half-written checkpoint file is deleted.
-
-The process that was writing such an old file is assumed to be dead.
-"""
 
 
 def make_atomic(checkpoint_io: Any) -> None:
@@ -48,18 +40,8 @@ def _save_atomically(
         save(checkpoint, path, storage_options=storage_options)
         return
     target = Path(name).expanduser().absolute()
-    temporary = target.with_name(f".{uuid.uuid4().hex}{_SUFFIX}")
-    try:
-        save(checkpoint, temporary, storage_options=storage_options)
-        with temporary.open("rb") as file:
-            os.fsync(file.fileno())
-        temporary.replace(target)
-    finally:
-        temporary.unlink(missing_ok=True)
-    for abandoned in target.parent.glob(f".*{_SUFFIX}"):
-        with suppress(OSError):
-            if time.time() - abandoned.stat().st_mtime > _ABANDONED_AFTER_S:
-                abandoned.unlink()
+    with staged(target.parent, uuid.uuid4().hex, together=False) as staging:
+        save(checkpoint, staging / target.name, storage_options=storage_options)
 
 
 def is_confirmed(manager: Manager, *, wrote: bool) -> bool:

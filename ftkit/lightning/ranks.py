@@ -79,7 +79,7 @@ def tell_first(value: Any) -> Any:
     dist.broadcast(buffer, 0)
     found = deserialize(buffer.cpu().numpy().tobytes())
     if "refusal" in found:
-        raise ConfigError(f"broadcast() does not use pickle, so it cannot send this value: {found['refusal']}")
+        raise ConfigError(f"broadcast() cannot send this value without pickle: {found['refusal']}")
     return value if is_first else found["value"]
 
 

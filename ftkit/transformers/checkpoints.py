@@ -11,15 +11,13 @@ from typing import Any
 
 from transformers.trainer import TRAINER_STATE_NAME
 
-from ftkit.frameworks.saving import numbered, with_older
+from ftkit.frameworks.proxy import patched
+from ftkit.frameworks.saving import UNFINISHED, copy_missing, numbered, unfinished, with_older
 
 logger = logging.getLogger(__name__)
 
 _POSITION = "ftkit.json"
 """The file in a checkpoint that holds the manager's step and the position in the data."""
-
-_UNFINISHED = "unfinished"
-"""The file that marks a checkpoint while it is being written."""
 
 _PREFIX = "checkpoint-"
 
@@ -31,7 +29,7 @@ def folder_of(args: Any, step: int) -> Path:
 
 def is_finished(folder: Path) -> bool:
     """Return whether a checkpoint was written completely."""
-    return (folder / TRAINER_STATE_NAME).exists() and not (folder / _UNFINISHED).exists()
+    return (folder / TRAINER_STATE_NAME).exists() and not (folder / UNFINISHED).exists()
 
 
 def _backup_of(folder: Path) -> Path:
@@ -47,22 +45,19 @@ def write(trainer: Any, save: Callable[[], None], position: dict[str, Any]) -> N
     """Write the checkpoint of the current step with `save`, and only then delete older checkpoints."""
     args = trainer.args
     folder = folder_of(args, trainer.state.global_step)
-    backup = _backup_of(folder)
+    backup, limit = _backup_of(folder), args.save_total_limit
     if is_finished(folder):
         shutil.rmtree(backup, ignore_errors=True)
-        folder.rename(backup)
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / _UNFINISHED).touch()
-    (folder / _POSITION).write_text(json.dumps(position), encoding="utf-8")
-    limit, args.save_total_limit = args.save_total_limit, None
-    try:
-        save()
-    finally:
-        args.save_total_limit = limit
-    for path in list(backup.iterdir()) if backup.is_dir() else ():
-        if not (folder / path.name).exists():  # a callback has added it after the earlier save
-            (shutil.copytree if path.is_dir() else shutil.copy)(path, folder / path.name)
-    (folder / _UNFINISHED).unlink(missing_ok=True)
+        try:
+            folder.rename(backup)
+        except OSError:  # a mounted bucket cannot rename a folder
+            with unfinished(backup):
+                copy_missing(folder, backup)
+    with unfinished(folder):
+        (folder / _POSITION).write_text(json.dumps(position), encoding="utf-8")
+        with patched(args, save_total_limit=None):
+            save()
+        copy_missing(backup, folder)  # a callback may have added files after the earlier save
     shutil.rmtree(backup, ignore_errors=True)
     if limit is not None and limit > 0:
         _rotate(folder, limit, trainer.state.best_model_checkpoint)

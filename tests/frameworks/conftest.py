@@ -1,7 +1,9 @@
-"""Replica groups as real processes."""
+"""Replica groups as real processes, and a file system that behaves like a mounted bucket."""
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Callable
 
 import pytest
@@ -27,3 +29,14 @@ def cluster(plain_cluster: Callable[..., Cluster]) -> Callable[..., Cluster]:
         return made
 
     return make
+
+
+@pytest.fixture
+def bucket_mount(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Refuse to rename a path, as Mountpoint for Amazon S3 does in a general purpose bucket."""
+
+    def refuse(*_: object, **__: object) -> None:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+    for name in ("rename", "replace"):
+        monkeypatch.setattr(os, name, refuse)

@@ -143,11 +143,17 @@ def test_creating_the_state_of_a_schedule_free_optimizer_counts_no_step():
     assert optimizer.state_dict()["param_groups"] == before
 
 
-@pytest.mark.parametrize("same_step", [False, pytest.param(True, marks=pytest.mark.extended)])
-def test_a_crash_at_any_point_of_a_trainer_save_leaves_a_checkpoint(same_step, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    "case", ["next step", pytest.param("same step", marks=pytest.mark.extended), "same step in a bucket"]
+)
+def test_a_crash_at_any_point_of_a_trainer_save_leaves_a_checkpoint(case, tmp_path, monkeypatch, request):
     from transformers import TrainerCallback
 
     from ftkit.transformers.checkpoints import candidates
+
+    same_step = case.startswith("same")
+    if case.endswith("bucket"):
+        request.getfixturevalue("bucket_mount")
 
     class Crashes(TrainerCallback):
         def on_step_end(self, args, state, control, **_):
@@ -217,14 +223,16 @@ class Loop:
         self.accelerator.end_training()
 
 
-@pytest.mark.parametrize("naming", ["automatic", "numbered", "same"])
-def test_a_crash_at_any_point_of_save_state_leaves_a_checkpoint(naming, tmp_path, monkeypatch):
+@pytest.mark.parametrize("naming", ["automatic", "numbered", "same", "same in a bucket"])
+def test_a_crash_at_any_point_of_save_state_leaves_a_checkpoint(naming, tmp_path, monkeypatch, request):
     from accelerate.utils import ProjectConfiguration
 
+    if naming.endswith("bucket"):
+        request.getfixturevalue("bucket_mount")
     for number in range(100):
         root = tmp_path / str(number)
         names = {"automatic": [None] * 2, "numbered": [root / "step_1", root / "step_2"], "same": [root] * 2}
-        first, second = names[naming]
+        first, second = names[naming.split()[0]]
         project = ProjectConfiguration(str(root), automatic_checkpoint_naming=first is None, total_limit=1)
         loop = Loop(project_config=copy.copy(project))
         weights = {1: loop.step()}

@@ -195,6 +195,15 @@ def test_a_save_that_stops_half_way_leaves_the_previous_checkpoint(framework, tm
         owner.strategy.teardown()
 
 
+@pytest.mark.usefixtures("bucket_mount")
+def test_a_checkpoint_is_replaced_where_files_cannot_be_renamed(tmp_path):
+    """Lightning alone can save to a mounted bucket, so it must also do so with ftkit."""
+    saves = lightning.pytorch.callbacks.ModelCheckpoint(tmp_path, save_last=True)
+    trainer_with(enable_checkpointing=True, callbacks=[saves]).fit(Module(), DataLoader(ROWS, 8))
+    steps = {path.name: torch.load(path)["global_step"] for path in tmp_path.iterdir()}
+    assert steps == {"epoch=1-step=4.ckpt": 4, "last.ckpt": 4}
+
+
 @pytest.mark.parametrize("framework", ["trainer", "fabric"])
 def test_a_damaged_checkpoint_is_an_error_if_no_peer_holds_the_state(framework, tmp_path, etcd_url, caplog):
     path, module = tmp_path / "last.ckpt", Module()
