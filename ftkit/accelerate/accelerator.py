@@ -22,6 +22,7 @@ from ftkit.accelerate.processes import Processes
 from ftkit.accelerate.saving import Checkpoints
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
 from ftkit.manager import Manager, engine_of
+from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.state.registry import can_be_sent
 
 
@@ -41,6 +42,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     """
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
+        install_exit_code()  # an option may be refused before the manager exists
         signature = inspect.signature(accelerate.Accelerator)
         own = {name: settings.pop(name) for name in [*settings] if name in signature.parameters}
         options.check_arguments(signature.bind(*arguments, **own).arguments)

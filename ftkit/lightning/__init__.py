@@ -16,6 +16,7 @@ from functools import lru_cache
 from typing import Any
 
 from ftkit.errors import ConfigError
+from ftkit.runtime.exit_code import install_exit_code
 
 __all__ = ["FtkitStrategy"]
 
@@ -38,6 +39,7 @@ class FtkitStrategy:
 
     def __new__(cls, *, shard: bool = False, **settings: Any) -> Any:
         """Return a strategy for the Lightning package that the script uses."""
+        install_exit_code()  # an option may be refused before the manager exists
         return _strategy_of(_lightning(), shard)(**settings)
 
 

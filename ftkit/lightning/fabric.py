@@ -42,6 +42,7 @@ from ftkit.lightning.ranks import (
     whole_optimizer,
 )
 from ftkit.manager import Manager, engine_of
+from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 
 __all__ = ["FtkitStrategy"]
@@ -72,6 +73,7 @@ class FtkitStrategy:
 
     def __new__(cls, *, shard: bool = False, **settings: Any) -> Any:
         """Return a strategy for the Fabric package that the script uses."""
+        install_exit_code()  # an option may be refused before the manager exists
         return _strategy_of(_fabric(), shard)(**settings)
 
 

@@ -22,6 +22,7 @@ from ftkit.errors import ConfigError
 from ftkit.frameworks.prepared import refuse_ranks
 from ftkit.frameworks.trainings import settings_of_training
 from ftkit.manager import Manager
+from ftkit.runtime.exit_code import install_exit_code
 from ftkit.transformers.arguments import check_training_arguments
 from ftkit.transformers.run import WRAPPED, Run
 
@@ -47,6 +48,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
     """
 
     def __init__(self, **settings: Any) -> None:
+        install_exit_code()  # an option may be refused before the manager exists
         self.manager: Manager | None = None
         """The manager of this replica, which is created when `train()` is called."""
         self._settings = settings
