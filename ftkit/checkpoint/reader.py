@@ -22,10 +22,10 @@ from ftkit.checkpoint.share import copy, identity, whole_box
 from ftkit.checkpoint.storage import Storage
 from ftkit.errors import CheckpointDamaged
 from transport.errors import MalformedState, StateMismatch
-from transport.state.boxes import Box, cover, intersect
+from transport.state.boxes import Box, intersect
 from transport.state.destination import device_for
 from transport.state.dtypes import DTYPES, ITEMSIZES
-from transport.state.manifest import TensorEntry, held_box
+from transport.state.manifest import TensorEntry, locate
 from transport.state.match import Target, match
 from transport.state.staging import on_device, wait_for_device
 from transport.state.tensors import memory_of, memory_view
@@ -84,6 +84,7 @@ class Reader:
         live = (target.memory for target in targets if target.memory is not None)
         device = next((memory.device for memory in live if on_device(memory)), None)
         reads: list[_Read] = []
+        memories: list[torch.Tensor] = []
         allocated: dict[int, torch.Tensor] = {}
         filled: dict[tuple[object, ...], TensorEntry] = {}
         for entry, target in zip(stored.tensors, targets, strict=True):
@@ -92,6 +93,7 @@ class Reader:
                 memory = allocated[entry.block] = torch.empty_strided(
                     entry.shape, entry.strides, dtype=DTYPES[entry.dtype], device=device_for(entry, device)
                 )
+            memories.append(memory)
             first = filled.setdefault(identity(memory), entry)
             if first is entry:
                 reads += self._plan(rank, entry, target.box, memory)
@@ -104,11 +106,7 @@ class Reader:
         for one in devices:
             wait_for_device(one)  # Kernels may still be using the memory.
         self._run(reads)
-        results = [
-            target.result if target.memory is not None else target.finish(allocated[entry.block])
-            for entry, target in zip(stored.tensors, targets, strict=True)
-        ]
-        return unflatten(stored.tree, results)
+        return unflatten(stored.tree, list(map(Target.value, targets, memories)))
 
     def _match(self, into: object, rank: int, *, is_same_size: bool) -> list[Target]:
         described = self.manifest.ranks[rank].described()
@@ -152,13 +150,9 @@ class Reader:
         else:
             # With pipeline parallelism, only some ranks have the tensor.
             holders = [r for r, entries in enumerate(self._entries) if entry.name in entries]
-            held = [held_box(self._entries[r][entry.name], entry) for r in holders]
-            parts = cover(wanted, held, holders.index(rank))
-            if parts is None:
-                raise StateMismatch(
-                    entry.name, "the shards in the checkpoint overlap or do not cover the whole tensor"
-                )
-            sources = [(holders[index], held[index]) for index, _ in parts]
+            shards = [self._entries[r][entry.name] for r in holders]
+            parts = locate(wanted, entry, shards, holders.index(rank), "the shards in the checkpoint")
+            sources = [(holders[index], held) for index, held, _ in parts]
         for source, shard in sources:
             for chunk in self._chunks[source][entry.name]:
                 box = Box(tuple(map(add, shard.offset, chunk.offset)), chunk.shape)

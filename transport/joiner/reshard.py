@@ -12,7 +12,7 @@ import bisect
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 import torch
 from msgspec.structs import replace
@@ -20,9 +20,9 @@ from msgspec.structs import replace
 from transport.errors import StateMismatch
 from transport.source import rows
 from transport.source.rows import Rows
-from transport.state.boxes import Box, cover, pieces
+from transport.state.boxes import Box, pieces
 from transport.state.dtypes import DTYPES, ITEMSIZES
-from transport.state.manifest import DEFAULT_CHUNK, MIN_CHUNK, Block, Manifest, TensorEntry, held_box
+from transport.state.manifest import DEFAULT_CHUNK, MIN_CHUNK, Block, Manifest, TensorEntry, locate
 from transport.state.match import Target, match
 from transport.state.pieces import Part, Piece
 from transport.state.tree import unflatten
@@ -145,11 +145,9 @@ class Resharding:
         """
         self._manifests = manifests
         self._tables = [{entry.name: entry for entry in manifest.tensors} for manifest in manifests]
-        self._tree = manifests[0].tree
         self._drafts = [(_Draft(), _Draft()) for _ in manifests]
-        self._results: list[Any] = []
         self._seen: set[tuple[object, ...]] = set()
-        self._late: list[tuple[Target, torch.Tensor] | None] = []
+        self._filled: list[tuple[Target, torch.Tensor]] = []
         targets = match(manifests[0], into, boxes=True)
         for number, (entry, target) in enumerate(zip(manifests[0].tensors, targets, strict=True)):
             memory = target.memory
@@ -161,8 +159,7 @@ class Resharding:
                         "of the source's shard; create it in the destination before fetching",
                     )
                 memory = torch.empty(entry.shape, dtype=DTYPES[entry.dtype], device="cpu")
-            self._late.append(None if target.memory is not None else (target, memory))
-            self._results.append(target.result)
+            self._filled.append((target, memory))
             self._select(
                 entry, target.box or Box((0,) * memory.dim(), tuple(memory.shape)), memory, prefer + number
             )
@@ -177,31 +174,20 @@ class Resharding:
 
     def result(self) -> object:
         """Return the whole state after all parts have been received."""
-        for index, late in enumerate(self._late):
-            if late is not None:
-                target, memory = late
-                self._results[index] = target.finish(memory)
-        return unflatten(self._tree, self._results)
+        return unflatten(self._manifests[0].tree, [target.value(memory) for target, memory in self._filled])
 
     def _select(self, entry: TensorEntry, wanted: Box, memory: torch.Tensor, prefer: int) -> None:
-        name = entry.name
         key = (memory.device, memory.data_ptr(), tuple(memory.shape), memory.stride())
         if not wanted.size or key in self._seen:
             return  # The tensor is empty, or is an alias of a tensor that is already selected.
         self._seen.add(key)
-        held = [held_box(table.get(name), entry) for table in self._tables]
-        parts = cover(wanted, held, prefer)
-        if parts is None:
-            raise StateMismatch(name, "the sources' shards do not cover the whole tensor, or overlap")
+        shards = [table.get(entry.name) for table in self._tables]
         itemsize = ITEMSIZES[entry.dtype]
-        for shard, part in parts:
-            theirs = self._tables[shard][name]
-            base, strides = self._place(shard, theirs)
+        for shard, held, part in locate(wanted, entry, shards, prefer, "the sources' shards"):
+            theirs = self._tables[shard][entry.name]
+            base = self._manifests[shard].blocks[theirs.block].offset + theirs.offset
             for piece in pieces(part, PIECE // itemsize):
-                offset = tuple(a - b for a, b in zip(piece.offset, held[shard].offset, strict=True))
-                found = rows.box_rows(base, itemsize, strides, offset, piece.shape)
+                offset = tuple(a - b for a, b in zip(piece.offset, held.offset, strict=True))
+                found = rows.box_rows(base, itemsize, theirs.strides, offset, piece.shape)
                 draft = self._drafts[shard][found.length < SMALL]
                 draft.parts.append((found, theirs, memory[piece.within(wanted)]))
-
-    def _place(self, shard: int, entry: TensorEntry) -> tuple[int, tuple[int, ...]]:
-        return self._manifests[shard].blocks[entry.block].offset + entry.offset, entry.strides

@@ -20,7 +20,7 @@ import msgspec
 import xxhash
 
 from transport.errors import MalformedState, StateMismatch
-from transport.state.boxes import Box
+from transport.state.boxes import Box, cover
 from transport.state.dtypes import ITEMSIZES
 from transport.state.tensors import DistSpec, contiguous_stride, num_elements_spanned
 from transport.state.tree import LEAF_TAGS
@@ -142,7 +142,23 @@ def find(blocks: Sequence[Block], start: int, end: int) -> Iterator[tuple[int, i
         number += 1
 
 
-def held_box(theirs: TensorEntry | None, first: TensorEntry) -> Box:
+def locate(
+    wanted: Box, entry: TensorEntry, shards: Sequence[TensorEntry | None], prefer: int, label: str
+) -> list[tuple[int, Box, Box]]:
+    """Plan how to assemble the slice `wanted` of the tensor `entry` from other ranks' shards of that tensor.
+
+    Each item of the result has an index into `shards`, the slice that this shard holds, and the part to take
+    from it. `prefer` chooses among identical shards, as in `cover`. If the shards leave a gap or overlap,
+    raise a `StateMismatch` that calls them `label`.
+    """
+    held = [_held_box(shard, entry) for shard in shards]
+    parts = cover(wanted, held, prefer)
+    if parts is None:
+        raise StateMismatch(entry.name, f"{label} do not cover the whole tensor, or overlap")
+    return [(index, held[index], part) for index, part in parts]
+
+
+def _held_box(theirs: TensorEntry | None, first: TensorEntry) -> Box:
     """Return the slice of a global tensor that one sending rank holds.
 
     `theirs` is that rank's description of the tensor. `first` is another rank's description of the same

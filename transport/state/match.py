@@ -58,6 +58,10 @@ class Target:
     dist: DistSpec | None = None
     """The shape and placements of the DTensor to create, if the DTensor does not exist locally."""
 
+    def value(self, filled: torch.Tensor) -> object:
+        """Return the object for the caller's state, once the data has been written into `filled`."""
+        return self.finish(filled) if self.memory is None else self.result
+
 
 def _array(dtype: np.dtype[Any], shape: tuple[int, ...], tensor: torch.Tensor) -> object:
     return np.frombuffer(tensor.numpy(), dtype).reshape(shape) if tensor.numel() else np.empty(shape, dtype)
