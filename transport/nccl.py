@@ -21,12 +21,14 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, Protocol
 
 import torch
 from torch.distributed import ProcessGroup, Work
 
 from transport.state.staging import wait_for_device
+from transport.torch_inside import as_batch, backend_of, device_types, has_communicator
 
 IN_FLIGHT: Final = 4
 """The maximum number of launched messages, for all transfers together. Each may need one device buffer."""
@@ -57,8 +59,7 @@ class Batched:
 
     For a plain `send` or `recv`, torch's `ProcessGroupNCCL` creates another communicator for the two ranks,
     and that creation cannot be aborted. Batched operations avoid this, so each message is sent as a batch of
-    one. The class calls torch's private batching methods, because `batch_isend_irecv` accepts only registered
-    groups.
+    one.
     """
 
     def __init__(self, backend: Any, abort: Callable[[], None]) -> None:
@@ -76,10 +77,10 @@ class Batched:
         Raises:
             ValueError: the backend is not NCCL, or has no communicator yet.
         """
-        backend = group._get_backend(device) if isinstance(group, ProcessGroup) else group
+        backend = backend_of(group, device)
         if not _is_nccl(backend):
             raise ValueError(f"the process group does not use NCCL for {device}; omit `device`")
-        if not getattr(backend, "_is_initialized", lambda: True)():
+        if not has_communicator(backend):
             raise ValueError(
                 "the NCCL process group has no communicator yet, and two ranks cannot create it alone; "
                 "run a collective on all ranks first, or pass `device_id` to `init_process_group`"
@@ -108,36 +109,26 @@ class Batched:
                 self._abort()
 
     def _launch(self, method: str, tensors: list[torch.Tensor], peer: int, tag: int) -> Work:
+        launch = partial(getattr(self._backend, method), tensors, peer, tag)
         with self._lock:
             if self._is_aborted:
                 raise ConnectionError("the process group was aborted")
             if (method, peer) in self._connected:
-                return self._batch(method, tensors, peer, tag)
+                return as_batch(self._backend, launch)
             self._connected.add((method, peer))
             self._is_connecting = True
         try:
-            return self._batch(method, tensors, peer, tag)
+            return as_batch(self._backend, launch)
         finally:
             with self._lock:
                 self._is_connecting = False
                 if self._is_aborted:
                     self._abort()
 
-    def _batch(self, method: str, tensors: list[torch.Tensor], peer: int, tag: int) -> Work:
-        self._backend._start_coalescing()
-        try:
-            getattr(self._backend, method)(tensors, peer, tag)
-        finally:  # If the batch stayed open, this thread's later NCCL calls would join it and never run.
-            work: Work = self._backend._end_coalescing()
-        return work
-
 
 def device_of(group: ProcessGroup) -> torch.device | None:
     """Return the GPU of a process group that can send only CUDA tensors, and None for any other group."""
-    if isinstance(group, ProcessGroup):
-        only_cuda = {device.type for device in group._device_types} == {"cuda"}
-    else:
-        only_cuda = _is_nccl(group)
+    only_cuda = device_types(group) == {"cuda"} if isinstance(group, ProcessGroup) else _is_nccl(group)
     return (group.bound_device_id or torch.device("cuda")) if only_cuda else None
 
 

@@ -11,8 +11,8 @@ from typing import Any, Final, NamedTuple
 
 import torch
 from torch.distributed.tensor import DTensor
-from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
+from transport import torch_inside
 from transport.errors import MalformedState, UnsupportedState
 
 TAG: Final = "parts"
@@ -48,7 +48,7 @@ def kind_of(tensor: torch.Tensor) -> str | None:
     """Return the kind of a tensor: "subclass", "quantized", a sparse layout such as "coo", or else None."""
     if isinstance(tensor, DTensor) or tensor.is_nested:
         return None
-    if type(tensor) is not torch.Tensor and is_traceable_wrapper_subclass(tensor):
+    if type(tensor) is not torch.Tensor and torch_inside.is_traceable_wrapper_subclass(tensor):
         return SUBCLASS
     return "quantized" if tensor.is_quantized else _KINDS.get(tensor.layout)
 
@@ -57,7 +57,7 @@ def take_apart(tensor: Any, kind: str, path: str) -> tuple[dict[str, Any], dict[
     """Split a tensor into JSON-compatible metadata and a dict of its component tensors."""
     shape = list(tensor.shape)
     if kind == SUBCLASS:
-        parts = {name: getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]}
+        parts = torch_inside.inner_attributes(tensor)
         parts = {name: part for name, part in parts.items() if isinstance(part, torch.Tensor)}
         if not parts:
             raise UnsupportedState(path, f"tensors of type {type(tensor).__qualname__} are not supported")
@@ -66,8 +66,7 @@ def take_apart(tensor: Any, kind: str, path: str) -> tuple[dict[str, Any], dict[
     if kind == "quantized":
         return _take_quantized_apart(tensor, path)
     if kind == "coo":  # coalescing it would change the rounding of later sums
-        details = {"shape": shape, "coalesced": tensor.is_coalesced()}
-        return details, {"indices": tensor._indices(), "values": tensor._values()}
+        return {"shape": shape, "coalesced": tensor.is_coalesced()}, torch_inside.coo_parts(tensor)
     if kind in ("csr", "bsr"):
         compressed, plain = tensor.crow_indices(), tensor.col_indices()
     else:
@@ -99,11 +98,9 @@ def put_together(kind: str, details: dict[str, Any], parts: Mapping[str, Any]) -
         )
     values = parts["values"]
     if kind == "quantized" and "scales" in parts:
-        return torch._make_per_channel_quantized_tensor(
-            values, parts["scales"], parts["zeros"], details["axis"]
-        )
+        return torch_inside.quantized_per_channel(values, parts["scales"], parts["zeros"], details["axis"])
     if kind == "quantized":
-        return torch._make_per_tensor_quantized_tensor(values, details["scale"], details["zero"])
+        return torch_inside.quantized_per_tensor(values, details["scale"], details["zero"])
     if kind == "coo":
         shape, coalesced = details["shape"], details["coalesced"]
         return torch.sparse_coo_tensor(

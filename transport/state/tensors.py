@@ -13,11 +13,9 @@ import msgspec
 import numpy as np
 import torch
 from torch.distributed.tensor import DTensor, Partial, Placement, Replicate, Shard
-from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
-from torch.distributed.tensor.placement_types import _StridedShard
-from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from transport.errors import UnsupportedState
+from transport.torch_inside import is_traceable_wrapper_subclass, shard_offset, strided_shard
 
 _SHARD: Final = "_transport_shard"
 
@@ -100,7 +98,7 @@ def dist_spec(value: DTensor) -> DistSpec:
     """
     offset: tuple[int, ...] | None = None
     if all(type(p) in (Shard, Replicate) or _is_one_run(value, i) for i, p in enumerate(value.placements)):
-        _, offset = compute_local_shape_and_global_offset(value.shape, value.device_mesh, value.placements)
+        offset = shard_offset(value)
     return DistSpec(
         shape=tuple(value.shape),
         stride=tuple(value.stride()),
@@ -116,15 +114,11 @@ def _is_one_run(value: DTensor, at: int) -> bool:
     This is the case for FSDP on top of tensor parallelism. torch uses `_StridedShard` there only to express
     that the inner mesh dimension is split first.
     """
-    placement, sizes = value.placements[at], value.device_mesh.shape
-    if type(placement) is not _StridedShard:
+    if (strided := strided_shard(value.placements[at])) is None:
         return False
-    inner = [
-        n
-        for n, p in zip(sizes[at + 1 :], value.placements[at + 1 :], strict=True)
-        if p == Shard(placement.dim)
-    ]
-    return math.prod(inner) == placement.split_factor
+    dim, split_factor = strided
+    inner = zip(value.device_mesh.shape[at + 1 :], value.placements[at + 1 :], strict=True)
+    return math.prod(size for size, placement in inner if placement == Shard(dim)) == split_factor
 
 
 def _placement_name(placement: Placement) -> str:

@@ -1,0 +1,67 @@
+"""Hold all of the transport's uses of torch's private interfaces, which any torch release may change.
+
+`tests/transport/test_torch_inside.py` fails if one of them has changed, or if another file uses one (H7).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.distributed import ProcessGroup, Work
+from torch.distributed.tensor import DTensor, Placement
+from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+from torch.distributed.tensor.placement_types import _StridedShard
+from torch.utils._python_dispatch import is_traceable_wrapper_subclass as is_traceable_wrapper_subclass
+
+quantized_per_tensor = torch._make_per_tensor_quantized_tensor
+quantized_per_channel = torch._make_per_channel_quantized_tensor
+
+
+def shard_offset(value: DTensor) -> tuple[int, ...]:
+    """Return the position of the local shard's first element in the global tensor."""
+    return compute_local_shape_and_global_offset(value.shape, value.device_mesh, value.placements)[1]
+
+
+def strided_shard(placement: Placement) -> tuple[int, int] | None:
+    """Return the dimension and the split factor of a `_StridedShard`, or None for any other placement."""
+    return (placement.dim, int(placement.split_factor)) if type(placement) is _StridedShard else None
+
+
+def inner_attributes(tensor: Any) -> dict[str, Any]:
+    """Return the attributes in which a tensor subclass keeps the tensors that it wraps, by name."""
+    return {name: getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]}
+
+
+def coo_parts(tensor: torch.Tensor) -> dict[str, torch.Tensor]:
+    """Return the indices and values of a sparse COO tensor. The public methods need a coalesced tensor."""
+    return {"indices": tensor._indices(), "values": tensor._values()}
+
+
+def device_types(group: ProcessGroup) -> set[str]:
+    """Return the types of device, such as "cuda", for which a process group has a backend."""
+    return {device.type for device in group._device_types}
+
+
+def backend_of(group: ProcessGroup, device: torch.device) -> Any:
+    """Return the backend that a process group uses for `device`. A backend is returned as it is."""
+    return group._get_backend(device) if isinstance(group, ProcessGroup) else group
+
+
+def has_communicator(backend: Any) -> bool:
+    """Return whether an NCCL backend has created its communicator, or True if the backend cannot tell."""
+    return bool(getattr(backend, "_is_initialized", lambda: True)())
+
+
+def as_batch(backend: Any, launch: Callable[[], object]) -> Work:
+    """Run the sends and receives that `launch` makes as one batch, and return the work of that batch.
+
+    The public `batch_isend_irecv` accepts only registered process groups.
+    """
+    backend._start_coalescing()
+    try:
+        launch()
+    finally:  # If the batch stayed open, this thread's later NCCL calls would join it and never run.
+        work: Work = backend._end_coalescing()
+    return work
