@@ -252,8 +252,8 @@ def transformers(path, resume):
     data = [{"rows": row} for row in range(SIZE)]
     trainer = Trainer(model, arguments, train_dataset=data, callbacks=[FtkitCallback()])
     trainer.train(resume_from_checkpoint=str(path) if resume else None)
-    if not resume:
-        shutil.copytree(f"output/checkpoint-{SAVE_AT}", path)
+    if not resume and os.path.isdir(saved := f"output/checkpoint-{SAVE_AT}"):
+        shutil.copytree(saved, path)
     return model.result() | {"step": trainer.state.global_step}
 
 

@@ -197,7 +197,7 @@ def job_outputs():
         running(sys.executable, "-c", TRAINER, etcd.url),
     ):
         job = ("--etcd", etcd.url, "--job", "surface")
-        until(lambda: output("status", *job)["step"])
+        until(lambda: (status := output("status", *job))["step"] and status.get("goodput", True))
         yield from fields("status", output("status", *job))
         yield from fields("doctor", output("doctor", "--no-torch", *job))
         yield from fields("chaos", output("chaos", "--dry-run", *job))
@@ -207,14 +207,22 @@ def job_outputs():
             found = json.loads(dashboard.stdout.readline())
             yield from fields("dashboard", found)
             until(lambda: ask(found["url"], "/state.json")[0] == 200)
-            for route in ("/", "/page.css", "/page.js", "/state.json", "/events"):
+            for route in ("/", "/page.css", "/page.js", "/state.json", "/events", "/metrics", "/healthz"):
                 status, body = ask(found["url"], route)
                 if status == 200:
                     yield f"route dashboard {route}"
                     if route in ("/state.json", "/events"):
                         yield from fields(route, json.loads(body[body.index(b"{") :]))
-        force = ["--force"] if "flag ftkit drain --force" in commands() else []  # it is the last replica
+        offered = set(commands())
+        if "flag ftkit jobs --json" in offered:
+            yield from fields("jobs", output("jobs", "--etcd", etcd.url))
+            yield from fields("stack", output("stack", "a-0", *job))
+        force = ["--force"] if "flag ftkit drain --force" in offered else []  # it is the last replica
         yield from fields("drain", output("drain", "a-0", *force, *job))
+        if "flag ftkit checkpoint list --json" in offered:
+            stored = str(Path(__file__).parent / "checkpoint_formats/1")
+            for action, *more in (("list",), ("verify",), ("export", f"{folder}/model")):
+                yield from fields(f"checkpoint-{action}", output("checkpoint", action, stored, *more))
     yield from fields("verify", output("verify", str(Path(__file__).parent / "released/b0f53a6/journal")))
 
 

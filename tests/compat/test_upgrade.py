@@ -1,4 +1,4 @@
-"""Replicas of the last release and of this checkout meet in one job and one etcd."""
+"""Replicas of each recent release and of this checkout meet in one job and one etcd."""
 
 import contextlib
 import os
@@ -11,12 +11,15 @@ import pytest
 import torch
 from torch.distributed import TCPStore
 
+from ftkit.core.model import SCHEMA
 from tests.transport.test_pg import make_groups, member_of, size_of, state
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE = "e9cf8c2"
+RELEASES = {"e9cf8c2": 1, "9f824d5": 2}
+"""The releases that are tested, with their protocol versions."""
+*OLDER, LAST = RELEASES
 
 TRAINER = """
 import json, os, time, ftkit
@@ -35,12 +38,31 @@ with ftkit.Manager() as manager:
 """
 
 
-@pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    folder = tmp_path_factory.mktemp(RELEASE)
-    archive = subprocess.run(["git", "archive", RELEASE, "ftkit", "transport"], cwd=ROOT, capture_output=True)
+AVERAGING = """
+import time, torch, ftkit
+model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
+optimizer = torch.optim.Adam(model.parameters())
+with ftkit.Manager(state={"model": model, "optimizer": optimizer}, digest_every=2) as manager:
+    replica, steps = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, optimizer)
+    for batch in ftkit.DataLoader(manager, torch.arange(64.0).view(32, 2), 4):
+        steps.zero_grad()
+        replica(batch).pow(3).mean().backward()
+        steps.step()
+        loss = manager.average_metrics({"loss": float(batch.sum())})
+        print(manager.current_step(), manager.num_participants(), model[0].weight.tolist(), loss, flush=True)
+        time.sleep(0.02)
+"""
+
+
+@pytest.fixture
+def release(request, tmp_path):
+    """Return a folder with the code of the release, which is named after its commit."""
+    folder = tmp_path / request.param
+    folder.mkdir()
+    command = ["git", "archive", folder.name, "ftkit", "transport"]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True)
     if archive.returncode:
-        pytest.skip(f"this checkout does not have the history with {RELEASE}")
+        pytest.skip(f"this checkout does not have the history with {folder.name}")
     subprocess.run(["tar", "x"], cwd=folder, input=archive.stdout, check=True)
     return folder
 
@@ -49,7 +71,7 @@ def release(tmp_path_factory):
 def start(tmp_path, etcd_url, job):
     with contextlib.ExitStack() as stack:
 
-        def start(name, code):
+        def start(name, code, script=TRAINER):
             env = {
                 "FTKIT_ETCD": etcd_url,
                 "FTKIT_JOB": job,
@@ -57,7 +79,7 @@ def start(tmp_path, etcd_url, job):
                 "FTKIT_LEASE_TTL": "20",
             }
             process = subprocess.Popen(
-                [sys.executable, "-c", TRAINER],
+                [sys.executable, "-c", script],
                 cwd=tmp_path,
                 env={**os.environ, **env, "PYTHONPATH": str(code)},
                 stdout=subprocess.PIPE,
@@ -71,7 +93,30 @@ def start(tmp_path, etcd_url, job):
         yield start
 
 
-def test_two_releases_refuse_to_mix_and_the_job_continues_after_a_full_restart(release, start):
+@pytest.mark.parametrize(
+    "release", [*(pytest.param(r, marks=pytest.mark.extended) for r in OLDER), LAST], indirect=True
+)
+def test_a_job_of_a_release_can_be_upgraded(release, start):
+    """A change that breaks a mixed job must raise `SCHEMA`, so that such a job is refused instead."""
+    if RELEASES[release.name] == SCHEMA:
+        upgrade_one_replica_at_a_time(release, start)
+    else:
+        upgrade_with_a_full_restart(release, start)
+
+
+def upgrade_one_replica_at_a_time(release, start):
+    old = start("a", release, AVERAGING)
+    assert old.stdout.readline(), old.stderr.read()
+    new = start("b", ROOT, AVERAGING)
+    together = [new.stdout.readline() for _ in range(20)]
+    assert {tuple(line.split()[1:2]) for line in together} == {("2",)}
+    old.terminate()
+    assert "".join(together) in old.stdout.read()
+    assert old.wait() == 0, old.stderr.read()
+    assert any(line.split()[1] == "1" for line in new.stdout), new.stderr.read()
+
+
+def upgrade_with_a_full_restart(release, start):
     old = start("a", release)
     assert str(release) in old.stdout.readline()
     _, error = (newcomer := start("b", ROOT)).communicate()
@@ -89,13 +134,15 @@ def test_two_releases_refuse_to_mix_and_the_job_continues_after_a_full_restart(r
     assert int(step) == int(steps.splitlines()[-1].split()[0]) + 1
     _, error = (newcomer := start("a", release)).communicate()
     assert newcomer.returncode == 2
-    assert "schema is 1 here and 2 in the job" in error
+    is_first = RELEASES[release.name] == 1
+    assert (f"schema is 1 here and {SCHEMA} in the job" if is_first else "stop all replicas") in error
     assert new.poll() is None
 
 
 PEER = """
 import sys, transport
 from torch.distributed import TCPStore
+from ftkit.core.model import SCHEMA
 from tests.transport.test_pg import Group, join_group, member_of, state
 group = Group(join_group(TCPStore("127.0.0.1", int(sys.argv[1]), is_master=False), 1, 2))
 with member_of(group) as member:
@@ -107,6 +154,7 @@ with member_of(group) as member:
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("release", RELEASES, indirect=True)
 def test_the_transports_of_two_releases_exchange_states_over_gloo(release):
     """The transport is also used without a job, where no protocol version keeps the releases apart."""
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
