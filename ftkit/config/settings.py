@@ -225,12 +225,14 @@ class Settings(DeprecatedSettingsNames):
         3600.0,
     )
     hang_grace: float = _setting(
-        "a replica that was excluded because it hangs is killed after this much more time without progress",
+        "a replica that hangs in a step is killed this long after its exclusion, unless only it holds the "
+        "state; between steps it also has 10 × `timeout` in all",
         values.seconds(above=0),
         shown="2 × `timeout`",
     )
     progress_timeout: float | None = _setting(
-        "a trainer without progress for this long is killed, even if no peer waits for it; `off`: never",
+        "a trainer without progress for this long is killed, even if no peer waits for it or holds the "
+        "state; `off`: never",
         values.seconds(above=0, or_off=True),
         shown="off",
     )

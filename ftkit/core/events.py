@@ -187,6 +187,18 @@ class Frozen(msgspec.Struct, frozen=True):
     how: str = "is frozen"
 
 
+class Stalled(msgspec.Struct, frozen=True):
+    """The event that peers have waited for this replica group, whose script is busy or hangs.
+
+    `version` is the group's training state. If the group becomes the last holder of that state, new replicas
+    wait for it, until `awaited_s` seconds after this event (invariant I16). The stall ends when the group
+    accepts its next quorum.
+    """
+
+    version: Version
+    awaited_s: float
+
+
 class Held(msgspec.Struct, frozen=True):
     """The confirmation that this replica's etcd keys were written or deleted, as requested by `Hold`.
 
@@ -236,7 +248,18 @@ class Tick(msgspec.Struct, frozen=True):
 RankEvent: TypeAlias = Want | Entered | Failed | Leaving | Goodbye
 """The messages that a rank sends to the keeper, its replica group's helper process."""
 Event: TypeAlias = (
-    RankEvent | Listed | Changed | Ready | Died | Frozen | Held | Vanished | ProposalFailed | Silence | Tick
+    RankEvent
+    | Listed
+    | Changed
+    | Ready
+    | Died
+    | Frozen
+    | Stalled
+    | Held
+    | Vanished
+    | ProposalFailed
+    | Silence
+    | Tick
 )
 
 

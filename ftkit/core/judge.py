@@ -6,7 +6,7 @@ The functions are pure. The state machine decides what follows from their answer
 from __future__ import annotations
 
 from ftkit.core import events as ev
-from ftkit.core.model import Abort, Finished, Quorum, Run, Ticket
+from ftkit.core.model import FRESH, Abort, Finished, Quorum, Run, Ticket, Version
 from ftkit.core.quorum import is_live, obituary, standing_ticket
 from ftkit.core.seen import Seen
 
@@ -80,6 +80,29 @@ def is_left_out(seen: Seen, replica_id: str, quorum: Quorum) -> bool:
     newest = seen.quorum
     gone_on = newest is not None and newest.id > quorum.id and newest.after != quorum.id
     return gone_on and seen.seat(replica_id) is None
+
+
+def is_held_elsewhere(seen: Seen, replica_id: str, version: Version) -> bool:
+    """Return whether the job would lose no training if this replica, whose state is `version`, were killed.
+
+    That is the case if another live member holds the same state or a newer one, or if the job has finished
+    at a later version. A member that has only missed the last vote counts too, because it can repeat that
+    step. So do the members of a quorum that has restarted from an older state, which replaces this one (I4).
+    """
+    if seen.finished is not None and seen.finished.version > version:
+        return True
+    quorum = seen.quorum
+    # All members of the quorum that committed `version` hold it, whatever they held when the quorum formed.
+    needed = None if quorum is None or quorum.id == version.epoch else min(version, quorum.newest())
+    for name in seen.members.keys() - {replica_id}:
+        ticket, seat = standing_ticket(seen, name), seen.seat(name)
+        if ticket is not None:
+            has_missed_vote = ticket.version >= FRESH and ticket.version.step == version.step - 1
+            if not ticket.leaving and (ticket.version >= version or has_missed_vote):
+                return True
+        elif seat is not None and is_live(seen, seat) and (needed is None or seat.version >= needed):
+            return True
+    return False
 
 
 def has_job_restarted(seen: Seen, last: Quorum | None) -> bool:

@@ -3,7 +3,8 @@
 The module has no I/O or threads, and the caller passes in the time. The same state machine runs in the keeper
 and in the simulation. A group is in one of four states:
 
-    absent    Not all ranks are connected, or the group is suspended. It has no keys in etcd.
+    absent    Not all ranks are connected, or the group is suspended or hangs. It has no keys in etcd,
+              except that the last holder of the newest state stays registered while it hangs.
     running   The ranks train in a quorum, and may already know its planned successor (`following`).
     wanting   The ranks are at a step boundary, and have requested a quorum (a ticket in etcd).
     gone      The record of the group's exit has been written to etcd, or is being written.
@@ -20,6 +21,7 @@ from ftkit.core.judge import (
     end_of,
     has_finished,
     has_job_restarted,
+    is_held_elsewhere,
     is_left_out,
     is_over,
     objection,
@@ -87,6 +89,10 @@ class Member:
         self.departed: Departed | None = None
         self.gone = self.frozen = self.silent = False
         self._frozen_how = ""
+        self._stalled_at: Version | None = None
+        """The state of a group that has kept its peers waiting and has not accepted a quorum since."""
+        self._awaited_until = 0.0
+        """The time until which new replicas wait for the stalled group if it is the last holder (I16)."""
         self._waited_in = 0
         """The id of the newest quorum in which a rank of this group waited a long time for its peers."""
         self._yields = 0.0
@@ -163,6 +169,8 @@ class Member:
             if event.on:
                 self._end_quorum(self._frozen_how)
             self._mark_keys_outdated()
+        elif isinstance(event, ev.Stalled):
+            self._stalled_at, self._awaited_until = event.version, now + event.awaited_s
         elif isinstance(event, ev.Held):
             if event.member:
                 self._held = (True, event.ticket)
@@ -196,6 +204,16 @@ class Member:
         if abort is None or not abort.waited or abort.by == self.replica_id:
             return 0
         return abort.epoch if abort.epoch > self._waited_in else 0
+
+    def is_last_holder(self) -> bool:
+        """Return whether this group has stalled, and no other group is known to hold its state (I16)."""
+        if self._stalled_at is None:
+            return False
+        return not (self._sees_tickets and is_held_elsewhere(self.seen, self.replica_id, self._stalled_at))
+
+    @property
+    def _sees_tickets(self) -> bool:
+        return "tickets" in self.seen.listed and not self.silent
 
     def _notice_own_keys(self, event: ev.Listed | ev.Changed) -> None:
         """Check whether this replica's own key has disappeared from etcd, and schedule a rewrite if so.
@@ -355,15 +373,28 @@ class Member:
     def _keep_keys(self) -> None:
         if self.record is None:
             return
-        if self.frozen:
+        claim, stored = self._claim(), self.seen.members.get(self.replica_id)
+        if claim != self.record.last_holder_of:
+            self.record = msgspec.structs.replace(self.record, last_holder_of=claim)
+            self._mark_keys_outdated()
+        if self.frozen and claim is None:
             if self._held[0]:
                 self._emit("hold", ev.Hold(None, None))
             return
         # While the member is in a quorum, its old ticket may remain, so nothing is written. A member key that
         # is rewritten comes without the ticket, which in a wiped etcd (I8) would look like a request for the
         # next quorum.
-        if not self._held[0] or (self.ticket is not None and self._held[1] != self.ticket):
-            self._emit("hold", ev.Hold(self.record, self.ticket, self._occasion))
+        ticket = None if self.frozen else self.ticket
+        has_old_claim = stored is not None and stored.last_holder_of != claim
+        if not self._held[0] or has_old_claim or (ticket is not None and self._held[1] != ticket):
+            self._emit("hold", ev.Hold(self.record, ticket, self._occasion))
+
+    def _claim(self) -> Version | None:
+        """Return the state for which new replicas must wait, because only this group holds it (I16)."""
+        if self._stalled_at is None or self._now >= self._awaited_until:
+            return None
+        self._sleep_until(self._awaited_until)
+        return self._stalled_at if self._sees_tickets and self.is_last_holder() else None
 
     # -- from one quorum to the next ----------------------------------------------------------------
 
@@ -415,7 +446,7 @@ class Member:
             return
         if not self._knows_all(quorum):
             return
-        self.want = self.ticket = None
+        self.want = self.ticket = self._stalled_at = None
         if self._is_past:  # its abort names a quorum id that the other members now reuse
             self._abort = None
         self._yields, self._is_past = 0.0, False
@@ -538,12 +569,14 @@ class Member:
         at_work = self._at_work()
         order = proposers(self.seen, None if at_work is None else at_work[0])
         mine = self.replica_id in order and self.record is not None and not self.frozen
-        self._emit("watch_tickets", ev.WatchTickets(mine), once=True)
-        if not mine:
+        watches = mine or self._stalled_at is not None  # the tickets show who else holds the state
+        self._emit("watch_tickets", ev.WatchTickets(watches), once=True)
+        if not watches:
             self.seen.forget_tickets()
+        if not mine:
             self._explain(self._why_waiting(order))
             return
-        if "tickets" not in self.seen.listed or self.silent:  # I3: a stale view must not evict a member
+        if not self._sees_tickets:  # I3: a stale view must not evict a member
             return
         if self.want is not None and has_finished(self.seen, self.replica_id, self.want, self._run_of):
             self._emit("finished", ev.Leave("finished"), once=True)

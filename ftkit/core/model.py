@@ -161,6 +161,11 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     user_data: dict[str, str] = {}
     training: int = 0
     """The zero-based index of the current training, for a script that runs several trainings in sequence."""
+    last_holder_of: Version | None = None
+    """The newest state, if only this replica holds it and its script has been too busy to request a quorum.
+
+    No quorum starts from an older state meanwhile (invariant I16).
+    """
 
 
 class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
-from ftkit.core.model import BROKEN, FRESH, Departed, Finished, Policy, Quorum, Record, Seat, Ticket
+from ftkit.core.model import BROKEN, FRESH, Departed, Finished, Policy, Quorum, Record, Seat, Ticket, Version
 
 NUM_PROPOSERS = 3
 
@@ -139,7 +139,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     2. The candidates wait for the live members of the current quorum.
     3. A quorum has at least `min_replicas` members.
     4. The new quorum shares a member with the current quorum, unless the current quorum can be replaced
-       safely.
+       safely. It also waits for a busy replica that is the last holder of a newer state.
     5. No replica joins while a member asks for `shrink_only`.
     6. The new id is higher than the id of every quorum that a candidate has been in.
     """
@@ -179,6 +179,9 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     if best < FRESH:
         return Wait(reason="no live member has a complete state; a replica that has one must join")
 
+    wait = _wait_for_last_holder(view, tickets, best)  # rule 4
+    if wait is not None:
+        return wait
     given_up = []
     newest = max((candidates[r].version for r in old), default=BROKEN)
     if not old or (view.quorum is not None and newest < view.quorum.newest()):  # rule 4
@@ -265,6 +268,19 @@ def _within_reach(
         if whole and len(kept) >= policy.min_replicas and (kept & members or not members):
             return sorted(kept)
     return chosen
+
+
+def _wait_for_last_holder(view: View, asking: Collection[str], best: Version) -> Wait | None:
+    """Decide whether to wait for a replica whose state is newer than `best`, but whose script is busy.
+
+    A quorum that trained from an older state would make that replica's state obsolete (invariant I16). The
+    wait has no deadline here, because the replica itself withdraws its claim after some time.
+    """
+    for name, record in view.members.items():
+        held = record.last_holder_of
+        if held is not None and held > best and name not in asking:
+            return Wait(reason=f"only {name} holds the state of step {held.step}, and it is busy or hangs")
+    return None
 
 
 def _wait_to_replace(

@@ -463,7 +463,11 @@ def _standing(
     """
     asked = [what for what in ("drain", "evict") if f"{what}/{replica_id}" in job.control]
     ticket = standing_ticket(view, replica_id)
-    if ticket is None:
+    held, stats = job.members[replica_id].last_holder_of, job.stats.get(replica_id)
+    if ticket is None and held is not None:
+        state = "hung" if stats is not None and stats.hang else "waiting"
+        note = f"is busy or hangs, and no other replica holds the state of step {held.step}"
+    elif ticket is None:
         state = "starting" if not inside else "healing" if heals else "in epoch"
         note = "" if inside else state
     elif ticket.leaving:

@@ -192,6 +192,10 @@ class CoreDriver:
         """Return the id of the newest quorum in which this group kept its peers waiting, or 0."""
         return self._core.complaint()
 
+    def is_last_holder(self) -> bool:
+        """Return whether this group has stalled, and no other group is known to hold its state."""
+        return self._core.is_last_holder()
+
     def who_remains(self, question: WhoRemains) -> Remaining | None:
         """Answer a rank's question about which members of its quorum are still in the job.
 

@@ -1,20 +1,25 @@
-"""Watch the progress of a group's ranks for a hang.
+"""Watch the progress of a group's ranks for a hang, and exclude, readmit or kill the group.
 
 The keeper does this, because a hung trainer may hold the GIL. `core/hang.py` makes the decision.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
+from typing import Protocol
 
 from ftkit.config import Settings
+from ftkit.core import events as ev
 from ftkit.core.hang import PATIENCE, Activity, HangDetector, Verdict
 from ftkit.keeper.progress import RankProgress, StepPhase
 
-SECTION_TIMEOUTS = 10
-"""The default time limit of a `Manager.section` block, as a multiple of the `timeout` setting.
+logger = logging.getLogger(__name__)
 
-A script uses such a block to mark slow work that must not be mistaken for a hang.
+SECTION_TIMEOUTS = 10
+"""The time limit of work that is expected to be slow, as a multiple of the `timeout` setting.
+
+The limit applies to the script's work between two steps, and by default to a `Manager.section` block.
 """
 
 SILENT_S = 0.5
@@ -29,44 +34,96 @@ def patience_s(settings: Settings) -> float:
     return PATIENCE * min(settings.timeout, settings.collective_timeout)
 
 
+class Membership(Protocol):
+    """The part of `CoreDriver` that this module uses."""
+
+    def complaint(self) -> int:
+        """Return the id of the newest quorum in which this group kept its peers waiting, or 0."""
+
+    def is_last_holder(self) -> bool:
+        """Return whether this group has stalled, and no other group is known to hold its state."""
+
+    def feed_now(self, *events: ev.Event) -> None:
+        """Pass events to the state machine."""
+
+
 class HangMonitor:
     """A monitor that finds out whether a replica group hangs.
 
     It summarizes what the group's ranks report about their progress. A `HangDetector` then makes the
-    decision.
+    decision, and the monitor passes it on to the state machine.
     """
 
-    def __init__(self, settings: Settings) -> None:
-        self._detector = HangDetector(patience_s(settings), settings.hang_grace)
-        self._section_s = SECTION_TIMEOUTS * settings.timeout
+    def __init__(self, settings: Settings, membership: Membership) -> None:
+        self._settings = settings
+        self._membership = membership
+        self._slow_s = SECTION_TIMEOUTS * settings.timeout
+        self._detector = HangDetector(patience_s(settings), settings.hang_grace, self._slow_s)
         self._ranks: Mapping[int, RankProgress] = {}
         self._complaint = 0
+        self._has_warned = False
+        """Whether the log says that the group is spared in its current hang."""
 
     @property
     def hangs(self) -> bool:
         """Whether this replica group is excluded from training because it hangs."""
         return self._detector.hangs
 
-    def check(self, ranks: Mapping[int, RankProgress], complaint: int, passed_s: float) -> Verdict | None:
-        """Check whether the ranks on this machine hang. Return the action to take, or None.
+    def check(self, ranks: Mapping[int, RankProgress], passed_s: float) -> Verdict | None:
+        """Check whether the ranks on this machine hang, and exclude or readmit the group.
 
-        `passed_s` is the number of seconds since the last check. Other replica groups report when they have
-        waited for this group. `complaint` is the quorum id in the latest report, or 0 if there is none.
+        Return the verdict, or None if nothing changes. The caller kills a group that stays hung. `passed_s`
+        is the number of seconds since the last check.
         """
         self._ranks = ranks
         if not ranks:
             return None
-        found = ranks.values()
-        activity = Activity(
-            progress=[p.since for p in found],
-            waits=any(p.blocked or p.phase not in (StepPhase.COMPUTE, StepPhase.VOTING) for p in found),
-            asks=all(p.phase is StepPhase.WAITING for p in found),
-            allowed_s=max((p.section_s or self._section_s for p in found if p.section_name), default=0.0),
-        )
+        detector, membership, name = self._detector, self._membership, self._settings.replica_id
         # A complaint counts one check later, so that a rank on another machine can first report that it has
         # been waiting too. The ranks here have then only waited for that rank.
+        complaint = membership.complaint()
         confirmed, self._complaint = min(complaint, self._complaint), complaint
-        return self._detector.observe(activity, confirmed, passed_s)
+        was_awaited, is_last_holder = detector.is_awaited, membership.is_last_holder()
+        verdict = detector.observe(self._activity(), confirmed, passed_s, is_last_holder=is_last_holder)
+        if detector.is_awaited and not was_awaited:
+            membership.feed_now(ev.Stalled(min(p.version for p in ranks.values()), detector.longest_s))
+        if verdict is Verdict.HANGS:
+            self._exclude()
+        elif verdict is Verdict.IS_BACK:
+            logger.warning("%s has resumed, and joins the job again", name)
+            membership.feed_now(ev.Frozen(False))
+        elif detector.is_spared and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "%s still hangs, but it is not killed, because no other replica is known to hold its state. "
+                "If it will not resume, kill it yourself. `progress_timeout` would kill it automatically",
+                name,
+            )
+        return verdict
+
+    def _activity(self) -> Activity:
+        found = self._ranks.values()
+        has_remote_ranks = len(found) < self._settings.group_world_size  # any of them may be evaluating
+        return Activity(
+            # The forward pass after an evaluation is progress too, although it begins no new phase.
+            progress={rank: (p.since, p.is_between_steps) for rank, p in self._ranks.items()},
+            waits=any(p.blocked or p.phase not in (StepPhase.COMPUTE, StepPhase.VOTING) for p in found),
+            asks=all(p.phase is StepPhase.WAITING for p in found),
+            allowed_s=max((p.section_s or self._slow_s for p in found if p.section_name), default=0.0),
+            between_steps=[rank for rank, p in self._ranks.items() if p.is_between_steps or has_remote_ranks],
+        )
+
+    def _exclude(self) -> None:
+        how, self._has_warned = f"hangs: {self.describe()}", False
+        logger.warning(
+            "%s %s. Its peers were waiting and now continue without this replica. The replica will be killed "
+            "unless it resumes within %.0f s or is the last one that holds the state. If this phase is just "
+            "slow, put it in manager.section() or raise `timeout`. The stacks of its threads follow",
+            self._settings.replica_id,
+            how,
+            self._detector.grace_s,
+        )
+        self._membership.feed_now(ev.Frozen(True, how))
 
     def describe(self) -> str:
         """Return a message that says how long the group has hung, and at which step and `Manager.section`."""

@@ -121,7 +121,6 @@ class Keeper:
         self._times = StepTimes()
         self._goodput = GoodputKey(etcd, self._keys)
         self._stall = StallClock(settings.timeout)
-        self._hangs = HangMonitor(settings)
         self._is_first = False
         """Whether this replica group is the first member of the current quorum, and so reports for the job.
 
@@ -150,6 +149,7 @@ class Keeper:
             on_admitted=self._on_admitted,
             on_error=self._on_error,
         )
+        self._hangs = HangMonitor(settings, self._core)
         self._reach = Reachability(
             settings,
             self._core.seen,
@@ -531,28 +531,15 @@ class Keeper:
         """Check the ranks' progress for a hang, and exclude, readmit or kill the replica group.
 
         If this group hangs while other groups wait for it, the others continue without it. The group joins
-        again if it resumes within `hang_grace`. Otherwise its processes are killed.
+        again if it resumes. Otherwise its processes are killed, within the limits of invariant I16.
         """
         # In local training no step waits for a peer, and the round thread leaves a late member behind.
         if self._is_ending or not self._is_member or self._group.hellos[0].trains_locally:
             return
-        verdict = self._hangs.check(ranks, self._core.complaint(), passed_s)
+        verdict = self._hangs.check(ranks, passed_s)
         if verdict is Verdict.HANGS:
-            how = f"hangs: {self._hangs.describe()}"
-            logger.warning(
-                "%s %s. Its peers were waiting and now continue without this replica. The replica will be "
-                "killed unless it resumes within %g s (hang_grace). If this phase is just slow, put it in "
-                "manager.section() or raise `timeout`. The stacks of the replica's threads follow",
-                self._name,
-                how,
-                self._settings.hang_grace,
-            )
             self._liveness.print_stacks()
-            self._core.feed_now(ev.Frozen(True, how))
             self._publish()
-        elif verdict is Verdict.IS_BACK:
-            logger.warning("%s has resumed, and joins the job again", self._name)
-            self._core.feed_now(ev.Frozen(False))
         elif verdict is Verdict.STAYS_HUNG:
             self._die(f"hung: {self._hangs.describe()}")
             self._liveness.kill()

@@ -24,7 +24,7 @@ from ftkit.keeper.robust_mutex import SIZE, RobustMutex
 logger = logging.getLogger(__name__)
 
 _SLOT = 256
-_RECORD = struct.Struct("<Qqqiidqqqqq?iqqd48sQ")
+_RECORD = struct.Struct("<Qqqiidqqqqq??iqqd48sQ")
 """The binary layout of one `RankProgress` in shared memory.
 
 The write counter `mark` is stored twice, at the start and at the end. If a reader sees two different
@@ -73,10 +73,12 @@ class RankProgress(msgspec.Struct):
     """The step at which the state last diverged."""
     blocked: bool = False
     """Whether a collective has been waiting for peers for longer than a short threshold."""
+    is_between_steps: bool = False
+    """Whether the script is outside a step's passes, vote and update, and so may be evaluating or saving."""
     watchdog: int = 0
     """The kernel's id of the rank's watchdog thread, or 0.
 
-    That background thread keeps `pending` and `blocked` up to date.
+    That background thread keeps `pending`, `blocked` and `is_between_steps` up to date.
     """
     transfer_done: int = 0
     transfer_total: int = 0

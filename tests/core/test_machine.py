@@ -401,3 +401,43 @@ def test_after_etcd_has_lost_quorums_the_next_id_is_derived_from_the_time() -> N
         assert talk.machine.ticket is not None
         talk.change("tickets", "a", talk.machine.ticket)
         assert only(talk.tick(5.0), ev.PutQuorum).by_time == by_time
+
+
+def hung_member() -> Talk:
+    """Return the member `a`, which hangs after step 40 of its quorum with `b`."""
+    talk = Talk()
+    talk.run_in(1, "ab")
+    talk.hear(ev.Stalled(Version(1, 40), awaited_s=600.0))
+    only(talk.hear(ev.Frozen(True, "hangs")), ev.Hold)
+    talk.hear(ev.Held(None, member=False))
+    return talk
+
+
+@pytest.mark.parametrize(
+    ("version", "is_last"),
+    [(Version(1, 40), False), (Version(1, 39), False), (Version(1, 38), True), (FRESH, True), (BROKEN, True)],
+)
+def test_a_waiting_peer_holds_the_state_if_it_lacks_at_most_one_step(version: Version, is_last: bool) -> None:
+    """A peer that has missed the last vote must not keep a hung member alive, and the job stuck, forever."""
+    talk = hung_member()
+    talk.change("tickets", "b", ticket("b", 2, version))
+    assert talk.machine.is_last_holder() == is_last
+
+
+def test_a_hung_member_does_not_trust_a_stale_view_of_its_peers() -> None:
+    talk = hung_member()
+    assert not talk.machine.is_last_holder()
+    talk.hear(ev.Silence(True))
+    assert talk.machine.is_last_holder()
+
+
+def test_the_last_holder_claims_its_state_only_for_a_limited_time() -> None:
+    """If it hangs for good, the other replicas must be able to continue from a checkpoint."""
+    talk = hung_member()
+    claim = only(talk.change("members", "b", None), ev.Hold)
+    assert claim.record == msgspec.structs.replace(record("a"), last_holder_of=Version(1, 40))
+    talk.hear(ev.Held(None))
+    talk.change("members", "a", claim.record)
+    assert none_of(talk.tick(590.0), ev.Hold)
+    assert only(talk.tick(20.0), ev.Hold).record is None
+    assert talk.machine.is_last_holder()

@@ -51,8 +51,10 @@ def main() -> None:
     while not until.exists():
         stop_here("loader")
         optimizer.zero_grad()
-        time.sleep(0.05)
-        net(torch.rand(4, 8)).square().mean().backward()
+        stop_here("after zero_grad")
+        loss = net(torch.rand(4, 8)).square().mean()
+        time.sleep(0.06)
+        loss.backward()
         optimizer.step()
         row = {
             "step": manager.current_step(),

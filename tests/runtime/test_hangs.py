@@ -68,7 +68,11 @@ def test_a_hung_replica_is_excluded_named_and_killed(c: Cluster, place: str, gil
     since = stop(c, hung, place=place, gil=gil, seconds=FOR_GOOD)
     c.wait(lambda: bool(healthy.commits(since, 1)), "a step without the hung replica", [healthy])
     assert healthy.commits(since, 1)[0]["t"] - since < limit(TIMEOUT + 1)
-    assert hung.process.wait(30) == -signal.SIGKILL
+    assert hung.process.wait(10 * TIMEOUT + 30) == -signal.SIGKILL
+    if place == "loader":
+        assert time.monotonic() - since > 10 * TIMEOUT
+    elif (place, gil) != ("forward", True):  # The watchdog could not report that the forward pass had begun.
+        assert time.monotonic() - since < limit(TIMEOUT + 6)
     assert "trainer-1 hangs" in hung.stderr()
     assert "in stop_here" in hung.stderr(), "the stack of the training thread"
     c.wait(lambda: "trainer-1: hung" in str(status(c)["departed"]), "the proof of death", [healthy])
@@ -77,12 +81,14 @@ def test_a_hung_replica_is_excluded_named_and_killed(c: Cluster, place: str, gil
 
 @pytest.mark.parametrize("place", ["forward", "loader", "update"])
 @extended
+@pytest.mark.timing
 def test_one_hung_rank_excludes_only_its_own_group(c: Cluster, place: str) -> None:
     healthy, hung = c.start_ranks("a"), c.start_ranks("b")
     c.wait(lambda: all(len(g.commits(n=2)) > 2 for g in healthy + hung), "both groups", healthy + hung)
     since = stop(c, hung[1], rank=1, place=place, seconds=FOR_GOOD)
     c.wait(lambda: all(g.commits(since, 1) for g in healthy), "a step without the hung group", healthy)
     c.wait(lambda: not any(g.alive for g in hung), "the end of the hung group", healthy)
+    assert place != "forward" or time.monotonic() - since < limit(5 * TIMEOUT), "only rank 0 left the step"
     assert "in stop_here" in hung[0].stderr().partition("the stacks of rank 1 of b")[2], (
         "the keeper logs them"
     )
@@ -96,6 +102,41 @@ def test_an_excluded_replica_is_shown_as_hung_and_rejoins_if_it_resumes(c: Clust
     c.wait(lambda: [m["state"] for m in status(c)["members"]] == ["in epoch", "hung"], "the status", groups)
     c.wait_together(groups, since=time.monotonic())
     c.check_versions()
+
+
+@pytest.mark.parametrize("place", ["after zero_grad", pytest.param("loader", marks=extended)])
+def test_an_evaluation_on_one_replica_outlasts_hang_grace(c: Cluster, place: str) -> None:
+    """`if rank == 0: evaluate()` works under DDP, also in a loop that has already cleared its gradients."""
+    groups = c.start_all(2, hang_grace=1.5, min_replicas=2, timeout=1.5)
+    since = stop(c, groups[0], place=place, seconds=5)
+    c.wait(lambda: "trainer-0 has resumed" in groups[0].stderr(), "the end of the evaluation", groups)
+    c.wait_together(groups, since=since + 5)
+
+
+@extended
+def test_an_evaluation_on_one_rank_of_a_group_outlasts_hang_grace(c: Cluster) -> None:
+    """The other rank is already in the next step, and waits there."""
+    c.env["FTKIT_HANG_GRACE"] = "2"
+    healthy, busy = c.start_ranks("a"), c.start_ranks("b")
+    c.wait(lambda: all(len(g.commits(n=2)) > 2 for g in healthy + busy), "both groups", healthy + busy)
+    since = stop(c, busy[0], place="after zero_grad", seconds=4 * TIMEOUT) + 4 * TIMEOUT
+    c.wait(lambda: all(g.commits(since, 2) for g in busy), "a step with both groups", healthy + busy)
+    assert "b hangs" in busy[0].stderr()
+
+
+def test_the_last_holder_of_the_state_is_not_killed_and_a_restarted_peer_waits_for_it(c: Cluster) -> None:
+    """A kill would lose all training, and so would a peer that trained from step 0 in a newer quorum."""
+    busy, peer = c.start_all(2, hang_grace=2, timeout=1.5)
+    reached = busy.commits()[-1]["step"]
+    since = stop(c, busy, place="backward", seconds=10)
+    c.wait(lambda: bool(peer.commits(since, 1)), "a step without the busy replica", [busy, peer])
+    peer.signal(signal.SIGKILL)
+    peer.process.wait(30)
+    again = c.start(peer.replica_id, timeout=1.5, expected_replicas=1)
+    c.wait(lambda: "only trainer-0 holds the state" in status(c)["reason"], "the reason", [busy, again])
+    c.wait_together([busy, again], since=since + 10)
+    assert again.commits()[0]["step"] > reached
+    assert "trainer-0 still hangs, but it is not killed" in busy.stderr()
 
 
 def test_the_stacks_of_an_excluded_replica_that_holds_the_gil_can_be_printed(c: Cluster, capsys) -> None:

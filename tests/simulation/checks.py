@@ -10,6 +10,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from simulation.trainer import BETWEEN_STEPS_S, HANG_GRACE_S, PATIENCE_S
 from simulation.world import Violation
 
 from ftkit.core.hang import Verdict
@@ -68,6 +69,8 @@ class Checks:
         self.hung_at: dict[str, float] = {}
         self.excluded_after: list[float] = []
         """For each hang, the seconds until the group was excluded."""
+        self.copied_at: dict[str, float] = {}
+        """For each excluded incarnation, the last time at which the job could have done without its state."""
         self.longest_salvage = 0.0
         """The longest time for which a rank has held an interrupted step open, waiting for a quorum."""
         self.asked_at: dict[str, float] = {}
@@ -229,8 +232,28 @@ class Checks:
             )
         if verdict is Verdict.STAYS_HUNG and not stuck:
             raise Violation("I13", f"{trainer.name} is killed although it does not hang")
+        if verdict is Verdict.STAYS_HUNG:
+            self._kill_is_harmless(trainer, is_between_steps=any(hang.point == "loader" for hang in stuck))
         if verdict is Verdict.HANGS and is_lasting:
             self.excluded_after.append(self.job.world.now - self.hung_at[trainer.incarnation])
+
+    def is_excluded(self, trainer: Trainer) -> None:
+        """Record whether a peer holds the state of a hung group, except perhaps for the last step."""
+        own, others = trainer.version, [t.version for t in self.job.trainers() if t is not trainer]
+        if any(v >= own or (v >= FRESH and v.step == own.step - 1) for v in others):
+            self.copied_at[trainer.incarnation] = self.job.world.now
+
+    def _kill_is_harmless(self, trainer: Trainer, *, is_between_steps: bool) -> None:
+        """Check I16: a kill cuts no evaluation short, and destroys no state that exists only once.
+
+        A keeper learns late of a peer's death, so it is enough that a copy has existed recently.
+        """
+        now = self.job.world.now
+        idle_s = now - self.hung_at[trainer.incarnation]
+        if is_between_steps and idle_s < BETWEEN_STEPS_S - PATIENCE_S:
+            raise Violation("I16", f"{trainer.name} is killed after {idle_s:.1f} s between two steps")
+        if now - self.copied_at.get(trainer.incarnation, -math.inf) > HANG_GRACE_S:
+            raise Violation("I16", f"{trainer.name} is killed although only it holds {trainer.version}")
 
     def _name(self, trainer: Process) -> None:
         """Check I1: each version identifies exactly one state."""

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from simulation.replica import Job, Replica
-from simulation.trainer import HANG_POINTS, Hang
+from simulation.trainer import HANG_POINTS, START_STATE, Hang
 
-from ftkit.core.model import Control
+from ftkit.core.model import FRESH, Control
 
 
 class Fault(NamedTuple):
@@ -260,6 +260,20 @@ def _hang(job: Job, replica: Replica, seconds: float, *, in_section: bool = Fals
         rng.choice(trainer.ranks).hang = hang
 
 
+def _evaluate(job: Job, replica: Replica, seconds: float, *, in_section: bool = False) -> None:
+    """Keep the first rank of one member busy between two steps."""
+    if replica.trainer is not None:
+        replica.trainer.ranks[0].hang = Hang("loader", seconds, allowed_s=2 * seconds if in_section else 0.0)
+
+
+def _lose_peers(job: Job, replica: Replica, seconds: float) -> None:
+    """Kill all other members, and restart them without their state after `seconds`."""
+    for other in job.replicas.values():
+        if other is not replica:
+            other.checkpoint, other.restart_s = (FRESH, START_STATE), (seconds, seconds + 0.5)
+            other.crash()
+
+
 def _slow_alike(job: Job, replica: Replica, seconds: float) -> None:
     """Make all members equally slow in the same step, as in an evaluation."""
     trainers, point = job.trainers(), job.world.rng.choice(HANG_POINTS)
@@ -315,6 +329,8 @@ HANGS: dict[str, Callable[[Job, Replica, float], None]] = {
     "hang for a while": _hang,
     "slow section": lambda job, replica, seconds: _hang(job, replica, seconds, in_section=True),
     "slow alike": _slow_alike,
+    "evaluate": _evaluate,
+    "evaluate in a section": lambda job, replica, seconds: _evaluate(job, replica, seconds, in_section=True),
 }
 """The keepers watch the progress of their ranks only in schedules with one of these faults."""
 
@@ -324,8 +340,11 @@ LIVES: dict[str, Callable[[Job, Replica, float], None]] = {
 }
 """The faults that stop and resume the whole job. They are used only in dedicated schedules."""
 
-LOSSES: dict[str, Callable[[Job, Replica, float], None]] = {"lose for good": _lose_for_good}
-"""The faults after which a replica is not restarted."""
+LOSSES: dict[str, Callable[[Job, Replica, float], None]] = {
+    "lose for good": _lose_for_good,
+    "lose peers": _lose_peers,
+}
+"""The faults after which a replica is not restarted, or only without its state."""
 
 RETURNS: dict[str, Callable[[Job, Replica, float], None]] = {"flap": _flap}
 """The faults after which a replica restarts as fast as a standby does."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 from simulation.fake_etcd import FOR_ALL, FOR_PROPOSERS, Lease, Stream
-from simulation.trainer import COLLECTIVE_S, PATIENCE_S
+from simulation.trainer import BETWEEN_STEPS_S, HANG_GRACE_S, PATIENCE_S
 from simulation.world import Pipe
 
 from ftkit.core import events as ev
@@ -35,7 +35,6 @@ TODAY = 1.8e9
 RUN = Run(id="simulated")
 
 CHECK_S = 0.1
-HANG_GRACE_S = 2 * COLLECTIVE_S
 
 SILENCE_S = 1.0
 """The number of seconds without contact with etcd after which the keeper's view is stale."""
@@ -67,7 +66,7 @@ class Keeper:
         """Whether the ranks have seen etcd's current content, so that contact with etcd counts (I3)."""
         self._streams = [Stream(self.etcd, self, part, self.hear) for part in FOR_ALL]
         self._more: list[Stream] = []
-        self.detector = HangDetector(PATIENCE_S, HANG_GRACE_S)
+        self.detector = HangDetector(PATIENCE_S, HANG_GRACE_S, BETWEEN_STEPS_S)
         if replica.job.has_hangs:  # the checks would only slow down the other schedules
             self._check_progress()
 
@@ -79,7 +78,14 @@ class Keeper:
         self.world.after(CHECK_S, self._check_progress)
         if trainer.frozen or self.replica.machine_frozen:
             return
-        verdict = self.detector.observe(trainer.activity(), self.machine.complaint(), CHECK_S)
+        detector, machine, was_awaited = self.detector, self.machine, self.detector.is_awaited
+        verdict = detector.observe(
+            trainer.activity(), machine.complaint(), CHECK_S, is_last_holder=machine.is_last_holder()
+        )
+        if detector.is_awaited and not was_awaited:
+            self.hear(ev.Stalled(trainer.version, detector.longest_s))
+        if detector.hangs:
+            self.replica.job.checks.is_excluded(trainer)
         if verdict is not None:
             self.world.say(self.name, "keeper: %s", verdict.value)
             self.replica.job.checks.judged(trainer, verdict)

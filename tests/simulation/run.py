@@ -166,6 +166,8 @@ def _play(job: Job, schedule: Schedule) -> None:
         _no_step_lost(job)
     elif schedule.expect == "wipe":
         _nothing_forgotten(job)
+    elif schedule.expect == "evaluation":
+        _state_has_survived(job)
     elif schedule.expect == "flap":
         _joins_are_paced(job, schedule.faults[0].at)
     elif schedule.expect == "hang" and max(job.checks.excluded_after, default=0.0) > EXCLUDED_WITHIN_S:
@@ -200,6 +202,15 @@ def _nothing_forgotten(job: Job) -> None:
             raise Violation("I8", f"{trainer.name} went back to {trainer.version}")
     if checks.num_quorums > num_quorums + 10:
         raise Violation("I8", f"{checks.num_quorums - num_quorums} quorums written after a wipe")
+
+
+def _state_has_survived(job: Job) -> None:
+    """Check I16: the job continues from the state of a busy member, although all its peers were lost."""
+    assert job.checks.first_fault is not None, "there was a fault"
+    reached = min(job.checks.first_fault[1].values())
+    for lived in list(job.checks.lived.values())[1:]:
+        if lived.base is not None and lived.base.step < reached:
+            raise Violation("I16", f"quorum {lived.quorum.id} trains from {lived.base} after step {reached}")
 
 
 def _joins_are_paced(job: Job, killed_at: float) -> None:
@@ -270,6 +281,8 @@ def draw_any(seed: int) -> Schedule:
         return draw_hang_among_faults(seed)
     if seed % 64 == 10:
         return draw_flap(seed)
+    if seed % 64 == 42:
+        return draw_evaluation(seed) if seed % 128 == 42 else draw_last_holder(seed)
     if seed % 16 == 3:
         return draw_outage(seed)
     if seed % 16 == 11:
@@ -346,6 +359,46 @@ def draw_hang_among_faults(seed: int) -> Schedule:
     """Draw a schedule in which members hang while anything else goes wrong."""
     schedule = draw_schedule(seed, kinds=WITHOUT_WIPE + 6 * ["hang", "hang for a while"])
     return replace(schedule, window=20.0)
+
+
+def draw_evaluation(seed: int) -> Schedule:
+    """Draw a schedule in which one member evaluates for a long time. Its peers may die after their wait."""
+    rng = random.Random(f"evaluation {seed}")
+    num, at = rng.choice((2, 2, 3)), rng.uniform(3.0, 4.0)
+    who, what = rng.randrange(num), rng.choice(("evaluate", "evaluate", "evaluate in a section"))
+    faults = [Fault(at, what, who, rng.uniform(14.0, 24.0))]
+    if rng.random() < 0.7:
+        faults.append(Fault(at + rng.uniform(9.0, 13.0), "lose peers", who, rng.choice((0.3, 2.0, 20.0))))
+    return Schedule(
+        seed=seed,
+        num_replicas=num,
+        expected_replicas=num,
+        min_replicas=rng.choice((1, 1, num)),
+        num_ranks=rng.choice((1, 2)),
+        window=30.0,
+        faults=tuple(faults),
+        expect="evaluation",
+    )
+
+
+def draw_last_holder(seed: int) -> Schedule:
+    """Draw a schedule in which one member hangs, and its peers die at about the time of its exclusion."""
+    rng = random.Random(f"last holder {seed}")
+    num, at = rng.choice((2, 2, 3)), rng.uniform(3.0, 4.0)
+    who = rng.randrange(num)
+    faults = [
+        Fault(at, "hang", who),
+        Fault(at + rng.uniform(2.0, 8.0), "lose peers", who, rng.choice((0.3, 2.0, 20.0))),
+        *draw(rng, window=30.0, most=2, kinds=WITHOUT_WIPE),
+    ]
+    return Schedule(
+        seed=seed,
+        num_replicas=num,
+        min_replicas=rng.choice((1, 1, num)),
+        num_ranks=rng.choice((1, 2)),
+        window=45.0,
+        faults=tuple(sorted(faults)),
+    )
 
 
 def draw_flap(seed: int) -> Schedule:

@@ -19,8 +19,10 @@ from simulation.run import (
     Schedule,
     draw_any,
     draw_end,
+    draw_evaluation,
     draw_flap,
     draw_hang,
+    draw_last_holder,
     draw_lives,
     draw_outage,
     draw_places,
@@ -35,7 +37,7 @@ from simulation.run import (
 
 from ftkit.core import drift, heal_plan, machine, proposing, quorum, rank, seen, vote
 from ftkit.core import events as ev
-from ftkit.core.hang import Activity, HangDetector
+from ftkit.core.hang import Activity
 from ftkit.core.loop import Loop
 from ftkit.core.machine import Member
 from ftkit.core.model import BROKEN, Policy, Quorum, Version
@@ -96,14 +98,45 @@ def the_wait_for_a_member_counts_from_a_salvage(patch: pytest.MonkeyPatch) -> No
     patch.setattr(proposing, "decide", deciding)
 
 
+def misread(patch: pytest.MonkeyPatch, change: Callable[[Activity], Activity]) -> None:
+    """Let the keepers see a changed report of their ranks' activity."""
+    activity = trainer.Trainer.activity
+    patch.setattr(trainer.Trainer, "activity", lambda self: change(activity(self)))
+
+
 def sections_are_ignored(patch: pytest.MonkeyPatch) -> None:
     """A slow section has the same limit as any other phase."""
-    observe = HangDetector.observe
+    misread(patch, lambda activity: activity._replace(allowed_s=0.0))
 
-    def ignoring(self: HangDetector, activity: Activity, complaint: int, passed_s: float) -> Any:
-        return observe(self, activity._replace(allowed_s=0.0), complaint, passed_s)
 
-    patch.setattr(HangDetector, "observe", ignoring)
+def an_evaluation_has_the_limit_of_a_step(patch: pytest.MonkeyPatch) -> None:
+    """A member that is busy between two steps is killed after `hang_grace`."""
+    misread(patch, lambda activity: activity._replace(between_steps=()))
+
+
+def any_rank_makes_progress_for_its_group(patch: pytest.MonkeyPatch) -> None:
+    """The progress of a healthy rank hides the hang of another rank."""
+    misread(
+        patch,
+        lambda activity: activity._replace(progress=dict.fromkeys(activity.progress, activity.progress)),
+    )
+
+
+def the_last_holder_is_killed(patch: pytest.MonkeyPatch) -> None:
+    """A keeper kills its hung group although all peers have died."""
+    patch.setattr(Member, "is_last_holder", lambda self: False)
+
+
+def any_live_peer_counts_as_a_holder(patch: pytest.MonkeyPatch) -> None:
+    """A keeper kills its hung group because a peer has restarted, although that peer has no state."""
+    patch.setattr(
+        machine, "is_held_elsewhere", lambda seen, name, version: bool(seen.members.keys() - {name})
+    )
+
+
+def nobody_waits_for_the_last_holder(patch: pytest.MonkeyPatch) -> None:
+    """Restarted replicas train from the beginning, and then overwrite the state of the busy member."""
+    patch.setattr(quorum, "_wait_for_last_holder", lambda *_: None)
 
 
 def skip_rule_4(patch: pytest.MonkeyPatch) -> None:
@@ -602,6 +635,11 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (failures_of_peers_count, "I13", CRASH_LOOP),
     (any_abort_is_a_complaint, "I13", HANGS),
     (sections_are_ignored, "I13", HANGS),
+    (any_rank_makes_progress_for_its_group, "I6", lambda: [draw_any(7043716)]),
+    (an_evaluation_has_the_limit_of_a_step, "I16", several(draw_evaluation)),
+    (nobody_waits_for_the_last_holder, "I16", several(draw_evaluation)),
+    (the_last_holder_is_killed, "I16", several(draw_last_holder)),
+    (any_live_peer_counts_as_a_holder, "I16", several(draw_last_holder)),
     (the_wait_for_a_member_counts_from_a_salvage, "I13", lambda: [draw_any(8122564)]),
     (the_first_quorum_waits_without_limit, "I6", several(draw_start)),
     (a_replaced_planned_quorum_is_forgotten, "planned", lambda: [draw_any(5044721)]),

@@ -15,9 +15,11 @@ from simulation.run import (
     Schedule,
     draw_any,
     draw_end,
+    draw_evaluation,
     draw_flap,
     draw_hang,
     draw_hang_among_faults,
+    draw_last_holder,
     draw_lives,
     draw_outage,
     draw_planned,
@@ -53,6 +55,7 @@ def test_no_schedule_breaks_an_invariant(block: int) -> None:
         6022073,
         7018859,
         7038337,
+        7043716,
         8017473,
         8122564,
         30000265,
@@ -73,7 +76,8 @@ def test_rare_schedules_that_once_failed_still_pass(seed: int) -> None:
 
     They cover keepers that are replaced in a planned change or after a long silence, replicas that are
     excluded while suspended, watches that lag for a long time, a planned quorum that is replaced while the
-    ranks enter it, and an abort or an outdated quorum that is written after etcd has lost its data.
+    ranks enter it, an abort or an outdated quorum that is written after etcd has lost its data, and a hung
+    rank whose neighbor moves on after the quorum has failed.
     """
     assert not run(draw_any(seed)).violation
 
@@ -92,6 +96,8 @@ def test_rare_schedules_that_once_failed_still_pass(seed: int) -> None:
         draw_flap,
         draw_hang,
         draw_hang_among_faults,
+        draw_evaluation,
+        draw_last_holder,
     ],
 )
 @pytest.mark.parametrize(

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 COLLECTIVE_S, RENDEZVOUS_S, HEAL_S, SUSPECT_S, SALVAGE_S = 2.5, 1.5, 3.0, 0.3, 1.0
 PATIENCE_S = PATIENCE * COLLECTIVE_S
+HANG_GRACE_S, BETWEEN_STEPS_S = 2 * COLLECTIVE_S, 10 * COLLECTIVE_S
 BLOCKED_S = 0.4
 HANG_POINTS = ("loader", "compute", "vote", "update")
 """Where a training thread can hang: between steps, before or after the averages, and in the optimizer."""
@@ -107,10 +108,11 @@ class Trainer:
     def activity(self) -> Activity:
         """Return what the keeper reads in the progress memory."""
         return Activity(
-            progress=[process.progress for process in self.ranks],
+            progress={process.place: process.progress for process in self.ranks},
             waits=not self.holds_gil and any(process.waits for process in self.ranks),
             asks=not self.holds_gil and all(process.asks for process in self.ranks),
             allowed_s=max(process.hang.allowed_s if process.is_stuck else 0.0 for process in self.ranks),
+            between_steps=[p.place for p in self.ranks if p.is_stuck and p.hang.point == "loader"],
         )
 
     def thaw(self) -> None:

@@ -28,7 +28,7 @@ class ProgressReporter:
 
     def mark(self, phase: StepPhase) -> None:
         """Record that the step has entered `phase`."""
-        self._now.phase = phase
+        self._now.phase, self._now.is_between_steps = phase, False
         self._go_on()
 
     def return_to_script(self) -> None:
@@ -48,6 +48,10 @@ class ProgressReporter:
         """
         self._now.pending, self._now.blocked = num, blocked
         self._write()
+
+    def between_steps(self, is_between_steps: bool) -> None:
+        """Record whether the script may be doing its own work, such as an evaluation, for the next write."""
+        self._now.is_between_steps = is_between_steps
 
     def watched_by(self, thread_id: int) -> None:
         """Record the operating system's id of the watchdog thread, which reports the pending collectives."""
@@ -78,7 +82,7 @@ class ProgressReporter:
         """Record that a step was committed."""
         self._now.version = version
         self._now.committed += 1
-        self._now.phase = StepPhase.COMPUTE
+        self._now.phase, self._now.is_between_steps = StepPhase.COMPUTE, True
         self._go_on()
 
     def transfer(self, done: int, total: int) -> None:

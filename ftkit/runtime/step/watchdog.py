@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from ftkit.core.rank import Phase
 from ftkit.groups.ballots import ALL
 from ftkit.keeper.hangs import patience_s
 from ftkit.keeper.stacks import own_stacks
@@ -70,10 +71,23 @@ class Watchdog:
                 self._step.quorums.leave(self._step.signalled)
             self._end_with_group()
             self._let_go_on()
+            self._step.quorums.progress.between_steps(not self._is_in_step())
             self._report_waits()
             self._check(self._stalled_suspect)
             self._check(self._out_of_step)
             self._check(self._step.quorums.fence)
+
+    def _is_in_step(self) -> bool:
+        """Return whether the script is between the first pass of a step and the end of its update.
+
+        It is not enough that a step has begun, because a script may call `zero_grad()` before it evaluates.
+        An update counts only inside `ftkit.Optimizer`, because other scripts need not report its end.
+        """
+        step, passes = self._step, self._step.passes
+        if step.committing:
+            return passes.updates.is_between_steps and not passes.updates.is_incomplete
+        has_computed = passes.num_forwards + passes.num_begun > 0
+        return step.rank.phase is Phase.VOTING or (step.started and has_computed)
 
     def _report_waits(self) -> None:
         """Report how many operations are waiting for other replicas.
