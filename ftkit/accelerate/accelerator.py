@@ -13,13 +13,13 @@ from typing import Any
 
 import accelerate
 import torch
-from accelerate.data_loader import DataLoaderStateMixin
 from accelerate.state import GradientState
 from accelerate.utils import InitProcessGroupKwargs, recursively_apply, send_to_device
 
 from ftkit.accelerate import options
 from ftkit.accelerate.processes import Processes
 from ftkit.accelerate.saving import Checkpoints
+from ftkit.frameworks.accelerated import LoaderState, is_prepared
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
 from ftkit.manager import Manager, engine_of
 from ftkit.runtime.exit_code import install_exit_code
@@ -110,7 +110,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
 
         The replicas vote on whether each step has succeeded. The wrapper updates the weights only if it has.
         """
-        if not getattr(optimizer, "_is_accelerate_prepared", False):
+        if not is_prepared(optimizer):
             optimizer, device_placement = self._prepared.optimizer(optimizer), False
         return super().prepare_optimizer(optimizer, device_placement)
 
@@ -119,7 +119,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
 
         If the script calls `scheduler.step()` after a training step that failed, ftkit undoes that call.
         """
-        if not getattr(scheduler, "_is_accelerate_prepared", False):
+        if not is_prepared(scheduler):
             self._prepared.schedule(scheduler)
         return super().prepare_scheduler(scheduler)
 
@@ -306,13 +306,12 @@ def _holds_only_tensors(data: Any) -> bool:
     return True
 
 
-class _Loader(PreparedLoader, DataLoaderStateMixin):  # type: ignore[misc]  # as above
+class _Loader(PreparedLoader, LoaderState):
     """The data loader that `prepare` returns.
 
     It tells Accelerate which batch is the last of an epoch. Gradient accumulation needs to know that.
     """
 
-    _is_accelerate_prepared = True
     remainder: int
     trains = False
     """Whether the current iteration over this loader is for training rather than evaluation."""

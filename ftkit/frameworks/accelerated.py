@@ -1,4 +1,8 @@
-"""Divide a data loader's batches among the ranks in the same way as Accelerate does under DDP."""
+"""Divide a data loader's batches among the ranks in the same way as Accelerate does under DDP.
+
+Only this module uses undocumented parts of Accelerate (invariant H7).
+`tests/frameworks/test_private_interfaces.py` shows which of them a new release has changed.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ import torch
 from accelerate import DataLoaderConfiguration
 from accelerate.data_loader import (
     BatchSamplerShard,
+    DataLoaderStateMixin,
     IterableDatasetShard,
     SeedableRandomSampler,
     get_sampler,
@@ -24,6 +29,18 @@ from ftkit.errors import ConfigError
 from ftkit.frameworks import sharding
 from ftkit.frameworks.proxy import inner_loader, length_of
 from ftkit.frameworks.streamed import Split, iterate, iterate_whole
+from ftkit.frameworks.torch_inside import KEPT_ITERATOR
+
+
+class LoaderState(DataLoaderStateMixin):  # type: ignore[misc]  # accelerate has no types that mypy could follow
+    """The base class that makes Accelerate treat a data loader as one that it has prepared."""
+
+    _is_accelerate_prepared = True
+
+
+def is_prepared(part: object) -> bool:
+    """Return whether an optimizer or a scheduler is the result of Accelerate's `prepare`."""
+    return bool(getattr(part, "_is_accelerate_prepared", False))
 
 
 def prepare(loader: Any, config: Any, world_size: int) -> tuple[Any, Split | None]:
@@ -185,7 +202,7 @@ class _Shards(_Stream):
 def _like(loader: Any, **attributes: Any) -> Any:
     """Return a shallow copy of a loader that has the given attributes and starts its own workers."""
     other = copy.copy(loader)
-    vars(other).update(attributes, _iterator=None)
+    vars(other).update(attributes | {KEPT_ITERATOR: None})
     return other
 
 

@@ -24,6 +24,7 @@ from ftkit.errors import ConfigError
 from ftkit.frameworks import sharding
 from ftkit.frameworks.proxy import inner_loader, patched
 from ftkit.frameworks.randomness import GLOBAL, Randomness, States, changed, decode, encode
+from ftkit.frameworks.torch_inside import KEPT_ITERATOR
 
 _MISSING = object()
 
@@ -209,11 +210,10 @@ class IndexedSource:
         self._requests.sampler_of_user = getattr(loader, name)
         return patched(
             loader,
-            **{name: self._requests},
+            **{name: self._requests, KEPT_ITERATOR: self._persistent},
             generator=self._worker_seeds,
             worker_init_fn=WorkerInit(loader.worker_init_fn),
             in_order=True,  # otherwise it would be unknown which samples a batch holds
-            _iterator=self._persistent,
         )
 
     def load(self, epoch: IndexedEpoch, position: int, stride: int) -> Any:
@@ -236,7 +236,7 @@ class IndexedSource:
                     self._running = iter(self._loader)
                 for _ in range(num_stale + 1):
                     batch = next(self._running, _MISSING)
-                    self._persistent = self._loader._iterator
+                    self._persistent = getattr(self._loader, KEPT_ITERATOR)
                     if batch is _MISSING or not requests.in_flight:
                         raise ConfigError(
                             f"{type(self._loader).__name__}.__iter__ does not yield one batch for each batch "

@@ -26,6 +26,7 @@ from ftkit.frameworks.proxy import LoaderProxy, inner_loader
 from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.sharding import unsharded
 from ftkit.frameworks.streamed import iterate_whole
+from ftkit.frameworks.torch_inside import device_of
 from ftkit.manager import Manager, engine_of
 from ftkit.runtime.state.optimizer_state import ScheduleBefore
 
@@ -214,7 +215,7 @@ class Prepared:
 
     def scaler(self, scaler: torch.amp.GradScaler) -> GradScaler:
         """Return a copy of a gradient scaler whose scale changes only with committed steps."""
-        found = GradScaler(self.manager, scaler._device)
+        found = GradScaler(self.manager, device_of(scaler))
         found.load_state_dict(scaler.state_dict())
         self.parts.append(found)
         return found

@@ -64,9 +64,10 @@ def first_of(packages: Iterable[str]) -> Any:
 
 @lru_cache(maxsize=4)
 def _strategy_of(package: Any, shard: bool) -> Any:
-    from ftkit.lightning.sharded import ShardedStrategy  # this imports torch
+    from ftkit.lightning.lightning_inside import early_end  # this imports torch
+    from ftkit.lightning.sharded import ShardedStrategy
     from ftkit.lightning.strategy import ReplicaStrategy
 
     ours = ShardedStrategy if shard else ReplicaStrategy
-    stop = package.utilities.exceptions._TunerExitException
+    stop = early_end(package)
     return type("FtkitStrategy", (ours, package.strategies.SingleDeviceStrategy), {"_stop": stop})

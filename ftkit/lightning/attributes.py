@@ -13,9 +13,10 @@ from typing import Any
 import torch
 from torch.utils.data import Dataset
 
+from ftkit.lightning.lightning_inside import OWN_ATTRIBUTES, combined_loader
+
 _SCALARS = (bool, int, float, str, type(None))
 _LONGEST_TUPLE = 16
-_LIGHTNING_OWN = {"_current_fx_name", "_metric_attributes", "_param_requires_grad_state", "_trainer"}
 _LAYER = "layer "
 _MISSING = object()
 
@@ -63,7 +64,7 @@ class ChangedAttributes:
         for name, holder in [*owners.items()]:
             held = getattr(holder, "__dict__", {})
             owners |= {f"{name}.{key}": value for key, value in held.items() if isinstance(value, Dataset)}
-        combined = trainer.fit_loop._combined_loader
+        combined = combined_loader(trainer)
         for number, source in enumerate(() if combined is None else combined.flattened):
             for depth in range(1, 4):  # a Subset holds another dataset
                 owners[f"loader{number}" + ".dataset" * depth] = source = getattr(source, "dataset", None)
@@ -97,7 +98,7 @@ def _summary(owner: Any) -> dict[str, Any]:
 
     Scalars and short tuples of scalars are kept. Any other value is replaced by `[id(value)]`.
     """
-    attributes = ((key, value) for key, value in vars(owner).items() if key not in _LIGHTNING_OWN)
+    attributes = ((key, value) for key, value in vars(owner).items() if key not in OWN_ATTRIBUTES)
     return {key: value if _is_plain(value) else [id(value)] for key, value in attributes}
 
 

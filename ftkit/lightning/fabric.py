@@ -29,7 +29,7 @@ from ftkit.frameworks.numbers import gather, reduce, tell
 from ftkit.frameworks.prepared import Prepared, place_of, place_to_save, planned_place
 from ftkit.lightning import first_of
 from ftkit.lightning.checkpoints import UnreadableCheckpoint, is_confirmed, make_atomic
-from ftkit.lightning.loose_metrics import connect_metrics
+from ftkit.lightning.loose_metrics import connect_metrics, disconnect_metrics
 from ftkit.lightning.objects import broadcast
 from ftkit.lightning.options import Options, check_processes, refuse_group
 from ftkit.lightning.place import tell_rank
@@ -374,8 +374,9 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         self._unreadable.settle(recovered=step > 0)
 
     def teardown(self) -> None:
-        """Leave the job."""
+        """Leave the job, and undo the changes to torchmetrics."""
         self.manager.shutdown()
+        disconnect_metrics()
         super().teardown()
 
 

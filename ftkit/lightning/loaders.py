@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import importlib
 import logging
 import math
 from collections.abc import Callable, Sequence
@@ -14,15 +13,11 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from ftkit.errors import ConfigError
 from ftkit.frameworks.batches import Batches, deal
+from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.progress import set_num_batches
 from ftkit.manager import Manager
 
 logger = logging.getLogger(__name__)
-
-
-def _connector_module(trainer: Any) -> Any:
-    """Return the module of the data connector, from the Lightning package that the Trainer belongs to."""
-    return importlib.import_module(type(trainer._data_connector).__module__)
 
 
 def _length(loader: Any) -> float:
@@ -100,24 +95,13 @@ class TrainingLoaders:
 
     def _distributed(self, loader: Any) -> Any:
         """Return the loader with the DistributedSampler that Lightning would give it under DDP."""
-        trainer, connector = self._trainer, _connector_module(self._trainer)
-        if (
+        splits = (
             self._splits
             and isinstance(loader, DataLoader)
             and not isinstance(loader.sampler, DistributedSampler)
             and not isinstance(loader.dataset, IterableDataset)
-        ):
-            stage = connector.RunningStage.TRAINING
-            sampler = connector._get_distributed_sampler(
-                loader,
-                shuffle=True,  # Lightning shuffles training data under DDP even if the loader does not
-                mode=stage,
-                overfit_batches=trainer.overfit_batches,
-                **trainer.strategy.distributed_sampler_kwargs,
-            )
-            loader = connector._update_dataloader(loader, sampler, mode=stage)
-        connector._auto_add_worker_init_fn(loader, trainer.global_rank)
-        return loader
+        )
+        return inside.as_under_ddp(self._trainer, loader, splits=splits)
 
     def reload(self, epoch: float) -> None:
         """Reload the training loaders as Lightning would at the start of `epoch`.
@@ -125,32 +109,18 @@ class TrainingLoaders:
         `epoch` is the epoch in which the peers last reloaded their loaders. Nothing happens if this replica
         has already reloaded for that epoch.
         """
-        trainer, connector = self._trainer, _connector_module(self._trainer)
-        loop = trainer.fit_loop
-        if not trainer.reload_dataloaders_every_n_epochs or loop._last_train_dl_reload_epoch == epoch:
-            return
-        counts = loop.epoch_progress.current
-        current, counts.completed = counts.completed, epoch  # this is `trainer.current_epoch`
-        try:
-            found = connector._request_dataloader(loop._data_source)
-        finally:
-            counts.completed = current
-        combined = found if isinstance(found, connector.CombinedLoader) else connector.CombinedLoader(found)
-        if trainer.overfit_batches:
-            connector._resolve_overfit_batches(combined, mode=connector.RunningStage.TRAINING)
-        for number, loader in enumerate(combined.flattened):
-            self._replace(number, loader)
-        loop._last_train_dl_reload_epoch = epoch
+        if self._trainer.reload_dataloaders_every_n_epochs and inside.loaders_epoch(self._trainer) != epoch:
+            for number, loader in enumerate(inside.request_loaders(self._trainer, epoch)):
+                self._replace(number, loader)
 
     def _begin_iteration(self) -> None:
         """Reject unsupported `CombinedLoader` modes, and disable Lightning's prefetching.
 
         Fetching a batch begins a training step, so a batch must not be fetched early.
         """
-        loop = self._trainer.fit_loop
-        if loop._data_fetcher is not None:
-            loop._data_fetcher.prefetch_batches = 0
-        mode = loop._combined_loader._mode
+        if (fetcher := inside.fetcher_of(self._trainer)) is not None:
+            fetcher.prefetch_batches = 0
+        mode = inside.combined_mode(self._trainer)
         if mode == "max_size" and len(set(self._planned)) > 1:
             raise ConfigError(
                 'FtkitStrategy does not support CombinedLoader(mode="max_size") for loaders of different '
@@ -172,21 +142,12 @@ class TrainingLoaders:
         The length changes when replicas fail or join, because the remaining batches are split among them.
         """
         self._remaining[number] = remaining
-        if self._trainer.fit_loop._combined_loader._mode == "min_size":
+        if inside.combined_mode(self._trainer) == "min_size":
             if number == len(self._batches) - 1:
                 known = [left for left in self._remaining.values() if left is not None]
                 set_num_batches(self._trainer, min(known, default=None), min(self._planned))
         elif number == self._planned.index(max(self._planned)):
             set_num_batches(self._trainer, remaining, max(self._planned))
-
-    def draw(self) -> Any:
-        """Draw the next batch and move it to the device, as Lightning's epoch loop does."""
-        trainer = self._trainer
-        batch, _, _ = next(trainer.fit_loop._combined_loader)
-        trainer.fit_loop._data_fetcher.fetched += 1
-        batch = trainer.precision_plugin.convert_input(batch)
-        batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
-        return trainer.strategy.batch_to_device(batch, dataloader_idx=0)
 
     @property
     def batches(self) -> Sequence[Batches]:
@@ -202,7 +163,7 @@ class TrainingLoaders:
 
         The script may use the same `CombinedLoader` in another fit.
         """
-        combined = self._trainer.fit_loop._combined_loader
+        combined = inside.combined_loader(self._trainer)
         if combined is not None and len(combined.flattened) == len(self._sources):
             combined.flattened = list(self._sources)
 
@@ -226,4 +187,4 @@ def whole(trainer: Any, loader: Any) -> Any:
     sampler = copy.copy(sampler)
     sampler.num_replicas, sampler.rank = 1, 0
     sampler.num_samples = sampler.total_size = int(_length(sampler.dataset))
-    return _connector_module(trainer)._update_dataloader(loader, sampler, mode=trainer.state.stage)
+    return inside.with_sampler(trainer, loader, sampler)

@@ -2,23 +2,22 @@
 
 torchmetrics synchronizes over torch's default process group, which does not span the replicas. ftkit cannot
 patch each metric, because a script does not pass its metrics to Fabric. It therefore wraps `__setattr__` and
-`sync` of `torchmetrics.Metric`. The wrappers have an effect only while a job is running.
+`sync` of `torchmetrics.Metric`. The wrappers are removed when the job has ended.
 """
 
 from __future__ import annotations
 
-import importlib
 import importlib.util
 import weakref
-from functools import cache, wraps
-from typing import Any
+from collections.abc import Callable
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
 
 from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import Prepared
-from ftkit.lightning.metrics import MetricsBefore
+from ftkit.lightning.metrics import MetricsBefore, wrap_all_metrics
 from ftkit.manager import engine_of
 
 _IS_DIVIDED = "_ftkit_is_divided"
@@ -36,6 +35,8 @@ class _Job:
     """
 
     latest: weakref.ref[_Job] | None = None
+    unwrap: ClassVar[Callable[[], None] | None] = None
+    """Removes the wrappers from torchmetrics. It is None while there are none."""
 
     def __init__(self, prepared: Prepared) -> None:
         self._prepared = prepared
@@ -45,19 +46,24 @@ class _Job:
         Each snapshot holds the totals from before the step. They are restored if the step fails.
         """
 
+    @property
+    def has_ended(self) -> bool:
+        return engine_of(self._prepared.manager).closed
+
     @classmethod
     def running(cls) -> _Job | None:
         job = cls.latest() if cls.latest else None
-        if job is None or not job._prepared.manager.quorum_id or engine_of(job._prepared.manager).closed:
+        if job is None or job.has_ended:
+            disconnect_metrics()  # the script has shut its manager down without `teardown`
             return None
-        return job
+        return job if job._prepared.manager.quorum_id else None
 
-    def count(self, metric: Any, num_updates: int) -> None:
+    def count(self, metric: Any, is_added: bool) -> None:
         """Record that a metric is about to be updated, and snapshot its totals in case the step fails."""
         is_divided = self._prepared.is_dealing and self._prepared.has_model_in_training()
         if is_divided and id(metric) not in self._before:
             self._before[id(metric)] = MetricsBefore([metric], {})
-        if num_updates > metric._update_count:
+        if is_added:
             vars(metric)[_IS_DIVIDED] = is_divided
 
     def begin_step(self, repeats: bool) -> None:
@@ -84,31 +90,22 @@ def connect_metrics(prepared: Prepared) -> None:
     if prepared.manager.settings.group_world_size == 1 and importlib.util.find_spec("torchmetrics"):
         job = _Job(prepared)
         prepared.on_batch, _Job.latest = job.begin_step, weakref.ref(job)
-        _wrap_base_class()
+        _Job.unwrap = _Job.unwrap or wrap_all_metrics(_before_update, _gather_for)
 
 
-@cache
-def _wrap_base_class() -> None:
-    base = importlib.import_module("torchmetrics").Metric
-    set_attribute, sync = base.__setattr__, base.sync
+def disconnect_metrics() -> None:
+    """Give torchmetrics its own methods back, unless a job is still using the wrappers."""
+    job = _Job.latest() if _Job.latest else None
+    if _Job.unwrap is not None and (job is None or job.has_ended):
+        _Job.unwrap()
+        _Job.unwrap = None
 
-    @wraps(set_attribute)
-    def watch_updates(metric: Any, name: str, value: Any) -> None:
-        if name == "_update_count" and "_defaults" in vars(metric) and (job := _Job.running()):
-            job.count(metric, value)
-        set_attribute(metric, name, value)
 
-    @wraps(sync)
-    def sync_over_replicas(
-        metric: Any,
-        dist_sync_fn: Any = None,
-        process_group: Any = None,
-        should_sync: bool = True,
-        distributed_available: Any = None,
-    ) -> None:
-        job = _Job.running()
-        if job and vars(metric).get(_IS_DIVIDED) and dist_sync_fn is None and not dist.is_initialized():
-            dist_sync_fn, distributed_available = job.gather, lambda: True
-        sync(metric, dist_sync_fn, process_group, should_sync, distributed_available)
+def _before_update(metric: Any, is_added: bool) -> None:
+    if job := _Job.running():
+        job.count(metric, is_added)
 
-    base.__setattr__, base.sync = watch_updates, sync_over_replicas
+
+def _gather_for(metric: Any) -> Callable[..., list[torch.Tensor]] | None:
+    job = _Job.running()
+    return job.gather if job and vars(metric).get(_IS_DIVIDED) and not dist.is_initialized() else None

@@ -1,9 +1,15 @@
-"""Make torchmetrics combine the samples of all replicas."""
+"""Make torchmetrics combine the samples of all replicas.
+
+Only this module uses private parts of torchmetrics (invariant H7).
+`tests/frameworks/test_private_interfaces.py` shows which of them a new release has changed.
+"""
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import wraps
 from typing import Any
 
 import torch
@@ -68,6 +74,44 @@ class MetricsBefore:
         for metric, totals, count in self._metrics:
             _set_totals(metric, totals)
             metric._update_count, metric._computed = count, None
+
+
+def wrap_all_metrics(
+    before_update: Callable[[Any, bool], None], gather_for: Callable[[Any], Callable[..., Any] | None]
+) -> Callable[[], None]:
+    """Wrap two methods of `torchmetrics.Metric`, and return a function that removes the wrappers.
+
+    Args:
+        before_update: receives a metric whose totals are about to change, and whether samples are added.
+        gather_for: returns the function that gathers a metric's totals, or None for torchmetrics' default.
+    """
+    base = importlib.import_module("torchmetrics").Metric
+    set_attribute, sync = base.__setattr__, base.sync
+
+    @wraps(set_attribute)
+    def watch_updates(metric: Any, name: str, value: Any) -> None:
+        if name == "_update_count" and "_defaults" in vars(metric):
+            before_update(metric, value > vars(metric).get(name, value))
+        set_attribute(metric, name, value)
+
+    @wraps(sync)
+    def sync_over_replicas(
+        metric: Any,
+        dist_sync_fn: Any = None,
+        process_group: Any = None,
+        should_sync: bool = True,
+        distributed_available: Any = None,
+    ) -> None:
+        if dist_sync_fn is None and (gather := gather_for(metric)):
+            dist_sync_fn, distributed_available = gather, lambda: True
+        sync(metric, dist_sync_fn, process_group, should_sync, distributed_available)
+
+    def unwrap() -> None:
+        if (base.__setattr__, base.sync) == (watch_updates, sync_over_replicas):  # not wrapped again since
+            base.__setattr__, base.sync = set_attribute, sync
+
+    base.__setattr__, base.sync = watch_updates, sync_over_replicas
+    return unwrap
 
 
 def metrics_of(model: torch.nn.Module) -> list[Any]:

@@ -12,6 +12,7 @@ import torch
 
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError
+from ftkit.lightning import lightning_inside as inside
 from ftkit.manager import Manager, engine_of
 
 logger = logging.getLogger(__name__)
@@ -103,7 +104,7 @@ def check_trainer(trainer: Any) -> None:
             "LearningRateFinder and BatchSizeFinder cannot run across replicas: run them in a Trainer "
             "without FtkitStrategy"
         )
-    if getattr(trainer, "_val_check_time_interval", None) is not None:
+    if inside.validates_by_time(trainer):
         raise ConfigError(
             "FtkitStrategy does not support a time-based val_check_interval, because each replica has its "
             "own clock: set it to a number of batches"
@@ -113,13 +114,13 @@ def check_trainer(trainer: Any) -> None:
             "FtkitStrategy does not support training_step(dataloader_iter), because it must draw the "
             "batches again when a step is repeated: use training_step(batch) instead"
         )
-    environment = trainer._accelerator_connector._cluster_environment_flag
+    environment = inside.environment_plugin(trainer)
     if environment is not None and not type(environment).__module__.startswith("lightning"):
         raise ConfigError(
             f"FtkitStrategy does not support the ClusterEnvironment plugin {type(environment).__name__}: "
             f"{_REFUSED['cluster_environment']}"
         )
-    if trainer.accumulate_grad_batches > 1 and any(map(_checks_time_per_batch, trainer.callbacks)):
+    if trainer.accumulate_grad_batches > 1 and any(map(inside.checks_time_per_batch, trainer.callbacks)):
         raise ConfigError(TIMER_REFUSAL)
 
 
@@ -128,12 +129,6 @@ TIMER_REFUSAL = (
     "because the replicas cannot synchronize a time check between the batches of one step. Use "
     'Timer(interval="epoch") instead of max_time, and every_n_train_steps instead of train_time_interval'
 )
-
-
-def _checks_time_per_batch(callback: Any) -> bool:
-    if getattr(callback, "_train_time_interval", None) is not None:
-        return True
-    return getattr(callback, "_interval", None) == "step" and getattr(callback, "_duration", None) is not None
 
 
 def refuse_group(group: Any) -> None:

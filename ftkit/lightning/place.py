@@ -6,7 +6,7 @@ import fcntl
 import os
 import tempfile
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,18 +16,6 @@ def tell_rank(rank: int) -> None:
     from lightning_utilities.core.rank_zero import rank_zero_only  # all Lightning packages use this
 
     vars(rank_zero_only)["rank"] = rank
-
-
-def begin_versions(loggers: Iterable[Any]) -> None:
-    """Clear the version number of each unused logger, so that it picks a new one at its first write.
-
-    Each logger chose a version (such as `version_3`) when its replica started. Another replica may have
-    written logs under that version since then. Lightning's CSVLogger would then delete that replica's files.
-    """
-    for logger in loggers:
-        known = vars(logger)
-        if known.get("_experiment") is None and isinstance(known.get("_version"), int):
-            known["_version"] = None
 
 
 def one_at_a_time(trainer: Any, job: str, prepare_data: Callable[[], None]) -> None:

@@ -12,6 +12,8 @@ from typing import Any
 
 import torch
 
+from ftkit.lightning.lightning_inside import fetcher_of
+
 
 def save_progress(trainer: Any) -> dict[str, Any]:
     """Return the state of the fit loop."""
@@ -82,7 +84,7 @@ def count_batches(trainer: Any, *, begun: int = 0, ended: int = 0) -> None:
         counts.started += begun
         counts.processed += ended
         counts.completed += ended
-    progress.is_last_batch = begun >= 0 and trainer.fit_loop._data_fetcher.done
+    progress.is_last_batch = begun >= 0 and fetcher_of(trainer).done
 
 
 def count_updates(trainer: Any, *, begun: int = 0, ended: int = 0) -> None:
@@ -104,7 +106,7 @@ def set_num_batches(trainer: Any, remaining: int | None, planned: float) -> None
     epoch's length with the expected number of replicas, or infinity if the data is a stream.
     """
     loop, limit = trainer.fit_loop, trainer.limit_train_batches
-    fetcher = loop._data_fetcher
+    fetcher = fetcher_of(trainer)
     number = loop.epoch_loop.batch_progress.current.ready + 1
     total = math.inf if remaining is None else number + remaining
     if isinstance(limit, int):

@@ -14,6 +14,7 @@ from torch import nn
 from ftkit.algorithms.hsdp import shard
 from ftkit.errors import ConfigError
 from ftkit.frameworks.numbers import average_statistics
+from ftkit.lightning.lightning_inside import unwrap_optimizer
 from ftkit.lightning.ranks import (
     RanksOfGroup,
     is_sharded,
@@ -91,7 +92,7 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
 
     def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
         """Gather an optimizer's full state."""
-        return whole_optimizer(getattr(optimizer, "_optimizer", optimizer))  # unwrap a LightningOptimizer
+        return whole_optimizer(unwrap_optimizer(optimizer))
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         """Load this process's shard of the model."""

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch.distributed.tensor import DTensor
-from torch.utils._pytree import tree_leaves
 
 from ftkit.errors import JobMismatch
+from ftkit.frameworks.torch_inside import host_copy, remember_members
+from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import progress
 from ftkit.lightning.attributes import ChangedAttributes
 from ftkit.runtime.state.registry import can_be_sent
@@ -25,13 +25,6 @@ _KNOWN = ("callbacks", "loops", "lr_schedulers", "optimizer_states")
 A joining replica receives the values of these keys separately, so `_save_hooks` leaves them out.
 """
 
-_UNSAVED = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
-"""Attributes of `ModelCheckpoint` that its `state_dict` leaves out.
-
-ftkit sends these attributes to a replica that joins. Without them, that replica would write an extra
-checkpoint.
-"""
-
 
 def save_place(trainer: Any) -> dict[str, Any]:
     """Return how far the Trainer has got.
@@ -39,14 +32,13 @@ def save_place(trainer: Any) -> dict[str, Any]:
     The result holds the loop counters, the state of the callbacks and the logged metrics.
     """
     states = {c.state_key: progress.pack_scores(c.state_dict()) for c in trainer.callbacks}
-    last = {c.state_key: {k: v for k, v in vars(c).items() if k in _UNSAVED} for c in trainer.callbacks}
+    last = {c.state_key: {k: v for k, v in vars(c).items() if k in inside.UNSAVED} for c in trainer.callbacks}
     return {
         "loops": progress.save_progress(trainer),
         # These are copied because a state is received in place, and they may be Lightning's own constants.
         "callbacks": copy.deepcopy(_sendable(states, "the state_dict() of the callback")),
         "last_saved": {key: known for key, known in last.items() if known},
-        # The public property would compute the metrics that are due only at the end of an epoch.
-        "metrics": copy.deepcopy(progress.pack_scores(trainer._logger_connector._callback_metrics)),
+        "metrics": copy.deepcopy(progress.pack_scores(inside.callback_metrics(trainer))),
     }
 
 
@@ -61,7 +53,7 @@ def load_place(trainer: Any, state: Mapping[str, Any]) -> None:
         if saved and "n_averaged" in saved and isinstance(vars(callback).get("n_averaged"), torch.Tensor):
             callback.n_averaged.fill_(saved["n_averaged"])  # a running SWA callback does not load this
         vars(callback).update(state["last_saved"].get(callback.state_key, {}))
-    trainer._logger_connector._callback_metrics.update(progress.unpack_scores(state["metrics"]))
+    inside.callback_metrics(trainer).update(progress.unpack_scores(state["metrics"]))
     progress.load_progress(trainer, state["loops"])
 
 
@@ -96,7 +88,7 @@ class SharedState:
         if self._received is not None:  # Lightning may have changed the live state since it arrived
             return dict(self._received)
         strategy, trainer = self._strategy, self._trainer
-        module, loop = strategy.lightning_module, trainer.fit_loop
+        module = strategy.lightning_module
         place = save_place(trainer)
         if self._in_loop:
             progress.end_epoch(place["loops"])
@@ -110,13 +102,13 @@ class SharedState:
             "hooks": {} if strategy.shards else _save_hooks(trainer),
             "attributes": self.attributes.save(),
             "unpruned": [
-                None if _is_alias(*pair) else pair[0].detach() for pair in _lottery_tickets(trainer)
+                None if _is_alias(*pair) else pair[0].detach() for pair in inside.lottery_tickets(trainer)
             ],
             # SWA's extra epoch for BatchNorm has no backward pass, and updates with the last gradients.
-            "gradients": [p.grad for p in module.parameters()] if loop._skip_backward else None,
+            "gradients": [p.grad for p in module.parameters()] if inside.skips_backward(trainer) else None,
             "accumulate_grad_batches": trainer.accumulate_grad_batches,
             "should_stop": bool(trainer.should_stop),
-            "loaders_epoch": loop._last_train_dl_reload_epoch,
+            "loaders_epoch": inside.loaders_epoch(trainer),
             "in_epoch": self._in_loop,
         }
 
@@ -128,7 +120,7 @@ class SharedState:
         """
         self._strategy.round.note_heal()
         self.was_healed, self.is_behind = True, self._in_loop and state["in_epoch"]
-        self._received = _host_copy(state) if state["in_epoch"] else None
+        self._received = host_copy(state) if state["in_epoch"] else None
         self._load_tensors(state, final=not state["in_epoch"])
         if not self.is_behind:
             self._load_trainer(state, final=not state["in_epoch"])
@@ -143,7 +135,7 @@ class SharedState:
         if self._received is not None and not loop.done:
             self._repeat_epoch_start()
             self._load_again()
-            loop._restart_stage = "restarted_mid_epoch"  # Lightning then skips the epoch's start hooks
+            inside.skip_epoch_start_hooks(self._trainer)
 
     def leave_loop(self) -> None:
         """Record that Lightning's epoch loop has ended.
@@ -170,16 +162,10 @@ class SharedState:
         self._received, self.is_behind = None, False
 
     def _repeat_epoch_start(self) -> None:
-        trainer = self._trainer
-        module = trainer.lightning_module
         self._strategy.loaders.reload(self._received["loaders_epoch"])
         self.attributes.observe()
-        running, module._current_fx_name = module._current_fx_name, "on_train_epoch_start"
-        with _fixed_structure(trainer):
-            for callback in trainer.callbacks:
-                callback.on_train_epoch_start(trainer, module)
-            module.on_train_epoch_start()
-        module._current_fx_name = running
+        with _fixed_structure(self._trainer):
+            inside.run_epoch_start_hooks(self._trainer)
 
     def _load_again(self) -> None:
         self._load_tensors(self._received, final=True)
@@ -206,7 +192,8 @@ class SharedState:
                 "make the hook check `current_epoch >= n` instead of `current_epoch == n`"
             )
         strategy.precision_plugin.load_state_dict(state["precision"])
-        for (initial, live), saved in zip(_lottery_tickets(self._trainer), state["unpruned"], strict=True):
+        tickets = inside.lottery_tickets(self._trainer)
+        for (initial, live), saved in zip(tickets, state["unpruned"], strict=True):
             initial.data = live.data if saved is None else saved.detach().to(initial.device, copy=True)
 
     def _load_trainer(self, state: Any, *, final: bool) -> None:
@@ -238,8 +225,7 @@ def _fixed_structure(trainer: Any) -> Iterator[None]:
     optimizer holds the new parameters.
     """
     optimizers = list(trainer.optimizers)
-    tables = [(m._modules, m._parameters, m._buffers) for m in trainer.lightning_module.modules()]
-    before = [(table, dict(table)) for triple in tables for table in triple]
+    restore = remember_members(trainer.lightning_module)
     for optimizer in optimizers:
         optimizer.add_param_group = lambda param_group: None
     try:
@@ -248,37 +234,7 @@ def _fixed_structure(trainer: Any) -> Iterator[None]:
         for optimizer in optimizers:
             del optimizer.add_param_group
     if optimizers == trainer.optimizers:
-        for table, entries in before:
-            table.clear()
-            table.update(entries)
-
-
-def _host_copy(state: Any) -> Any:
-    """Return a deep copy of a state, with the tensors moved to the CPU.
-
-    Sharded tensors (`DTensor`) are copied on their own device.
-    """
-    copies: dict[int, Any] = {}
-    for tensor in tree_leaves(state):
-        if isinstance(tensor, DTensor):
-            copies[id(tensor)] = tensor.detach().clone()
-        elif isinstance(tensor, torch.Tensor):
-            copies[id(tensor)] = tensor.detach().to("cpu", copy=True)
-    return copy.deepcopy(state, copies)
-
-
-def _lottery_tickets(trainer: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Yield a pair for each weight that Lightning's `ModelPruning` callback can reset.
-
-    The callback saves the initial weights, so that it can restore them after pruning. Each pair holds the
-    saved weight and the model's current parameter.
-    """
-    for callback in trainer.callbacks:
-        for layer in (getattr(callback, "_original_layers", None) or {}).values():
-            for index, name in layer["names"]:
-                module, _ = callback._parameters_to_prune[index]
-                live = getattr(module, f"{name}_orig", getattr(module, name))
-                yield getattr(layer["data"], name), live
+        restore()
 
 
 def _is_alias(initial: torch.Tensor, live: torch.Tensor) -> bool:
@@ -315,7 +271,7 @@ def _save_hooks(trainer: Any) -> dict[str, Any]:
 
     Hyperparameters that cannot be serialized are left out silently, because all replicas have the same ones.
     """
-    checkpoint = _checkpoint(trainer)
+    checkpoint = inside.dump_checkpoint(trainer)
     found = {name: progress.pack_scores(part) for name, part in checkpoint.items() if name not in _KNOWN}
     found = {
         name: part for name, part in found.items() if "hyper_parameters" not in name or can_be_sent(part)
@@ -325,27 +281,12 @@ def _save_hooks(trainer: Any) -> dict[str, Any]:
     )
 
 
-def _checkpoint(trainer: Any) -> dict[str, Any]:
-    """Return Lightning's checkpoint dict, or `{}` if a checkpoint hook raises.
-
-    A hook may raise when it is called before the first step.
-    """
-    try:
-        found: dict[str, Any] = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
-    except Exception as error:  # a user's hook may raise anything
-        level = logging.WARNING if trainer.global_step else logging.DEBUG
-        text = "a checkpoint hook failed, so a joining replica will not receive what the hooks save"
-        logger.log(level, text, exc_info=error)
-        return {}
-    return found
-
-
 def _load_hooks(trainer: Any, state: Mapping[str, Any]) -> None:
     """Call the `on_load_checkpoint` hooks with the entries that a peer's checkpoint hooks have saved."""
     if not state["hooks"]:
         return
     module, data = trainer.lightning_module, trainer.datamodule
-    checkpoint = _checkpoint(trainer) | progress.unpack_scores(state["hooks"])
+    checkpoint = inside.dump_checkpoint(trainer) | progress.unpack_scores(state["hooks"])
     checkpoint["callbacks"] = progress.unpack_scores(state["callbacks"])
     checkpoint["loops"] = {"fit_loop": state["loops"]}
     if type(data).__qualname__ in checkpoint:

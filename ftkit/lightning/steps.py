@@ -19,6 +19,7 @@ from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError
 from ftkit.frameworks.rounds import Round
+from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import MetricsBefore, metrics_of
 from ftkit.lightning.progress import count_batches, count_updates
@@ -108,9 +109,7 @@ class Steps(Base):  # type: ignore[misc]  # see above
             module = self.lightning_module
             if self._torchmetrics is None or batch_idx == 0:
                 self._torchmetrics = metrics_of(module)
-            self._metrics_before = MetricsBefore(
-                self._torchmetrics, module.trainer.fit_loop.epoch_loop._results
-            )
+            self._metrics_before = MetricsBefore(self._torchmetrics, inside.logged_totals(module.trainer))
         self._num_batches += 1
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
@@ -216,19 +215,17 @@ class Steps(Base):  # type: ignore[misc]  # see above
         if self._metrics_before is not None:
             self._metrics_before.restore()
         self.manager.start_step()
-        if not trainer.fit_loop._skip_backward:
+        if not inside.skips_backward(trainer):
             for optimizer in self.optimizers:
                 optimizer.zero_grad()
 
     def _draw(self) -> OrderedDict[str, Any]:
         """Draw and count the next batch, and return the arguments of `training_step` for it."""
         trainer = self.lightning_module.trainer
-        loop = trainer.fit_loop.epoch_loop
-        batch = self.loaders.draw()
+        batch = inside.draw_batch(trainer)
         self._num_batches += 1
         count_batches(trainer, begun=1)
-        arguments: OrderedDict[str, Any] = loop._build_kwargs(OrderedDict(), batch, loop.batch_idx)
-        return arguments
+        return inside.step_arguments(trainer, batch)
 
     def _repeat_accumulation(self, optimizer: Any, closure: Callable[[], Any]) -> None:
         """Repeat the gradient accumulation of a failed step.
@@ -236,16 +233,14 @@ class Steps(Base):  # type: ignore[misc]  # see above
         All batches except the last are run here. Lightning's `closure` runs the last batch afterwards.
         """
         trainer = self.lightning_module.trainer
-        loop = trainer.fit_loop.epoch_loop
         self._begin_again()
         self._accumulates = True
         arguments = self._draw()
-        while loop._should_accumulate():
-            loop.automatic_optimization._make_closure(arguments, optimizer, loop.batch_idx)()
+        while inside.accumulate(trainer, arguments, optimizer):
             count_batches(trainer, ended=1)
             arguments = self._draw()
-        if self._num_batches > 1 and hasattr(closure, "_zero_grad_fn"):
-            closure._zero_grad_fn = None  # the failed step had one batch, at the end of a shorter epoch
+        if self._num_batches > 1:
+            inside.keep_gradients(closure)  # the failed step had one batch, at the end of a shorter epoch
         count_updates(trainer, begun=1)
         self._substitute = tuple(arguments.values())
 
@@ -265,9 +260,7 @@ class Steps(Base):  # type: ignore[misc]  # see above
                 output = self._forward(*args)
             except _NotCommitted:
                 trainer.profiler.stop("optimizer_step")
-                for parameter, was_trained in module._param_requires_grad_state.items():
-                    parameter.requires_grad = was_trained  # undo `toggle_optimizer`
-                module._param_requires_grad_state = {}
+                inside.untoggle(module)
                 self._undo_updates()
                 owed += self._num_batches
                 self._begin_again()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
@@ -17,13 +17,14 @@ from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import place_of, place_to_save, planned_place, refuse_ranks
 from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.trainings import settings_of_training
+from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import past
 from ftkit.lightning.checkpoints import UnreadableCheckpoint, is_confirmed, make_atomic
 from ftkit.lightning.collectives import Collectives
 from ftkit.lightning.loaders import TrainingLoaders, whole
 from ftkit.lightning.metrics import SharedMetrics
 from ftkit.lightning.options import Options, check_processes, check_trainer
-from ftkit.lightning.place import begin_versions, one_at_a_time, tell_rank
+from ftkit.lightning.place import one_at_a_time, tell_rank
 from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
 from ftkit.manager import Manager, engine_of
@@ -58,7 +59,7 @@ class ReplicaStrategy(Steps, Collectives):
         self.num_nodes = 1
         self._layer_sync: Any = None
         self._device_index = 0
-        self._splits_data: bool | None = None
+        self._splits_data = False
         """The value of the Trainer's `use_distributed_sampler` argument."""
         self.manager: Manager | None = None
         self._num_fits = 0
@@ -68,6 +69,7 @@ class ReplicaStrategy(Steps, Collectives):
         self._metrics: SharedMetrics | None = None
         self._unreadable = UnreadableCheckpoint()
         self._on_sigterm: Any = None
+        self._until_teardown = ExitStack()
         self._reset_steps()
 
     @property
@@ -124,11 +126,9 @@ class ReplicaStrategy(Steps, Collectives):
 
     def setup_environment(self) -> None:
         """Check the Trainer's options and create the manager, which the data loaders need."""
-        trainer, connector = self._trainer, self._trainer._accelerator_connector
-        if self._splits_data is None:
-            self._splits_data = connector.use_distributed_sampler
+        trainer = self._trainer
         # Lightning would split the evaluation data too. `TrainingLoaders` splits only the training data.
-        connector.use_distributed_sampler = False
+        self._splits_data |= inside.turn_off_distributed_sampler(trainer)
         make_atomic(self.checkpoint_io)
         if trainer.state.fn == "fit":
             check_trainer(trainer)
@@ -146,7 +146,7 @@ class ReplicaStrategy(Steps, Collectives):
         self.manager = manager = Manager(
             load_state_dict=self._shared.load, state_dict=self._shared.save, **settings
         )
-        self.loaders = TrainingLoaders(manager, trainer, splits=bool(self._splits_data), on_step=self._follow)
+        self.loaders = TrainingLoaders(manager, trainer, splits=self._splits_data, on_step=self._follow)
         self.round = Round(manager, self._updated_parts)
         manager.__enter__()  # this allows skipping a fit that the peers have finished
         if not self.shards:
@@ -162,27 +162,30 @@ class ReplicaStrategy(Steps, Collectives):
             self._device_index = planned_place(manager)[0] % num_devices
         self._options.choose_backend(manager, self.root_device)
         self._update_rank()
-        # Lightning has no hooks around these methods, so they are wrapped until `teardown`.
-        checkpoints, data = trainer._checkpoint_connector, trainer._data_connector
-        checkpoints._restore_modules_and_callbacks = partial(
-            self._restore, checkpoints._restore_modules_and_callbacks
+        hooks = inside.intercepted(
+            trainer,
+            prepare_data=self._prepare_data,
+            on_unreadable=partial(self._unreadable.defer, manager),
+            on_restored=self._resume,
+            step_metrics=self._step_metrics,
         )
-        logs = trainer._logger_connector
-        logs.log_metrics = partial(self._log_metrics, logs.log_metrics)
-        if not self.shards:
-            data.prepare_data = partial(one_at_a_time, trainer, manager.settings.job, data.prepare_data)
+        self._until_teardown.enter_context(hooks)
+        self._until_teardown.callback(self.loaders.release)
 
-    def _log_metrics(self, log: Callable[..., None], metrics: Any, *args: Any, **kwargs: Any) -> None:
-        """Add the number of replicas and the goodput to the metrics that are logged for a training step."""
-        trainer, ours = self._trainer, dict[str, float]()
-        is_of_step = trainer.training and trainer._logger_connector._first_loop_iter is not None
-        if self.manager is not None and self.joined and is_of_step:
-            goodput = self.manager.goodput()
-            ours[REPLICAS] = self.manager.num_participants()
-            ours |= {} if goodput is None else {GOODPUT: goodput.ratio}
-        log({**metrics, **ours}, *args, **kwargs)
-        for name in ours:  # `trainer.logged_metrics` holds only what the script has logged
-            trainer._logger_connector._logged_metrics.pop(name, None)
+    def _prepare_data(self, prepare_data: Callable[[], None]) -> None:
+        assert self.manager is not None, "a fit is running"
+        if self.shards:
+            prepare_data()
+        else:
+            one_at_a_time(self._trainer, self.manager.settings.job, prepare_data)
+
+    def _step_metrics(self) -> dict[str, float]:
+        """Return the number of replicas and the goodput, which are logged with each training step."""
+        if self.manager is None or not self.joined:
+            return {}
+        goodput = self.manager.goodput()
+        known = {} if goodput is None else {GOODPUT: goodput.ratio}
+        return {REPLICAS: self.manager.num_participants(), **known}
 
     def _update_rank(self) -> None:
         assert self.manager is not None, "a fit is running"
@@ -192,7 +195,7 @@ class ReplicaStrategy(Steps, Collectives):
             self.global_rank = max(1, self.global_rank)  # it would write results of a past epoch
         tell_rank(self.global_rank)
         if self.is_global_zero and not wrote:
-            begin_versions(self._trainer.loggers)
+            inside.begin_versions(self._trainer.loggers)
 
     def setup(self, trainer: Any) -> None:
         """Set up the model, the optimizers, and gradient averaging across the replicas."""
@@ -263,7 +266,6 @@ class ReplicaStrategy(Steps, Collectives):
     def teardown(self) -> None:
         """Leave the job, and undo the changes to the model and the Trainer."""
         module = self.lightning_module
-        trainer = getattr(module, "_trainer", None)
         if self.manager is not None:  # first, because the final checkpoint must hold the model as it trained
             self.manager.shutdown()
         replica, self._replica = self._replica, None
@@ -274,12 +276,7 @@ class ReplicaStrategy(Steps, Collectives):
         if self._metrics is not None:
             self._metrics.end()
             self._metrics = None
-        if trainer is not None and vars(trainer._checkpoint_connector).pop(
-            "_restore_modules_and_callbacks", None
-        ):
-            vars(trainer._data_connector).pop("prepare_data", None)
-            vars(trainer._logger_connector).pop("log_metrics", None)
-            self.loaders.release()
+        self._until_teardown.close()
         self.joined = False
         if self.shards:  # Lightning would move the module to the CPU, which FSDP2 does not allow
             self._lightning_module = None
@@ -306,19 +303,9 @@ class ReplicaStrategy(Steps, Collectives):
                 self.global_rank = manager.settings.group_rank  # the writer may have died during the save
                 super().save_checkpoint(checkpoint, filepath, storage_options)
 
-    def _restore(self, restore: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
-        """Resume from the checkpoint at `path`.
-
-        If loading fails, the error is kept for later. Another replica may still send its training state.
-        """
+    def _resume(self, checkpoint: dict[str, Any]) -> None:
+        """Continue from the step and the data position of the checkpoint that Lightning has loaded."""
         assert self.manager is not None, "a fit is running"
-        connector = self._trainer._checkpoint_connector
-        try:
-            restore(path, *args, **kwargs)
-        except Exception as error:  # a damaged file raises errors of many types
-            self._unreadable.defer(self.manager, path, error)
-            connector._loaded_checkpoint, connector._ckpt_path = {}, None
-        checkpoint = connector._loaded_checkpoint
         if "ftkit" in checkpoint:
             self.manager.load_state_dict(checkpoint["ftkit"]["manager"])
             self.loaders.resumed = checkpoint["ftkit"]["data"]

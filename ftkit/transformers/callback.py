@@ -7,14 +7,13 @@ Some Trainer methods have no callback hook, so the callback wraps them on the Tr
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Callable
 from contextlib import nullcontext
 from datetime import timedelta
 from functools import wraps
 from typing import Any
 
-from transformers import Trainer, TrainerCallback
+from transformers import TrainerCallback
 from transformers.trainer_utils import TrainOutput
 
 from ftkit.accelerate.options import check_accelerator, with_timeout
@@ -23,12 +22,13 @@ from ftkit.frameworks.prepared import refuse_ranks
 from ftkit.frameworks.trainings import settings_of_training
 from ftkit.manager import Manager
 from ftkit.runtime.exit_code import install_exit_code
+from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.arguments import check_training_arguments
 from ftkit.transformers.run import WRAPPED, Run
 
 logger = logging.getLogger(__name__)
 
-_SECTIONS = {"evaluate": "evaluation", "predict": "evaluation", "_save_checkpoint": "saving"}
+_SECTIONS = {"evaluate": "evaluation", "predict": "evaluation", inside.SAVE_CHECKPOINT: "saving"}
 """The slow Trainer methods, each with the name of the `Manager.section` in which it runs.
 
 The section tells ftkit that the process is busy, so that the long pause is not mistaken for a hang.
@@ -57,7 +57,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
 
     def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Check the arguments, and wrap the Trainer's methods."""
-        trainer = _calling_trainer()
+        trainer = inside.calling_trainer()
         check_training_arguments(args)
         train, save_model = trainer.train, trainer.save_model
 
@@ -73,8 +73,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         trainer.train, trainer.save_model = train_on_replicas, save_on_writer
         trainer.is_world_process_zero = lambda: trainer.state.is_world_process_zero
         for name, wrapper in WRAPPED.items():
-            if hasattr(trainer, name):  # some private methods exist in newer versions only
-                setattr(trainer, name, self._wrap(getattr(trainer, name), wrapper, _SECTIONS.get(name)))
+            setattr(trainer, name, self._wrap(getattr(trainer, name), wrapper, _SECTIONS.get(name)))
 
     def _wrap(
         self, method: Callable[..., Any], wrapper: Callable[..., Any], section: str | None
@@ -146,13 +145,3 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Decide together with the other replicas which one saves the final model."""
         self._running().end_training()
-
-
-def _calling_trainer() -> Any:
-    """Find the Trainer that is being constructed, since it does not pass itself to its callbacks."""
-    frame = sys._getframe(1)
-    while frame is not None and not isinstance(frame.f_locals.get("self"), Trainer):
-        frame = frame.f_back  # type: ignore[assignment]
-    if frame is None:
-        raise ConfigError("FtkitCallback only works with transformers.Trainer and its subclasses")
-    return frame.f_locals["self"]

@@ -5,6 +5,9 @@ the completions. On every read, it trains on one slice of those completions.
 
 Under DDP, the ranks take consecutive batches of prompts, and each rank repeats its own batch. `PromptBatches`
 does the same for the replicas of the quorum.
+
+Only this module uses private parts of TRL (invariant H7). `tests/frameworks/test_private_interfaces.py` shows
+which of them a new release has changed.
 """
 
 from __future__ import annotations
@@ -23,6 +26,9 @@ from ftkit.accelerate.processes import Processes
 from ftkit.errors import ConfigError
 from ftkit.frameworks import numbers
 from ftkit.manager import Manager, engine_of
+
+LOCAL_TO_TRL = frozenset({"_buffered_inputs", "_current_train_step_time", "_entropy_window_stats", "_step"})
+"""The attributes of TRL's trainers that differ between replicas. A replica that joins keeps its own."""
 
 _NOTHING = b"null"
 """The bytes that a replica sends in place of generated completions that cannot be encoded."""

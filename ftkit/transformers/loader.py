@@ -21,6 +21,7 @@ from ftkit.frameworks.proxy import LoaderProxy, inner_loader
 from ftkit.frameworks.sharding import sharder_of
 from ftkit.manager import Manager
 from ftkit.transformers.generations import PromptBatches, generates
+from ftkit.transformers.trainer_inside import batch_size_of
 
 _STEPS_AT_END_OF_DATA = Version(transformers.__version__) >= Version("5.27.1")
 """Whether the installed Trainer still updates the weights when the loader runs out of batches early.
@@ -59,7 +60,7 @@ class EpochLoader(LoaderProxy):
     def total_batch_size(self) -> int:
         """The batch size of all replicas together, assuming the expected number of replicas."""
         replicas = 1 if self._trainer.accelerator.split_batches else self._manager.planned_replicas()
-        return int(self._trainer._train_batch_size * replicas)
+        return batch_size_of(self._trainer) * replicas
 
     def set_epoch(self, epoch: int) -> None:
         """Ignore the Trainer's epoch number.

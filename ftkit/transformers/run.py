@@ -21,6 +21,7 @@ from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.saving import LoadFailure
 from ftkit.manager import Manager, engine_of
 from ftkit.transformers import checkpoints
+from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.collectives import routed
 from ftkit.transformers.generation_size import divide_generation_batch
 from ftkit.transformers.limits import Limits
@@ -195,8 +196,7 @@ class Run:
             with nullcontext() if is_last else self._replica.no_sync():
                 loss = loss + training_step(trainer.model_wrapped, inputs, num_tokens)
             if not is_last:
-                if hasattr(trainer, "_track_num_input_tokens"):
-                    trainer._track_num_input_tokens(inputs)
+                getattr(trainer, inside.COUNT_TOKENS)(inputs)
                 trainer.control = handler.on_substep_end(args, trainer.state, trainer.control)
         self._repeated_inputs = samples[-1]
         return loss
@@ -333,9 +333,9 @@ WRAPPED: dict[str, Method] = {
     "evaluate": Run.as_single_process,
     "predict": Run.as_single_process,
     "log": Run.log,
-    "_track_num_input_tokens": Run.track_tokens,
-    "_load_rng_state": Run.load_rng_state,
-    "_save_checkpoint": Run.save_checkpoint,
+    inside.COUNT_TOKENS: Run.track_tokens,
+    inside.LOAD_RNG_STATE: Run.load_rng_state,
+    inside.SAVE_CHECKPOINT: Run.save_checkpoint,
 }
 """Maps the name of each wrapped Trainer method to the `Run` method that wraps it.
 

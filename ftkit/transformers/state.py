@@ -22,6 +22,8 @@ from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager
 from ftkit.runtime.state.registry import can_be_sent
+from ftkit.transformers import trainer_inside as inside
+from ftkit.transformers.generations import LOCAL_TO_TRL
 from ftkit.transformers.limits import Limits
 
 _LOCAL_FIELDS = (
@@ -36,24 +38,7 @@ _LOCAL_FIELDS = (
 A replica that joins keeps its own values for these fields.
 """
 
-_LOCAL_ATTRIBUTES = frozenset(
-    {
-        "_buffered_inputs",
-        "_current_train_step_time",
-        "_entropy_window_stats",
-        "_globalstep_last_logged",
-        "_initial_global_step",
-        "_step",
-        "_total_loss_scalar",
-        "_tr_loss",
-        "current_flos",
-        "current_gradient_accumulation_steps",
-    }
-)
-"""The attributes of the Trainer, and of TRL's trainers, that differ between replicas.
-
-A replica that joins keeps its own values for these attributes.
-"""
+_LOCAL_ATTRIBUTES = inside.LOCAL_ATTRIBUTES | LOCAL_TO_TRL
 
 _ADALORA_SCORES = ("ipt", "exp_avg_ipt", "exp_avg_unc")
 """The importance scores that AdaLoRA keeps outside the model's state dict."""
@@ -72,7 +57,7 @@ class TrainerParts:
         self._before_step = self._initial
         self._scores_before_step: dict[str, Any] = {}
         self._tokens_before_step = 0
-        self._loss_before_step: torch.Tensor | None = None
+        self._loss_before_step = torch.zeros(())
 
     # -- healing -----------------------------------------------------------------------------------------
 
@@ -128,11 +113,7 @@ class TrainerParts:
                     "create it in the constructor or in on_train_begin, so that its state can be loaded"
                 )
         self._load_scores(send_to_device(state["adalora"], self._device))
-        # The logged loss is the mean over the steps that this process has computed.
-        trainer._globalstep_last_logged = trainer._initial_global_step = trainer.state.global_step
-        trainer._total_loss_scalar = 0.0
-        if hasattr(trainer, "_tr_loss"):
-            trainer._tr_loss.zero_()
+        inside.restart_loss(trainer)  # this process has not computed the earlier steps
 
     # -- repeating a step --------------------------------------------------------------------------------
 
@@ -141,7 +122,7 @@ class TrainerParts:
         trainer = self._trainer
         self._before_step, self._scores_before_step = self._numbers(), self._scores()
         self._tokens_before_step = trainer.state.num_input_tokens_seen
-        self._loss_before_step = trainer._tr_loss.clone() if hasattr(trainer, "_tr_loss") else None
+        self._loss_before_step = inside.running_loss(trainer).clone()
 
     def roll_back(self) -> None:
         """Restore the Trainer's counters and running loss to their values from before the failed step."""
@@ -149,8 +130,7 @@ class TrainerParts:
             self._assign(name, number)
         self._load_scores(self._scores_before_step)
         self._trainer.state.num_input_tokens_seen = self._tokens_before_step
-        if self._loss_before_step is not None:
-            self._trainer._tr_loss.copy_(self._loss_before_step)
+        inside.running_loss(self._trainer).copy_(self._loss_before_step)
 
     # -- finding the state -------------------------------------------------------------------------------
 

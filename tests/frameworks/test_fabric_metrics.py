@@ -1,4 +1,4 @@
-"""The torchmetrics of a Fabric script count the batches of a repeated step once."""
+"""The torchmetrics of a Fabric script count the batches of a repeated step once, and are restored."""
 
 from __future__ import annotations
 
@@ -7,6 +7,29 @@ import torch
 from torch.utils.data import DataLoader
 
 from ftkit.lightning.fabric import FtkitStrategy
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["teardown", "shutdown"])
+def test_torchmetrics_gets_its_own_methods_back_when_the_job_has_ended(end):
+    """The wrappers are process-wide, so they would slow down every metric in the rest of the script."""
+    package, metrics = pytest.importorskip("lightning.fabric"), pytest.importorskip("torchmetrics")
+
+    def wrapped():
+        methods = (metrics.Metric.__setattr__, metrics.Metric.sync)
+        return [hasattr(method, "__wrapped__") for method in methods]
+
+    fabric = package.Fabric(accelerator="cpu", strategy=FtkitStrategy(alone=True, handle_sigterm=False))
+    fabric.launch()
+    total = metrics.SumMetric()
+    total.update(1)
+    assert wrapped() == [True, True]
+    if end == "teardown":
+        fabric.strategy.teardown()
+    else:
+        fabric.strategy.manager.shutdown()
+        assert total.compute() == 1
+    assert wrapped() == [False, False]
 
 
 @pytest.mark.slow

@@ -1,0 +1,49 @@
+"""Wrap the undocumented parts of torch that only the framework adapters need (invariant H7).
+
+`tests/frameworks/test_private_interfaces.py` shows which of them a new torch release has changed.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.distributed.tensor import DTensor
+from torch.utils._pytree import tree_leaves
+
+KEPT_ITERATOR = "_iterator"
+"""The attribute in which a DataLoader keeps the iterator of its persistent workers."""
+
+
+def device_of(scaler: torch.amp.GradScaler) -> str:
+    """Return the type of the device for which a gradient scaler was created."""
+    return scaler._device
+
+
+def remember_members(model: torch.nn.Module) -> Callable[[], None]:
+    """Return a function that gives the model its present submodules, parameters and buffers back."""
+    tables: list[Any] = [t for m in model.modules() for t in (m._modules, m._parameters, m._buffers)]
+    before = [dict(table) for table in tables]
+
+    def restore() -> None:
+        for table, entries in zip(tables, before, strict=True):
+            table.clear()
+            table.update(entries)
+
+    return restore
+
+
+def host_copy(state: Any) -> Any:
+    """Return a deep copy of a state, with the tensors moved to the CPU.
+
+    Sharded tensors (`DTensor`) are copied on their own device.
+    """
+    copies: dict[int, Any] = {}
+    for tensor in tree_leaves(state):
+        if isinstance(tensor, DTensor):
+            copies[id(tensor)] = tensor.detach().clone()
+        elif isinstance(tensor, torch.Tensor):
+            copies[id(tensor)] = tensor.detach().to("cpu", copy=True)
+    return copy.deepcopy(state, copies)

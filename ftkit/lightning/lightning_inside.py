@@ -1,0 +1,287 @@
+"""Wrap the private parts of Lightning's Trainer that the adapter needs (invariant H7).
+
+The other modules use them only through this one, apart from the members that a strategy inherits.
+`tests/frameworks/test_private_interfaces.py` shows which of them a new Lightning release has changed.
+"""
+
+from __future__ import annotations
+
+import importlib
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+
+from ftkit.frameworks.proxy import patched
+
+logger = logging.getLogger(__name__)
+
+OWN_ATTRIBUTES = {"_current_fx_name", "_metric_attributes", "_param_requires_grad_state", "_trainer"}
+"""The attributes of a LightningModule that Lightning itself changes during a fit."""
+
+UNSAVED = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
+"""Attributes of `ModelCheckpoint` that its `state_dict` leaves out.
+
+ftkit sends these attributes to a replica that joins. Without them, that replica would write an extra
+checkpoint.
+"""
+
+
+# -- setting up a fit ----------------------------------------------------------------------------------
+
+
+def early_end(package: Any) -> Any:
+    """Return the exception class with which a Lightning package ends a fit as if it had finished."""
+    return package.utilities.exceptions._TunerExitException
+
+
+def turn_off_distributed_sampler(trainer: Any) -> bool:
+    """Keep Lightning from splitting any loader, and return the previous `use_distributed_sampler`."""
+    connector = trainer._accelerator_connector
+    was_on, connector.use_distributed_sampler = connector.use_distributed_sampler, False
+    return bool(was_on)
+
+
+def environment_plugin(trainer: Any) -> Any:
+    """Return the `ClusterEnvironment` that the script has passed to the Trainer, or None."""
+    return trainer._accelerator_connector._cluster_environment_flag
+
+
+def validates_by_time(trainer: Any) -> bool:
+    """Return whether `val_check_interval` is a time."""
+    return getattr(trainer, "_val_check_time_interval", None) is not None
+
+
+def checks_time_per_batch(callback: Any) -> bool:
+    """Return whether a callback is a `ModelCheckpoint` or `Timer` that reads the clock after each batch."""
+    if getattr(callback, "_train_time_interval", None) is not None:
+        return True
+    return getattr(callback, "_interval", None) == "step" and getattr(callback, "_duration", None) is not None
+
+
+@contextmanager
+def intercepted(
+    trainer: Any,
+    *,
+    prepare_data: Callable[[Callable[[], None]], None],
+    on_unreadable: Callable[[Any, Exception], None],
+    on_restored: Callable[[dict[str, Any]], None],
+    step_metrics: Callable[[], dict[str, float]],
+) -> Iterator[None]:
+    """Within the context, take part in three actions of the Trainer for which Lightning has no hook.
+
+    Args:
+        trainer: the Trainer.
+        prepare_data: calls its argument, which runs the script's `prepare_data` hooks.
+        on_unreadable: receives the path and the error if `ckpt_path` cannot be loaded. If it returns, the fit
+            continues without the checkpoint.
+        on_restored: receives the checkpoint that the fit resumes from, or `{}`.
+        step_metrics: returns additional metrics that the loggers get for a training step.
+    """
+    data, files, logs = trainer._data_connector, trainer._checkpoint_connector, trainer._logger_connector
+    restore, log = files._restore_modules_and_callbacks, logs.log_metrics
+
+    def try_to_restore(path: Any = None, *args: Any, **kwargs: Any) -> None:
+        try:
+            restore(path, *args, **kwargs)
+        except Exception as error:  # a damaged file raises errors of many types
+            on_unreadable(path, error)
+            files._loaded_checkpoint, files._ckpt_path = {}, None
+        on_restored(files._loaded_checkpoint)
+
+    def log_more(metrics: Any, *args: Any, **kwargs: Any) -> None:
+        more = step_metrics() if trainer.training and logs._first_loop_iter is not None else {}
+        log({**metrics, **more}, *args, **kwargs)
+        for name in more:  # `trainer.logged_metrics` holds only what the script has logged
+            logs._logged_metrics.pop(name, None)
+
+    with (
+        patched(data, prepare_data=partial(prepare_data, data.prepare_data)),
+        patched(files, _restore_modules_and_callbacks=try_to_restore),
+        patched(logs, log_metrics=log_more),
+    ):
+        yield
+
+
+def begin_versions(loggers: Iterable[Any]) -> None:
+    """Clear the version number of each unused logger, so that it picks a new one at its first write.
+
+    Each logger chose a version (such as `version_3`) when its replica started. Another replica may have
+    written logs under that version since then. Lightning's CSVLogger would then delete that replica's files.
+    """
+    for logger in loggers:
+        known = vars(logger)
+        if known.get("_experiment") is None and isinstance(known.get("_version"), int):
+            known["_version"] = None
+
+
+# -- data loaders --------------------------------------------------------------------------------------
+
+
+def _connector_module(trainer: Any) -> Any:
+    """Return the module of the data connector, from the Lightning package that the Trainer belongs to."""
+    return importlib.import_module(type(trainer._data_connector).__module__)
+
+
+def with_sampler(trainer: Any, loader: Any, sampler: Any) -> Any:
+    """Return a copy of a loader for the running stage that has another sampler."""
+    return _connector_module(trainer)._update_dataloader(loader, sampler, mode=trainer.state.stage)
+
+
+def as_under_ddp(trainer: Any, loader: Any, *, splits: bool) -> Any:
+    """Return a training loader with DDP's seeds for its workers, and with DDP's sampler if `splits`."""
+    connector = _connector_module(trainer)
+    if splits:
+        stage = connector.RunningStage.TRAINING
+        sampler = connector._get_distributed_sampler(
+            loader,
+            shuffle=True,  # Lightning shuffles training data under DDP even if the loader does not
+            mode=stage,
+            overfit_batches=trainer.overfit_batches,
+            **trainer.strategy.distributed_sampler_kwargs,
+        )
+        loader = connector._update_dataloader(loader, sampler, mode=stage)
+    connector._auto_add_worker_init_fn(loader, trainer.global_rank)
+    return loader
+
+
+def loaders_epoch(trainer: Any) -> float:
+    """Return the epoch in which Lightning last asked the script for its training loaders."""
+    return trainer.fit_loop._last_train_dl_reload_epoch  # type: ignore[no-any-return]
+
+
+def request_loaders(trainer: Any, epoch: float) -> Any:
+    """Ask the script for its training loaders as Lightning would at the start of `epoch`, and list them."""
+    loop, connector = trainer.fit_loop, _connector_module(trainer)
+    with patched(loop.epoch_progress.current, completed=epoch):  # this is `trainer.current_epoch`
+        found = connector._request_dataloader(loop._data_source)
+    combined = found if isinstance(found, connector.CombinedLoader) else connector.CombinedLoader(found)
+    if trainer.overfit_batches:
+        connector._resolve_overfit_batches(combined, mode=connector.RunningStage.TRAINING)
+    loop._last_train_dl_reload_epoch = epoch
+    return combined.flattened
+
+
+def combined_loader(trainer: Any) -> Any:
+    """Return the `CombinedLoader` of the training loaders, or None before Lightning has set it up."""
+    return trainer.fit_loop._combined_loader
+
+
+def combined_mode(trainer: Any) -> str:
+    """Return how the training loaders are combined, for example "min_size"."""
+    return str(combined_loader(trainer)._mode)
+
+
+def fetcher_of(trainer: Any) -> Any:
+    """Return the object that reads ahead in the training loaders and knows the epoch's length, or None."""
+    return trainer.fit_loop._data_fetcher
+
+
+def draw_batch(trainer: Any) -> Any:
+    """Draw the next training batch and move it to the device, as Lightning's epoch loop does."""
+    batch, _, _ = next(combined_loader(trainer))
+    fetcher_of(trainer).fetched += 1
+    batch = trainer.precision_plugin.convert_input(batch)
+    batch = trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
+    return trainer.strategy.batch_to_device(batch, dataloader_idx=0)
+
+
+# -- repeating a step ----------------------------------------------------------------------------------
+
+
+def step_arguments(trainer: Any, batch: Any) -> OrderedDict[str, Any]:
+    """Return the arguments of `training_step` for a batch that has just been counted."""
+    loop = trainer.fit_loop.epoch_loop
+    return loop._build_kwargs(OrderedDict(), batch, loop.batch_idx)  # type: ignore[no-any-return]
+
+
+def accumulate(trainer: Any, arguments: OrderedDict[str, Any], optimizer: Any) -> bool:
+    """Run forward and backward for a batch unless it is the last of its step. Return whether they ran."""
+    loop = trainer.fit_loop.epoch_loop
+    if not loop._should_accumulate():
+        return False
+    loop.automatic_optimization._make_closure(arguments, optimizer, loop.batch_idx)()
+    return True
+
+
+def keep_gradients(closure: Any) -> None:
+    """Keep Lightning's closure for an optimizer step from clearing the accumulated gradients."""
+    if hasattr(closure, "_zero_grad_fn"):
+        closure._zero_grad_fn = None
+
+
+def untoggle(module: Any) -> None:
+    """Undo the module's call of `toggle_optimizer`, if there was one."""
+    for parameter, was_trained in module._param_requires_grad_state.items():
+        parameter.requires_grad = was_trained
+    module._param_requires_grad_state = {}
+
+
+def skips_backward(trainer: Any) -> bool:
+    """Return whether this is SWA's extra epoch for BatchNorm, which has no backward pass."""
+    return bool(trainer.fit_loop._skip_backward)
+
+
+def logged_totals(trainer: Any) -> Any:
+    """Return the mapping with one metric for each value that `self.log` accumulates in training."""
+    return trainer.fit_loop.epoch_loop._results
+
+
+# -- the state of a fit --------------------------------------------------------------------------------
+
+
+def callback_metrics(trainer: Any) -> Any:
+    """Return the live `trainer.callback_metrics`, without computing those that are due at an epoch's end."""
+    return trainer._logger_connector._callback_metrics
+
+
+def run_epoch_start_hooks(trainer: Any) -> None:
+    """Call `on_train_epoch_start` of the callbacks and of the module, which may log as usual."""
+    module = trainer.lightning_module
+    with patched(module, _current_fx_name="on_train_epoch_start"):
+        for callback in trainer.callbacks:
+            callback.on_train_epoch_start(trainer, module)
+        module.on_train_epoch_start()
+
+
+def skip_epoch_start_hooks(trainer: Any) -> None:
+    """Make Lightning enter its first epoch without calling `on_train_epoch_start`."""
+    trainer.fit_loop._restart_stage = "restarted_mid_epoch"
+
+
+def unwrap_optimizer(optimizer: Any) -> Any:
+    """Return the optimizer inside a `LightningOptimizer`. Return any other optimizer unchanged."""
+    return getattr(optimizer, "_optimizer", optimizer)
+
+
+def lottery_tickets(trainer: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    """Yield a pair for each weight that Lightning's `ModelPruning` callback can reset.
+
+    The callback saves the initial weights, so that it can restore them after pruning. Each pair holds the
+    saved weight and the model's current parameter.
+    """
+    for callback in trainer.callbacks:
+        for layer in (getattr(callback, "_original_layers", None) or {}).values():
+            for index, name in layer["names"]:
+                module, _ = callback._parameters_to_prune[index]
+                live = getattr(module, f"{name}_orig", getattr(module, name))
+                yield getattr(layer["data"], name), live
+
+
+def dump_checkpoint(trainer: Any) -> dict[str, Any]:
+    """Return Lightning's checkpoint dict, or `{}` if a checkpoint hook raises.
+
+    A hook may raise when it is called before the first step.
+    """
+    try:
+        found: dict[str, Any] = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
+    except Exception as error:  # a user's hook may raise anything
+        level = logging.WARNING if trainer.global_step else logging.DEBUG
+        text = "a checkpoint hook failed, so a joining replica will not receive what the hooks save"
+        logger.log(level, text, exc_info=error)
+        return {}
+    return found

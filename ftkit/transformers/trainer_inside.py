@@ -1,0 +1,59 @@
+"""Wrap the private parts of Hugging Face's Trainer that the adapter needs (invariant H7).
+
+The other modules use them only through this one; `generations.py` does the same for TRL.
+`tests/frameworks/test_private_interfaces.py` shows which of them a new transformers release has changed.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import torch
+from transformers import Trainer
+
+from ftkit.errors import ConfigError
+
+SAVE_CHECKPOINT = "_save_checkpoint"
+LOAD_RNG_STATE = "_load_rng_state"
+COUNT_TOKENS = "_track_num_input_tokens"
+"""The names of the Trainer's private methods that the callback wraps."""
+
+LOCAL_ATTRIBUTES = frozenset(
+    {
+        "_globalstep_last_logged",
+        "_initial_global_step",
+        "_total_loss_scalar",
+        "_tr_loss",
+        "current_flos",
+        "current_gradient_accumulation_steps",
+    }
+)
+"""The attributes of the Trainer that differ between replicas, so that a replica that joins keeps its own."""
+
+
+def batch_size_of(trainer: Any) -> int:
+    """Return the training batch size of one process, which a resumed checkpoint may have changed."""
+    return int(trainer._train_batch_size)
+
+
+def running_loss(trainer: Any) -> torch.Tensor:
+    """Return the tensor in which the Trainer adds up the losses since its last log entry."""
+    return trainer._tr_loss  # type: ignore[no-any-return]
+
+
+def restart_loss(trainer: Any) -> None:
+    """Make the logged losses cover only the steps after the current `global_step`."""
+    trainer._globalstep_last_logged = trainer._initial_global_step = trainer.state.global_step
+    trainer._total_loss_scalar = 0.0
+    trainer._tr_loss.zero_()
+
+
+def calling_trainer() -> Any:
+    """Find the Trainer that is being constructed, since it does not pass itself to its callbacks."""
+    frame = sys._getframe(1)
+    while frame is not None and not isinstance(frame.f_locals.get("self"), Trainer):
+        frame = frame.f_back  # type: ignore[assignment]
+    if frame is None:
+        raise ConfigError("FtkitCallback only works with transformers.Trainer and its subclasses")
+    return frame.f_locals["self"]

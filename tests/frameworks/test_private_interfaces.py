@@ -1,0 +1,188 @@
+"""The adapters use private interfaces only in dedicated files, and a release that changes one fails (H7).
+
+The frameworks' sources are parsed instead of imported, so these tests are quick.
+"""
+
+from __future__ import annotations
+
+import ast
+import importlib.util
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+FTKIT = Path(__file__).resolve().parents[2] / "ftkit"
+ADAPTERS = ("accelerate", "frameworks", "lightning", "transformers")
+
+TRAINER = "lightning/pytorch/trainer"
+CALLBACKS = "lightning/pytorch/callbacks"
+LOOPS = "lightning/pytorch/loops"
+
+USED = {
+    "frameworks/torch_inside.py": {
+        "torch/amp/grad_scaler.py": "_device",
+        "torch/nn/modules/module.py": "_buffers _modules _parameters",
+        "torch/utils/_pytree.py": "_pytree tree_leaves(tree)",
+        "torch/utils/data/dataloader.py": "_iterator",
+    },
+    "frameworks/accelerated.py": {
+        "accelerate/accelerator.py": "_is_accelerate_prepared",
+        "accelerate/data_loader.py": (
+            "BatchSamplerShard DataLoaderStateMixin IterableDatasetShard SeedableRandomSampler "
+            "get_sampler(dataloader)"
+        ),
+    },
+    # This layer cannot import the Lightning adapter, but must look through the sampler that Lightning adds.
+    "frameworks/sharding.py": {"lightning/fabric/utilities/distributed.py": "_sampler"},
+    "lightning/lightning_inside.py": {
+        f"{CALLBACKS}/model_checkpoint.py": (
+            "_defer_save_until_validation _last_checkpoint_saved _last_global_step_saved _train_time_interval"
+        ),
+        f"{CALLBACKS}/pruning.py": "_original_layers _parameters_to_prune",
+        f"{CALLBACKS}/timer.py": "_duration _interval",
+        f"{LOOPS}/fetchers.py": "done fetched length prefetch_batches",
+        f"{LOOPS}/fit_loop.py": (
+            "_combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _restart_stage "
+            "_skip_backward() RESTARTED_MID_EPOCH"
+        ),
+        f"{LOOPS}/optimization/automatic.py": "_make_closure(kwargs,optimizer,batch_idx) _zero_grad_fn",
+        f"{LOOPS}/training_epoch_loop.py": (
+            "_build_kwargs(kwargs,batch,batch_idx) _results _should_accumulate()"
+        ),
+        f"{TRAINER}/connectors/accelerator_connector.py": "_cluster_environment_flag use_distributed_sampler",
+        f"{TRAINER}/connectors/checkpoint_connector.py": (
+            "_ckpt_path _loaded_checkpoint _restore_modules_and_callbacks(checkpoint_path) "
+            "dump_checkpoint(weights_only)"
+        ),
+        f"{TRAINER}/connectors/data_connector.py": (
+            "_auto_add_worker_init_fn _get_distributed_sampler(dataloader,shuffle,overfit_batches,mode) "
+            "_request_dataloader(data_source) _resolve_overfit_batches(combined_loader,mode) "
+            "_update_dataloader CombinedLoader RunningStage prepare_data()"
+        ),
+        f"{TRAINER}/connectors/logger_connector/logger_connector.py": (
+            "_callback_metrics _first_loop_iter _logged_metrics log_metrics(metrics)"
+        ),
+        f"{TRAINER}/setup.py": "_val_check_time_interval",
+        f"{TRAINER}/trainer.py": (
+            "_accelerator_connector _checkpoint_connector _data_connector _logger_connector"
+        ),
+        "lightning/fabric/loggers/csv_logs.py": "_experiment _version",
+        "lightning/pytorch/core/module.py": (
+            "_current_fx_name _metric_attributes _on_before_batch_transfer(batch,dataloader_idx) "
+            "_param_requires_grad_state _trainer"
+        ),
+        "lightning/pytorch/core/optimizer.py": "_optimizer",
+        "lightning/pytorch/utilities/combined_loader.py": "_mode",
+        "lightning/pytorch/utilities/exceptions.py": "_TunerExitException",
+    },
+    "lightning/metrics.py": {
+        "torchmetrics/metric.py": (
+            "_computed _defaults _update_count __setattr__(name,value) "
+            "sync(dist_sync_fn,process_group,should_sync,distributed_available)"
+        ),
+    },
+    "transformers/trainer_inside.py": {
+        "transformers/trainer.py": (
+            "_globalstep_last_logged _initial_global_step _load_rng_state(checkpoint) _save_checkpoint() "
+            "_total_loss_scalar _tr_loss _track_num_input_tokens(inputs) _train_batch_size"
+        ),
+    },
+    "transformers/generations.py": {
+        "trl/trainer/grpo_trainer.py": (
+            "_buffered_inputs _current_train_step_time _entropy_window_stats _step"
+        ),
+    },
+}
+"""For each dedicated file, the names that it relies on, by the file of the framework that defines them.
+
+A function is followed by the leading parameters that ftkit passes.
+"""
+
+INHERITED = {
+    "lightning/fabric/strategies/strategy.py": (
+        "_backward_sync_control _convert_stateful_objects_in_state(state,filter)"
+    ),
+    "lightning/fabric/connector.py": "_num_nodes",
+    f"{TRAINER}/connectors/accelerator_connector.py": "_layer_sync",
+    "lightning/pytorch/strategies/ddp.py": "_configure_launcher()",
+    "lightning/pytorch/strategies/strategy.py": "_launcher _lightning_module _setup_model(model)",
+}
+"""The private members that Lightning expects of a strategy, which therefore appear in the strategies."""
+
+
+def definitions(source: str) -> Iterator[tuple[str, list[str]]]:
+    """Yield each name that a module defines, assigns or imports, with its parameters if it has any."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.FunctionDef):
+            yield node.name, [argument.arg for argument in node.args.args if argument.arg != "self"]
+        elif isinstance(node, ast.ClassDef | ast.alias):
+            yield node.name, []
+        elif isinstance(node, ast.Attribute | ast.Name) and isinstance(node.ctx, ast.Store):
+            yield ast.unparse(node).rpartition(".")[2], []
+
+
+def missing(source: str, names: str) -> list[str]:
+    defined = [*definitions(source)]
+
+    def exists(name: str, *parameters: str) -> bool:
+        return any(name == found and (*its[: len(parameters)],) == parameters for found, its in defined)
+
+    return [entry for entry in names.split() if not exists(*re.findall(r"\w+", entry))]
+
+
+def private_uses(source: str) -> set[str]:
+    """Return the private names that a module uses, other than those of objects that it defines itself."""
+    found, nodes = set(), [*ast.walk(ast.parse(source))]
+    own = {node.name for node in nodes if isinstance(node, ast.FunctionDef)}
+    suffixes = {id(part) for node in nodes if isinstance(node, ast.JoinedStr) for part in node.values}
+    for node in nodes:
+        if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self":
+            own.add(node.attr)
+        elif isinstance(node, ast.Attribute):
+            found.add(node.attr)
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in suffixes:
+            found.add(node.value)  # for `getattr` or `vars`
+        elif isinstance(node, ast.keyword):
+            found.add(node.arg or "")
+        elif isinstance(node, ast.alias | ast.ImportFrom):
+            found.update((getattr(node, "module", None) or node.name).split("."))
+    return {name for name in found - own if re.fullmatch(r"_(?!ftkit_)[a-zA-Z]\w*", name)}
+
+
+NOT_OF_A_FRAMEWORK = {
+    "lightning/__init__.py": {"_stop"},
+    "transformers/state.py": {"_dataset"},
+    "transformers/trainer_inside.py": {"_getframe"},
+}
+"""What looks like a private name, but is ftkit's own, a suffix, or a documented function of Python."""
+
+
+def test_each_private_name_is_used_only_in_its_dedicated_file_and_is_listed():
+    """Otherwise the next test would not notice that a release has changed it."""
+    paths = [path for package in ADAPTERS for path in (FTKIT / package).glob("*.py")]
+    uses = {str(path.relative_to(FTKIT)): private_uses(path.read_text(encoding="utf-8")) for path in paths}
+    assert all(uses[name] for name in USED)
+    for name, found in uses.items():
+        listed = re.findall(r"\w+", " ".join(USED.get(name, {}).values()))
+        assert not found - {*listed} - NOT_OF_A_FRAMEWORK.get(name, set()), name
+
+
+@pytest.mark.parametrize("user", [*USED, "the strategies"])
+def test_the_installed_releases_have_the_private_names(user):
+    """Many of them are only assigned or read with a default, so a change would raise no error."""
+    for file, names in USED.get(user, INHERITED).items():
+        package, _, rest = file.partition("/")
+        spec = importlib.util.find_spec(package)
+        if spec is None:
+            pytest.skip(f"needs {package}")
+        path = Path(spec.origin).parent / rest
+        assert not missing(f"import {path.stem}\n" + path.read_text(encoding="utf-8"), names), file
+
+
+def test_the_checks_see_each_kind_of_use_and_of_change():
+    source = "from a._b import _c\nself._own, x._d, self.x._e, getattr(x, '_f'), f(_g=1), x.__dict__"
+    assert private_uses(source) == {"_b", "_c", "_d", "_e", "_f", "_g"}
+    release = "class A:\n def _f(self, a, b): self._x = self._read"
+    assert missing(release, "_f(a) _f(b) _g() _x _read") == ["_f(b)", "_g()", "_read"]
