@@ -147,7 +147,8 @@ class GroupMachine:
         spec, code, ran_s = self._spec, self._code, now - self._started
         after = f"after {ran_s:.1f} s"
         if code == 0 or (self._stopping and code == LEFT_EXIT):
-            how = "left gracefully" if self._stopping or self.was_asked else "ended well"
+            how = "ended well" if self.joined else describe(code)
+            how = "left gracefully" if self._stopping or self.was_asked else how
             how = "ended without a checkpoint of its last step" if self.has_failed_to_save else how
             return self._over(0, f"{how} {after}")
         if self._stopping and code in (-signal.SIGTERM, 128 + signal.SIGTERM):

@@ -25,6 +25,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """
     cause: str = ""
     """A description of the failure that `code` belongs to, for the user."""
+    joined: bool = False
+    """Whether the group's script has contacted the job."""
     asked: bool = False
     """Whether a signal or an operator has asked the group to leave."""
     finished: bool = False
@@ -45,6 +47,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         return Outcome(
             code=counts.code,
             cause=counts.cause,
+            joined=self.joined or later.joined,
             asked=self.asked or later.asked,
             finished=self.finished or later.finished,
             unsaved=self.unsaved or later.unsaved,
@@ -60,4 +63,5 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             return self.code, f"{self.cause}, and a restart cannot fix that error"
         if self.unsaved and not self.code:
             return FINAL_EXIT, "the script has finished, but its last checkpoint could not be saved"
-        return self.code, self.cause or "the script has finished"
+        how = "finished" if self.joined else "exited without joining the job"
+        return self.code, self.cause or f"the script has {how}"

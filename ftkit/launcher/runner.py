@@ -18,7 +18,6 @@ from ftkit.launcher.group import Action, Phase
 from ftkit.launcher.links import FirstNode, OtherNode, Report, Start
 from ftkit.launcher.loop import LaunchContext, ProcessLoop, Starters
 from ftkit.launcher.node import Effect, NodeMachine
-from ftkit.launcher.outcome import Outcome
 from ftkit.launcher.processes import POLL_S
 from ftkit.launcher.status import REPORT_AFTER_S
 
@@ -82,8 +81,7 @@ class Runner(ProcessLoop[NodeMachine]):
 
     def _tick(self, now: float) -> None:
         machine, name, status = self._machine, self._machine.name, self._status
-        asked, finished = status.has_left(name), status.has_finished(name)
-        machine.note(Outcome(asked=asked, finished=finished, unsaved=status.has_failed_to_save(name)))
+        machine.note(status.outcome(name))
         if machine.me.node == 0:  # The keeper runs on node 0, so the other nodes receive no status.
             self._say(*status.tick(now))
         if self._links and machine.phase is Phase.WAITING and now > self._began + REPORT_AFTER_S:

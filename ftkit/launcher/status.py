@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from ftkit.core.goodput import Totals, describe
 from ftkit.keeper.status_pipe import EtcdProbe, Exiting, QuorumFormed, Saved, StatusMessage, Training
+from ftkit.launcher.outcome import Outcome
 from ftkit.launcher.saving import Saving
 
 REPORT_AFTER_S = 2.0
@@ -131,6 +132,11 @@ class StatusTracker:
         """Return True if the group has reported since its last start that training is complete."""
         end = self._groups[name].end
         return end is not None and end.finished
+
+    def outcome(self, name: str) -> Outcome:
+        """Return what the group has reported about its exit since its last start."""
+        asked, finished, unsaved = self.has_left(name), self.has_finished(name), self.has_failed_to_save(name)
+        return Outcome(joined=self.has_joined(name), asked=asked, finished=finished, unsaved=unsaved)
 
     def finished(self, name: str) -> list[str]:
         """Return the lines to print for a group that exited successfully without being stopped."""

@@ -158,8 +158,12 @@ class Supervisor(ProcessLoop[GroupMachine]):
                 code = 1 if is_stopped else FINAL_EXIT  # A scheduler must not restart a finished job.
                 self._say(f"the last checkpoint could not be saved; exiting with code {code}")
                 return code
-            if not is_stopped:
-                num = len(self._groups)
+            num, absent = len(self._groups), sum(not group.joined for group in self._groups)
+            if absent and not is_stopped:
+                self._say(
+                    f"{absent} of {num} replica groups exited without ever joining job {self._context.job}"
+                )
+            elif not is_stopped:
                 self._say(f"{f'all {num} replica groups' if num > 1 else 'the replica group'} ended well")
             return 0
         names = ", ".join(f"{group.name} (exit {group.exit_code})" for group in self._failed)

@@ -48,7 +48,7 @@ def test_all_groups_run_and_their_lines_carry_their_names(start: Start, script: 
     for i in range(3):
         assert f"[trainer-{i}] hello --lr 0.1" in run.out
         assert f"[trainer-{i}] trouble" in run.out
-    assert "[ftkit]     all 3 replica groups ended well" in run.err
+    assert "[ftkit]     3 of 3 replica groups exited without ever joining job default" in run.err
 
 
 def test_a_group_receives_its_identity_in_the_environment(start: Start, script: Path) -> None:
@@ -186,6 +186,7 @@ with ftkit.Manager(load_state_dict=model.load_state_dict, state_dict=model.state
     assert run.wait(60) == 0
     assert [line for line in run.out if "trained" in line] == ["[trainer-0] trained"]
     assert "the others have finished training" in run.text
+    assert "[ftkit]     all 2 replica groups ended well" in run.err
 
 
 @pytest.mark.slow
@@ -400,6 +401,7 @@ def test_a_script_that_exits_without_joining_is_reported(start: Start, script: P
     run = start("launch", "--groups", 1, *NO_ETCD, "--", write(script, ""))
     assert run.wait() == 0
     assert "trainer-0: its script exited without joining job default" in run.text
+    assert "ended well" not in run.text
 
 
 STUBBORN = """

@@ -54,6 +54,7 @@ def test_the_ranks_of_two_nodes_receive_their_places(node):
     script = f"import os; os.write(1, ' '.join(os.environ[n] for n in {names.split()}).encode() + b'\\n')"
     nodes = [node(script, "--nproc-per-node", 2, "--timeout", "2m", rank=rank) for rank in (1, 0)]
     assert [one.wait() for one in nodes] == [0, 0]
+    assert all("the script has exited without joining the job" in one.err[-1] for one in nodes)
     lines = sorted(nodes[0].out + nodes[1].out)
     port = lines[0].split()[-1]
     assert lines == [f"trainer-4 120 {r} 4 {r % 2} {r // 2} 127.0.0.1 {port}" for r in range(4)]
@@ -159,3 +160,4 @@ def test_a_script_that_catches_nothing_gives_75_after_leaving_and_0_after_finish
         assert [one.wait(90) for one in nodes] == [code, code], f"{life}: {nodes[0].text}\n{nodes[1].text}"
     assert "nothing is left to do" in nodes[0].text
     assert not nodes[0].out
+    assert all("the script has finished" in one.err[-1] for one in nodes)
