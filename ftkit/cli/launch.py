@@ -56,7 +56,7 @@ exit code: 0 if all groups succeeded, otherwise the code of the first group that
 signal n). A launched shell script should `exec` its last command, so that SIGTERM reaches it.
 """
 
-_STANDBY_DELAY_S = 0.05
+STANDBY_DELAY_S = 0.05
 _OF_EACH_GROUP = ("replica_id", "group_rank", "group_world_size", "master_addr", "master_port")
 _FLAGS = (*CONNECTION, "min_replicas", "expected_replicas")
 _TRAINERS = tuple(
@@ -91,14 +91,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     text += f"(default: {most})"
     ends.add_argument("--max-restarts", type=argument(whole(-1)), default=most, metavar="N", help=text)
-    text = (
-        "keep a second process per rank that has imported torch and these comma-separated modules, and "
-        "restart the rank in it (default: no standby)"
-    )
-    ends.add_argument("--standby", type=_modules, nargs="?", const=(), metavar="MODULES", help=text)
+    add_standby(ends)
     text = (
         f"first restart delay, doubled after each restart (default: {LaunchSpec.restart_delay_s:g} s, "
-        f"with --standby {_STANDBY_DELAY_S:g} s)"
+        f"with --standby {STANDBY_DELAY_S:g} s)"
     )
     ends.add_argument("--restart-delay", type=argument(seconds()), metavar="S", help=text)
     for flag, default, text in (
@@ -118,6 +114,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--no-color", action="store_true", help="no colours in a terminal")
     add_program(parser)
     add_settings(parser, _TRAINERS, title="settings of the trainers", about=_ABOUT_TRAINERS)
+
+
+def add_standby(group: argparse._ArgumentGroup) -> None:
+    """Declare the flag `--standby`."""
+    text = (
+        "keep a second process per rank that has imported torch and these comma-separated modules, and "
+        "restart the rank in it (default: no standby)"
+    )
+    group.add_argument("--standby", type=_modules, nargs="?", const=(), metavar="MODULES", help=text)
 
 
 def _modules(text: str) -> tuple[str, ...]:
@@ -156,10 +161,9 @@ def run(args: argparse.Namespace) -> int:
     given = {name: getattr(args, name) for name in _TRAINERS}
     expected = settings.expected_replicas or spec.num_groups
     environ |= as_variables({**given, "min_replicas": settings.min_replicas, "expected_replicas": expected})
-    width = max(len(name) + (0 if spec.num_ranks == 1 else 2) for name in spec.replica_ids())
     colour = sys.stdout.isatty() and not args.no_color and not environ.get("NO_COLOR")
-    console = Console(sys.stdout, colour=colour, width=width)
-    say = partial(Console(sys.stderr, colour=False, width=width).line, "ftkit")
+    console = Console(sys.stdout, colour=colour, width=spec.label_width)
+    say = partial(Console(sys.stderr, colour=False, width=spec.label_width).line, "ftkit")
     with launch_context(settings.job, environ, say) as context, contextlib.ExitStack() as stack:
         if settings.embedded:
             say(f"starting an etcd for this run{chosen}")
@@ -190,7 +194,7 @@ def _settings(args: argparse.Namespace) -> tuple[Settings, str]:
 
 def _spec(args: argparse.Namespace, settings: Settings) -> LaunchSpec:
     """Build the launch specification from the flags, or raise ConfigError."""
-    delay_s = LaunchSpec.restart_delay_s if args.standby is None else _STANDBY_DELAY_S
+    delay_s = LaunchSpec.restart_delay_s if args.standby is None else STANDBY_DELAY_S
     spec = LaunchSpec(
         argv=program(args),
         num_groups=args.groups,

@@ -1,9 +1,11 @@
-"""Run one replica group once, and exit with a code that tells a scheduler whether to start it again.
+"""Run one node of a job, and exit with a code that tells a scheduler whether to start it again.
 
-Use this command in place of python or torchrun under Slurm, Kubernetes or systemd. It starts the group's
-ranks on this node, and stops all ranks on all nodes of the group if one of them fails. It never restarts
-anything. After SIGTERM, the group leaves the job at its next step boundary, and the command waits for that
-until the scheduler kills it.
+Use this command in place of python or torchrun under Slurm, Kubernetes or systemd. It starts a group's
+ranks on this node, and stops all ranks on all nodes of the group if one of them fails. After SIGTERM, the
+group leaves the job at its next step boundary, and the command waits for that until the scheduler kills it.
+
+By default, restarts are left to the scheduler. With --replicas-per-node, --max-restarts or --standby, the
+command itself restarts a failed group while the node's other groups train, and exits when all have ended.
 
 Under Slurm and in an indexed Kubernetes Job, the scheduler's variables give the group's name (trainer-0,
 trainer-1, ...), the node's rank and the first node's address. Elsewhere, set FTKIT_REPLICA_INDEX or pass
@@ -14,12 +16,14 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import math
 import sys
 import time
 import zlib
+from collections.abc import Mapping
 from functools import partial
 
-from ftkit.cli.launch import add_program, program
+from ftkit.cli.launch import STANDBY_DELAY_S, add_program, add_standby, program
 from ftkit.config import FIELDS, LAUNCH_NEWS, Settings, argument, as_variables, child_environment, is_set
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
@@ -32,13 +36,16 @@ from ftkit.launcher.loop import launch_context
 from ftkit.launcher.node import NodeMachine
 from ftkit.launcher.output import Console
 from ftkit.launcher.placement import Placement, find_placement
+from ftkit.launcher.replicas import NodeSupervisor
 from ftkit.launcher.runner import Runner
-from ftkit.launcher.spec import group_environment, torchrun_variables
+from ftkit.launcher.spec import LaunchSpec, group_environment, torchrun_variables
 
 EXAMPLES = """\
 examples:
   one node with 8 GPUs, in a task of a Slurm array or a pod of an indexed Job:
     ftkit run --nproc-per-node 8 -- train.py --lr 0.1
+  the same node with one replica group per GPU, each of which restarts on its own:
+    ftkit run --replicas-per-node 8 --standby -- train.py --lr 0.1
   two nodes per group under Slurm:
     srun --ntasks-per-node=1 ftkit run --nnodes 2 --nproc-per-node 8 -- train.py
   the second of two nodes, without a scheduler:
@@ -78,6 +85,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--nnodes", type=argument(whole(1)), metavar="N", help=text)
     text = "rank of this node in its group (default: from the scheduler)"
     add("--node-rank", type=argument(whole(0)), metavar="R", help=text)
+    restarts = parser.add_argument_group(
+        "restarts in place",
+        "Each of these flags makes the command restart failed groups. They need --nnodes 1.",
+    )
+    text = "divide the node's ranks and GPUs among R replica groups (default for --nproc-per-node: R)"
+    restarts.add_argument("--replicas-per-node", type=argument(whole(1)), metavar="R", help=text)
+    text = f"consecutive restarts per group; -1: no limit (default: {LaunchSpec.max_restarts})"
+    restarts.add_argument("--max-restarts", type=argument(whole(-1)), metavar="N", help=text)
+    add_standby(restarts)
     add_program(parser)
     about = (
         "The defaults come from the scheduler. --master-addr is the address of the group's first node. The\n"
@@ -89,18 +105,26 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run this node's ranks, and return the exit code of the replica group."""
+    """Run this node's ranks, and return the exit code for the scheduler."""
     argv = program(args)
     # The variables of an enclosing `ftkit launch` would give every restart a run of its own.
     environ = {k: v for k, v in child_environment().items() if k not in (LAUNCH_NEWS, LAUNCH_TIME)}
     environ |= as_variables({name: getattr(args, name) for name in _PASSED_ON})
-    place = find_placement(cleaned(environ), args.nnodes)
+    in_place = any(flag is not None for flag in (args.replicas_per_node, args.max_restarts, args.standby))
+    place = find_placement(cleaned(environ), args.nnodes or (1 if in_place else None))
     me = _own_node(args, place)
     settings = _settings(args, place, me)
     name, run_id = settings.replica_id, run_of(cleaned(environ), settings.run_id).id
+    spec = _spec(args, settings, place, me, environ) if in_place else None
     say = partial(Console(sys.stderr, colour=False, width=0).line, "ftkit")
     where = f" on node {me.node} of {me.nodes}" if me.nodes > 1 else ""
-    say(f"job {settings.job}: starting {me.nproc} rank(s) of {name}{where}: {without_secrets(argv)}")
+    names = name if spec is None else ", ".join(spec.replica_ids())
+    say(f"job {settings.job}: starting {me.nproc} rank(s) of {names}{where}: {without_secrets(argv)}")
+    if (gpus := len(environ.get("CUDA_VISIBLE_DEVICES", "").split(","))) > me.nproc and place.shares_host:
+        say(
+            f"this task starts {me.nproc} rank(s) but sees {gpus} GPUs, so the tasks of this node may all "
+            "use the same GPU; give each task its own with srun --gpus-per-task"
+        )
     if not run_id and "KUBERNETES_SERVICE_HOST" in environ:
         say(
             "FTKIT_RUN_ID is empty, so this job will not train if a job of the same name has already "
@@ -112,14 +136,17 @@ def run(args: argparse.Namespace) -> int:
         shared[LAUNCH_NEWS] = context.pipe.path
         if me.nproc > 1:  # Otherwise each rank starts one thread per core.
             shared.setdefault("OMP_NUM_THREADS", "1")
+        if me.node == 0 and not settings.alone:
+            context.pipe.probe_etcd(settings)
+        if spec is not None:
+            console = Console(sys.stdout, colour=False, width=spec.label_width)
+            return NodeSupervisor(context, spec, shared, console).run()
         links, host, port = None, "127.0.0.1", settings.master_port or free_port()
         if me.nodes > 1:
             rendezvous = _rendezvous(settings, run_id)
             links = OtherNode(rendezvous, me) if me.node else FirstNode(rendezvous)
             stack.callback(links.close)
             host, port = rendezvous.host, free_port([rendezvous.port])
-        if me.node == 0 and not settings.alone:
-            context.pipe.probe_etcd(settings)
 
         def environment(local_rank: int, port: int) -> dict[str, str]:
             if args.nproc_per_node is None and me.nodes == 1:
@@ -138,7 +165,7 @@ def _own_node(args: argparse.Namespace, place: Placement) -> Hello:
         raise ConfigError(f"--nnodes {nodes} needs --node-rank outside of Slurm and indexed Kubernetes Jobs")
     if node is not None and node >= nodes:
         raise ConfigError(f"--node-rank {node} must be less than --nnodes {nodes}")
-    return Hello(node or 0, nodes, args.nproc_per_node or 1)
+    return Hello(node or 0, nodes, args.nproc_per_node or args.replicas_per_node or 1)
 
 
 def _settings(args: argparse.Namespace, place: Placement, me: Hello) -> Settings:
@@ -146,7 +173,7 @@ def _settings(args: argparse.Namespace, place: Placement, me: Hello) -> Settings
     found = {
         "replica_id": place.replica_id,
         "master_addr": place.first_host,
-        "expected_replicas": place.num_groups,
+        "expected_replicas": place.num_groups and place.num_groups * (args.replicas_per_node or 1),
     }
     unset = [name for name in found if getattr(args, name) is None and not is_set(name)]
     # RANK and WORLD_SIZE in this command's own environment do not apply to its ranks.
@@ -161,6 +188,42 @@ def _settings(args: argparse.Namespace, place: Placement, me: Hello) -> Settings
             f"--nnodes {me.nodes} needs --replica-id, with the same name on all nodes of the group"
         )
     return settings
+
+
+def _spec(
+    args: argparse.Namespace, settings: Settings, place: Placement, me: Hello, environ: Mapping[str, str]
+) -> LaunchSpec:
+    """Describe the replica groups that this command restarts in place, or raise ConfigError."""
+    count, name = args.replicas_per_node or 1, settings.replica_id
+    for is_given, what in (
+        (me.nodes > 1, f"--nnodes {me.nodes}"),
+        (args.master_port, "--master-port"),
+        (settings.alone, "standalone mode"),
+    ):
+        if is_given:
+            raise ConfigError(
+                f"{what} cannot be combined with --replicas-per-node, --max-restarts or --standby"
+            )
+    if me.nproc % count:
+        raise ConfigError(f"--nproc-per-node {me.nproc} is not a multiple of --replicas-per-node {count}")
+    # The groups are trainer-0, trainer-1, ... across all nodes, if the nodes are numbered and not named.
+    is_numbered = place.index is not None and name == place.replica_id
+    names = (name,) if count == 1 else tuple(f"{name}-{i}" for i in range(count))
+    # An empty CUDA_VISIBLE_DEVICES hides all GPUs, so there are none to divide.
+    divides_gpus = count > 1 and environ.get("CUDA_VISIBLE_DEVICES") != ""
+    return LaunchSpec(
+        argv=program(args),
+        num_groups=count,
+        nproc=me.nproc // count if args.nproc_per_node or args.replicas_per_node else None,
+        names=() if is_numbered else names,
+        first_index=place.index and place.index * count,
+        is_scheduled=True,
+        devices_per_group=me.nproc // count if divides_gpus else 0,
+        max_restarts=LaunchSpec.max_restarts if args.max_restarts is None else args.max_restarts,
+        restart_delay_s=LaunchSpec.restart_delay_s if args.standby is None else STANDBY_DELAY_S,
+        grace_s=math.inf,  # The scheduler enforces its own deadline.
+        standby=args.standby,
+    )
 
 
 def _rendezvous(settings: Settings, run_id: str) -> Rendezvous:

@@ -65,6 +65,11 @@ def describe(code: int) -> str:
         return f"signal {-code}"
 
 
+def shell_code(code: int) -> int:
+    """Return an exit status as a shell reports it, which is 128 + n for signal n."""
+    return 128 - code if code < 0 else code
+
+
 class GroupMachine:
     """The lifecycle of one replica group across all of its restarts."""
 
@@ -83,7 +88,7 @@ class GroupMachine:
         self.joined = False
         """Whether the group's script has ever joined the job."""
         self.was_asked = False
-        """Whether the group has trained since its last start and was then asked to leave the job."""
+        """Whether the group has left the job on request since its last start."""
         self.has_failed_to_save = False
         """Whether the group's final checkpoint could not be saved, so that its last step is lost."""
         self._spec = spec
@@ -117,7 +122,7 @@ class GroupMachine:
         self._stopping = True
         if self.phase is Phase.WAITING:
             # Cancel the pending restart and keep the last exit code, which is 0 if the group never started.
-            return self._over(self._code, "not restarted, because the launcher is stopping")
+            return self._over(self.last_code, "not restarted, because the launcher is stopping")
         if at_once:
             self.phase, self.due = Phase.ENDING, None
             return [Action.KILL]
@@ -139,13 +144,16 @@ class GroupMachine:
         return effects if self._alive else effects + self._all_gone(now)
 
     @property
-    def _code(self) -> int:
+    def last_code(self) -> int:
+        """The exit status of the first rank that has failed since the group's last start, or else 0."""
         return 0 if self._failure is None else self._failure[1]
 
     def _all_gone(self, now: float) -> list[Effect]:
         """Decide whether and when to restart the group, now that all of its ranks have exited."""
-        spec, code, ran_s = self._spec, self._code, now - self._started
+        spec, code, ran_s = self._spec, self.last_code, now - self._started
         after = f"after {ran_s:.1f} s"
+        if code == 0 and self.was_asked and spec.is_scheduled and not self._stopping:
+            code = LEFT_EXIT  # A drained group returns, as it would if the scheduler restarted it.
         if code == 0 or (self._stopping and code == LEFT_EXIT):
             how = "ended well" if self.joined else describe(code)
             how = "left gracefully" if self._stopping or self.was_asked else how
@@ -189,7 +197,7 @@ class GroupMachine:
         return [text]
 
     def _over(self, code: int, text: str) -> list[Effect]:
-        self.phase, self.due, self.exit_code = Phase.OVER, None, 128 - code if code < 0 else code
+        self.phase, self.due, self.exit_code = Phase.OVER, None, shell_code(code)
         return [f"{self.name}: {text}"]
 
 

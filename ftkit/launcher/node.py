@@ -15,7 +15,7 @@ import math
 from typing import TypeAlias
 
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT
-from ftkit.launcher.group import RANKS_GRACE_S, Action, Phase, describe
+from ftkit.launcher.group import RANKS_GRACE_S, Action, Phase, describe, shell_code
 from ftkit.launcher.links import Hello, Lost, Message, Report, Start
 from ftkit.launcher.outcome import Outcome
 
@@ -106,7 +106,7 @@ class NodeMachine:
         if code == 0:
             return []
         cause = f"rank {rank} failed ({describe(code)})"
-        return self._propagate(Outcome(code=code if code > 0 else 128 - code, cause=cause), now)
+        return self._propagate(Outcome(code=shell_code(code), cause=cause), now)
 
     def receive(self, node: int, message: Message, now: float) -> list[Effect]:
         """Handle a message from another node."""

@@ -6,6 +6,7 @@ The code tells a scheduler whether to start the group again. This module perform
 from __future__ import annotations
 
 import signal
+from collections.abc import Mapping
 
 import msgspec
 
@@ -65,3 +66,16 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             return FINAL_EXIT, "the script has finished, but its last checkpoint could not be saved"
         how = "finished" if self.joined else "exited without joining the job"
         return self.code, self.cause or f"the script has {how}"
+
+
+def combine(verdicts: Mapping[str, tuple[int, str]]) -> tuple[int, str]:
+    """Return one exit code and its explanation, given the verdict of each replica group of a node by name.
+
+    The scheduler can only restart the whole node, so the node asks for a restart if any group needs one. A
+    group with a broken GPU then cannot keep the node's other groups from returning. The code is 0 only if
+    all groups have succeeded.
+    """
+    priority = {LEFT_EXIT: 0, FINAL_EXIT: 2, 0: 3}
+    verdict = min(verdicts.values(), key=lambda verdict: priority.get(verdict[0], 1))
+    names = ", ".join(name for name in verdicts if verdicts[name] == verdict)
+    return verdict[0], f"{names}: {verdict[1]}"

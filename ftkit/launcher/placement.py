@@ -32,6 +32,8 @@ class Placement:
     """The rank of this node within its replica group."""
     first_host: str | None = None
     """The host name of the group's node 0."""
+    shares_host: bool = False
+    """Whether the scheduler has started an earlier task of the same command on this host."""
 
 
 def find_placement(environ: Mapping[str, str], nodes: int | None) -> Placement:
@@ -71,6 +73,7 @@ def _in_slurm(environ: Mapping[str, str], nodes: int | None) -> Placement:
     hosts = hosts * tasks if len(hosts) == 1 else hosts
     # With several tasks on each of several hosts, the host of a task depends on srun's --distribution.
     found = Placement(node=node, first_host=hosts[group * nodes] if len(hosts) == tasks else None)
+    found = replace(found, shares_host=bool(_number(environ, "SLURM_LOCALID")))
     if (element := _number(environ, "SLURM_ARRAY_TASK_ID")) is not None:
         elements = _number(environ, "SLURM_ARRAY_TASK_COUNT")
         return replace(found, index=element * groups + group, num_groups=elements and elements * groups)

@@ -42,7 +42,12 @@ class LaunchSpec:
     When a group keeps failing, the launcher can restart it without the rank that failed. None turns this off.
     """
     prefix: str = "trainer"
-    first_index: int = 0
+    names: tuple[str, ...] = ()
+    """The names of the groups. By default, a name consists of `prefix` and the group's index."""
+    first_index: int | None = 0
+    """The index of the first group within the job, or None if that is unknown."""
+    is_scheduled: bool = False
+    """Whether the groups run under `ftkit run`, as one node of a job that a scheduler manages."""
     devices_per_group: int = 0
     """The GPUs per group, assigned through CUDA_VISIBLE_DEVICES. 0 leaves that variable unchanged."""
     max_restarts: int = 10
@@ -94,7 +99,13 @@ class LaunchSpec:
 
     def replica_ids(self) -> list[str]:
         """Return the names of the groups in order."""
-        return [f"{self.prefix}-{self.first_index + i}" for i in range(self.num_groups)]
+        first = self.first_index or 0
+        return [*self.names] or [f"{self.prefix}-{first + i}" for i in range(self.num_groups)]
+
+    @property
+    def label_width(self) -> int:
+        """The length of the longest label that precedes a line of a rank's output."""
+        return max(map(len, self.replica_ids())) + (0 if self.num_ranks == 1 else 2)
 
 
 def command_line(words: Sequence[str]) -> tuple[str, ...]:
@@ -164,11 +175,15 @@ def rank_environment(
     `[0, 1, 3]` means that rank 2 was dropped after failures.
     """
     count = len(kept_ranks)
-    env = group_environment(base, spec.replica_ids()[index], spec.first_index + index, spec.num_groups)
+    number = None if spec.first_index is None else spec.first_index + index
+    env = group_environment(
+        base, spec.replica_ids()[index], number, None if spec.is_scheduled else spec.num_groups
+    )
     if spec.nproc is not None:
         env |= torchrun_variables(rank, count, "127.0.0.1", port)
     # Otherwise each process starts one thread per core, and groups on one machine compete for the cores.
-    env.setdefault("OMP_NUM_THREADS", "1")
+    if not spec.is_scheduled:  # `ftkit run` sets the variable itself, if it starts several processes.
+        env.setdefault("OMP_NUM_THREADS", "1")
     if spec.devices_per_group or count < spec.num_ranks:
         devices = _devices(spec, base, index)
         # Skip the GPU of a dropped rank, because it may be broken.
@@ -189,7 +204,7 @@ def _devices(spec: LaunchSpec, base: Mapping[str, str], index: int) -> list[str]
         return devices
     if len(devices) < spec.num_groups * count:
         raise ConfigError(
-            f"{spec.num_groups} groups with --devices-per-group {count} need {spec.num_groups * count} GPUs, "
+            f"{spec.num_groups} groups with {count} GPU(s) each need {spec.num_groups * count} GPUs, "
             f"but CUDA_VISIBLE_DEVICES={visible} has {len(devices)}"
         )
     return devices[first : first + count]

@@ -1,4 +1,4 @@
-"""Restart the replica groups of `ftkit launch` when they fail, and forward their output.
+"""Restart the replica groups on this machine when they fail, and forward their output.
 
 The state machine in the module `group` decides when to start and stop the ranks. One thread per rank forwards
 that rank's output.
@@ -16,7 +16,7 @@ from functools import partial
 
 from ftkit.errors import FINAL_EXIT
 from ftkit.etcd.ports import free_port
-from ftkit.launcher.group import Effect, GroupMachine, Phase
+from ftkit.launcher.group import Effect, GroupMachine, Phase, shell_code
 from ftkit.launcher.loop import LaunchContext, ProcessLoop, Starters
 from ftkit.launcher.output import Console, forward_output
 from ftkit.launcher.processes import start_rank
@@ -123,11 +123,12 @@ class Supervisor(ProcessLoop[GroupMachine]):
             output.join(_LAST_OUTPUT_S)
         self._read_status()
         group.joined |= self._status.has_joined(group.name)
-        group.was_asked = self._status.was_asked(group.name)
+        was_asked = self._status.has_left if self._spec.is_scheduled else self._status.was_asked
+        group.was_asked = was_asked(group.name)
         group.has_failed_to_save = self._status.has_failed_to_save(group.name)
         self._apply(group, group.rank_exited(rank, code, now))
         if code != 0 and self._status.has_finished(group.name):
-            self._failed_after = group.name, code if code > 0 else 128 - code
+            self._failed_after = group.name, shell_code(code)
         self._trained_well |= group.exit_code == 0 and self._status.has_trained(group.name)
         if group.exit_code == 0 and not self._signals:
             self._say(*self._status.finished(group.name))

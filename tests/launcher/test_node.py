@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from ftkit.launcher.group import RANKS_GRACE_S, Action, Phase
 from ftkit.launcher.links import Hello, Lost, Report, Start
 from ftkit.launcher.node import LAST_REPORT_S, NodeMachine
-from ftkit.launcher.outcome import Outcome
+from ftkit.launcher.outcome import Outcome, combine
 
 
 class Group:
@@ -140,3 +140,12 @@ def test_all_nodes_exit_with_the_same_code_in_any_order_of_events(data, codes):
     assert (code == 2) == (2 in codes)
     assert (code == 0) == (not stops and not any(codes))
     assert all(acts.count(Action.TERMINATE) <= 1 for acts in group.acts)
+
+
+@pytest.mark.parametrize(
+    ("codes", "expected"), [((0, 0), 0), ((0, 2), 2), ((2, 137, 0), 137), ((2, 1, 75), 75), ((0, 75), 75)]
+)
+def test_a_node_with_several_groups_is_restarted_if_any_of_them_needs_that(codes, expected):
+    """Otherwise one broken GPU would take the node's other replicas out of the job."""
+    verdicts = {f"g{i}": (code, "why") for i, code in enumerate(codes)}
+    assert combine(verdicts)[0] == expected
