@@ -26,7 +26,7 @@ Fault tolerant PyTorch training over etcd.
 
   ftkit demo                                    watch training survive failures on this machine
   ftkit launch --groups 2 -- train.py           run two replica groups, restart them if they fail
-  ftkit run -- train.py                         run one replica group under a scheduler
+  ftkit run -- train.py                         run one node of a job under a scheduler
   ftkit status                                  show which groups are training, or why none is
   ftkit doctor                                  check etcd, settings and this machine
 
@@ -38,7 +38,7 @@ A quorum is the agreed set of replica groups that train together.
 COMMANDS = {
     "demo": "watch training survive failures on this machine",
     "launch": "run replica groups as local processes, restart those that fail",
-    "run": "run one replica group under Slurm, Kubernetes or systemd",
+    "run": "run one node of a job under Slurm, Kubernetes or systemd",
     "jobs": "list the jobs in an etcd with their state",
     "status": "show the members, quorum and step, or why there is no quorum",
     "watch": "follow quorums, arrivals, departures and aborts as they happen",
