@@ -57,6 +57,17 @@ class Checkpoint:
         return str(self.error or ("an earlier resume found it damaged" if self.was_damaged else ""))
 
     @property
+    def non_finite(self) -> tuple[str, ...]:
+        """Return the tensors whose NaN or infinite values show that training had failed."""
+        record = self.manifest.finiteness if self.manifest else None
+        return () if record is None else record.non_finite
+
+    @property
+    def is_good(self) -> bool:
+        """Return whether the checkpoint is neither known to be damaged nor known to be non-finite."""
+        return not (self.problem or self.non_finite)
+
+    @property
     def time(self) -> float:
         """Return when the checkpoint was completed, in seconds since 1970, or 0 if that is unknown."""
         return self.manifest.time if self.manifest else 0.0
@@ -169,9 +180,9 @@ class Catalog:
                 return CheckpointDamaged(f"{path} has {size} bytes instead of {shard.size}")
         return None
 
-    def latest_good(self) -> Checkpoint | None:
-        """Return the checkpoint with the highest step among those not known to be damaged, or None."""
-        return next((one for one in map(self.find, self.folders) if one and not one.problem), None)
+    def latest_intact(self) -> Manifest | None:
+        """Return the manifest with the highest step among those of undamaged checkpoints, or None."""
+        return next((one.manifest for one in map(self.find, self.folders) if one and not one.problem), None)
 
     def refuse_newer_format(self) -> None:
         """Raise `CheckpointTooNew` if a newer version of ftkit has written to the directory."""

@@ -56,7 +56,8 @@ class Lineage(msgspec.Struct, frozen=True):
     def owns(self, checkpoint: Checkpoint) -> bool:
         """Return whether a state with this lineage descends from a checkpoint, and so may delete it.
 
-        The result is also True for an unusable checkpoint of the same training, which a resume has skipped.
+        The result is also True for a damaged or non-finite checkpoint of the same training, which a resume
+        has skipped.
         """
         if checkpoint.manifest is None:
             return self.owns_folder(checkpoint.name)
@@ -64,7 +65,7 @@ class Lineage(msgspec.Struct, frozen=True):
         return (
             other.run == self.run
             or any(other.run == run and position <= (number, step) for run, number, step in self.resumes)
-            or (other.first_run == self.first_run and bool(checkpoint.problem))
+            or (other.first_run == self.first_run and not checkpoint.is_good)
         )
 
     def owns_folder(self, name: str) -> bool:

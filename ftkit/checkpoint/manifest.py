@@ -175,6 +175,19 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
 
     The fields `tree` and `tensors` are filled in only by the first saving process (`writer` is 0).
     """
+    non_finite: dict[str, int] = {}
+    """The tensors in which this process has found NaN or infinite values; see `finite.worst_value`."""
+    learned: list[str] = []
+    """The names in `non_finite` that belong to trainable parameters or to optimizer state."""
+
+
+class Finiteness(msgspec.Struct, frozen=True):
+    """What a checkpoint records about its NaN and infinite values."""
+
+    non_finite: tuple[str, ...] = ()
+    """The tensors whose values show that training has failed."""
+    tolerated: dict[str, int] = {}
+    """The tensors in which such values are normal, each with `finite.INFINITE` or `finite.NAN`."""
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -193,6 +206,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     info: dict[str, Any]
     shards: dict[str, Shard]
     ranks: list[RankState]
+    finiteness: Finiteness | None = None
+    """The record of NaN and infinite values, or None in the checkpoints of releases that kept none."""
 
 
 _Document = TypeVar("_Document", Index, Manifest)

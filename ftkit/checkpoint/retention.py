@@ -13,8 +13,8 @@ def expendable(catalog: Catalog, keep: int, lineage: Lineage | None) -> dict[str
     The result maps each folder to a list of file names. With a `lineage`, it names only what that lineage
     owns.
 
-    Nothing is deleted before a good checkpoint has reached its step. A folder without a manifest may belong
-    to a checkpoint that is still being written, so it needs a good checkpoint of a later step.
+    Nothing is deleted before an intact checkpoint has reached its step. A folder without a manifest may
+    belong to a checkpoint that is still being written, so it needs one of a later step.
     """
     if not keep and catalog.is_tidy():
         return {}
@@ -23,7 +23,7 @@ def expendable(catalog: Catalog, keep: int, lineage: Lineage | None) -> dict[str
     newest = next((one.step for one in owned if not one.problem), None)
     if newest is None:
         return {}
-    old = [one.name for one in reversed(_surplus(owned, keep)) if one.step <= newest]
+    old = [one.name for one in reversed(_surplus(owned, keep) if keep else []) if one.step <= newest]
     abandoned = [
         name
         for name in catalog.folders
@@ -35,6 +35,12 @@ def expendable(catalog: Catalog, keep: int, lineage: Lineage | None) -> dict[str
 
 
 def _surplus(checkpoints: list[Checkpoint], keep: int) -> list[Checkpoint]:
-    """Return the checkpoints beyond the newest `keep`. Damaged checkpoints do not count towards `keep`."""
-    good = [index for index, one in enumerate(checkpoints) if not one.problem]
-    return checkpoints[good[keep - 1] + 1 :] if 0 < keep <= len(good) else []
+    """Return the checkpoints beyond the newest `keep` good ones.
+
+    Damaged and non-finite checkpoints never displace a good one. Non-finite ones take the places that are
+    left, and the newest of them stays in any case, in case its values are harmless after all.
+    """
+    good = [index for index, one in enumerate(checkpoints) if one.is_good]
+    end = good[keep - 1] + 1 if keep <= len(good) else len(checkpoints)
+    non_finite = [one for one in checkpoints[:end] if one.non_finite]
+    return [*non_finite[max(1, keep - len(good)) :], *checkpoints[end:]]

@@ -86,6 +86,7 @@ class Share:
         rank: int = 0,
         ranks: int = 1,
         private: Collection[str] = (),
+        learned: Iterable[torch.Tensor] = (),
     ) -> None:
         """Work out which part of `state` this process saves.
 
@@ -95,6 +96,8 @@ class Share:
         `private` lists paths in the state whose content may differ between the writers, such as
         `user/optimizer`. Writer 0 saves everything under these paths. Writer 0 also saves all values that are
         not tensors.
+
+        `learned` lists the trainable parameters and the optimizer state, which must stay finite.
         """
         if not (0 <= writer < writers and 0 <= rank < ranks):
             raise ValueError(
@@ -119,6 +122,11 @@ class Share:
                 self.parts.append(Part(entry, chunks, tensor, _version(tensor), end))
                 end += self.parts[-1].nbytes + -self.parts[-1].nbytes % 16  # This aligns every dtype.
         self.nbytes = end
+        self.private = prefixes
+        """The beginnings of the names of the tensors that may differ between the writers."""
+        memory = storages(learned)
+        self.learned = {leaf.path for leaf in leaves if leaf.tensor.untyped_storage().data_ptr() in memory}
+        """The names of the tensors that share their memory with a tensor in the argument `learned`."""
         self.changed: list[str] = []
         """The names of the tensors that were modified in place before their copy was complete.
 
@@ -238,6 +246,11 @@ def identity(tensor: torch.Tensor) -> tuple[object, ...]:
     if not tensor.numel():
         return (id(tensor),)
     return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+
+
+def storages(tensors: Iterable[torch.Tensor]) -> set[int]:
+    """Return the addresses of the tensors' memory. For a DTensor, that is the memory of the local shard."""
+    return {leaf.tensor.untyped_storage().data_ptr() for leaf in flatten(list(tensors))[1]}
 
 
 def whole_box(entry: TensorEntry) -> Box:

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ftkit.checkpoint.catalog import Catalog, Checkpoint
+from ftkit.checkpoint.finite import describe, judge
 from ftkit.checkpoint.lineage import LINEAGE, Lineage, refuse_to_save
 from ftkit.checkpoint.manifest import (
     COMMITTED,
@@ -118,8 +119,7 @@ class CheckpointStore:
         try:
             if stage:  # Training may be waiting for the copy, so it comes before any request to the store.
                 share.stage()
-            base = Catalog(self._storage).latest_good()
-            index = write_share(self._storage, name, share, base.manifest if base else None)
+            index = write_share(self._storage, name, share, Catalog(self._storage).latest_intact())
         finally:
             share.release()
         raw = dump(index)
@@ -186,7 +186,7 @@ class CheckpointStore:
             info[LINEAGE] = msgspec.to_builtins(lineage)
         try:
             indexes = in_parallel(lambda receipt: self._index(name, receipt), receipts, self._storage.threads)
-            manifest = _merge(name, indexes, number, info)
+            manifest = _merge(name, indexes, number, info, catalog.latest_intact())
             if missing := catalog.find_missing(manifest):
                 raise CheckpointError(f"cannot commit the checkpoint {name}: {missing}")
             raw = dump(manifest)
@@ -283,8 +283,8 @@ class CheckpointStore:
     ) -> tuple[Checkpoint, _T] | None:
         """Load the newest usable checkpoint by calling `load` with it.
 
-        If `load` raises `CheckpointDamaged`, the next older checkpoint is tried. Return the checkpoint and
-        the result of `load`, or None if the directory has no checkpoint.
+        If `load` raises `CheckpointDamaged`, the next older checkpoint is tried. Non-finite checkpoints are
+        tried last. Return the checkpoint and the result of `load`, or None if the directory has none.
 
         `agree` makes all ranks choose the same checkpoint. It is called after each try, with True if the try
         failed on this rank. It must return True if the try failed on any rank.
@@ -300,7 +300,8 @@ class CheckpointStore:
         for name in catalog.lost():
             problems.append(f"{name}: {MANIFEST} is missing")
             logger.warning("the checkpoint %s in %s is damaged: %s is missing", name, self.url, MANIFEST)
-        for checkpoint in catalog.checkpoints:
+        candidates = sorted(catalog.checkpoints, key=lambda one: bool(one.non_finite))
+        for checkpoint in candidates:
             problem = ""
             try:
                 self.reader(checkpoint)
@@ -319,10 +320,11 @@ class CheckpointStore:
                 elif not failed and checkpoint.was_damaged:  # The checkpoint has been repaired.
                     self._storage.delete(f"{checkpoint.name}/{DAMAGED}")
             if not failed:
+                self._warn_if_non_finite(checkpoint, catalog.checkpoints[0])
                 return checkpoint, result
             problem = problem or "another rank of this replica group could not read its part"
             problems.append(f"{checkpoint.name}: {problem}")
-            is_last = checkpoint is catalog.checkpoints[-1]
+            is_last = checkpoint is candidates[-1]
             logger.warning(
                 "the checkpoint %s in %s is damaged: %s%s",
                 checkpoint.name,
@@ -342,6 +344,14 @@ class CheckpointStore:
                 self.url,
             )
         return None
+
+    def _warn_if_non_finite(self, loaded: Checkpoint, newest: Checkpoint) -> None:
+        if loaded.non_finite:
+            text = "the checkpoint %s in %s has %s, but it is loaded because no finite checkpoint is usable"
+            logger.warning(text, loaded.name, self.url, describe(loaded.non_finite))
+        elif newest.non_finite:
+            text = "the checkpoint %s in %s has %s, so training goes back to the finite checkpoint of step %d"
+            logger.warning(text, newest.name, self.url, describe(newest.non_finite), loaded.step)
 
     # -- the job that uses the directory -----------------------------------------------------------------
 
@@ -364,10 +374,10 @@ class CheckpointStore:
         self._storage.write(OWNER, [msgspec.json.encode(owner)], durable=False)
 
 
-def _merge(name: str, indexes: list[Index], number: int, info: dict[str, Any]) -> Manifest:
+def _merge(name: str, indexes: list[Index], number: int, info: dict[str, Any], previous: Manifest | None) -> Manifest:
     """Build a checkpoint's manifest by merging the index files of all processes that saved a part.
 
-    The indexes must be sorted by rank and then by writer.
+    The indexes must be sorted by rank and then by writer. `previous` belongs to the last checkpoint.
     """
     ranks, writers = (indexes[0].ranks, indexes[0].writers) if indexes else (1, 1)
     expected = [(rank, ranks, writer, writers) for rank in range(ranks) for writer in range(writers)]
@@ -388,7 +398,7 @@ def _merge(name: str, indexes: list[Index], number: int, info: dict[str, Any]) -
         states.append(msgspec.structs.replace(group[0].state, chunks=chunks))
     shards = {path: shard for one in indexes for path, shard in one.shards.items()}
     manifest = Manifest(
-        step=step_of(name), number=number, time=time.time(), info=info, shards=shards, ranks=states
+        step=step_of(name), number=number, time=time.time(), info=info, shards=shards, ranks=states, finiteness=judge(indexes, previous.finiteness if previous else None)
     )
     try:
         check(manifest)

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from ftkit.checkpoint.finite import FINITE, worst_value
 from ftkit.checkpoint.manifest import Chunk, Index, Manifest, RankState, Shard, checksum
 from ftkit.checkpoint.parallel import in_parallel
 from ftkit.checkpoint.share import Share, merge
@@ -43,7 +44,12 @@ def write_share(storage: Storage, folder: str, share: Share, base: Manifest | No
     `base` is the manifest of an earlier checkpoint, whose unchanged chunks are reused instead of written
     again. The returned index gives the location of every chunk, whether new or reused.
     """
-    staged = [_Staged(entry, box, data, checksum(data)) for entry, box, data in share.chunks()]
+    staged = []
+    non_finite: dict[str, int] = {}
+    for entry, box, data in share.chunks():
+        staged.append(_Staged(entry, box, data, checksum(data)))
+        if not entry.name.startswith(share.private) and (worst := worst_value(data, entry.dtype)):
+            non_finite[entry.name] = max(worst, non_finite.get(entry.name, FINITE))
     chunks, shards, new = [], {}, []
     for item, old in zip(staged, _find_unchanged(staged, base), strict=True):
         if old is None or base is None:
@@ -71,6 +77,8 @@ def write_share(storage: Storage, folder: str, share: Share, base: Manifest | No
         layout=share.layout,
         shards=shards,
         state=state,
+        non_finite=non_finite,
+        learned=sorted(share.learned.intersection(non_finite)),
     )
 
 

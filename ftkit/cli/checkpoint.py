@@ -27,7 +27,7 @@ examples:
   ftkit checkpoint export run-7 ema.safetensors --model ema --step 500
 
 exit code: 0 on success, 1 if the store is unreachable, or if `verify` or `export` finds damage or no
-checkpoint.
+checkpoint. `verify` also exits with 1 if a checkpoint is not finite.
 """
 
 
@@ -71,7 +71,7 @@ def run(args: argparse.Namespace) -> int:
         print(json.dumps({"directory": store.url, "checkpoints": rows}))
     else:
         print(_as_text(rows, "verified" if is_verify else "complete") if rows else nothing)
-    return int(is_verify and any(row["problem"] for row in rows))
+    return int(is_verify and any(row["problem"] or row["non_finite"] for row in rows))
 
 
 def _verify(store: CheckpointStore, checkpoint: Checkpoint) -> str | None:
@@ -95,28 +95,37 @@ def _row(checkpoint: Checkpoint, problem: str | None) -> dict[str, Any]:
         "bytes_written": checkpoint.written,
         "shards": sorted(checkpoint.manifest.shards) if checkpoint.manifest else [],
         "problem": problem,
+        "non_finite": checkpoint.non_finite,
     }
 
 
 def _as_text(rows: list[dict[str, Any]], good: str) -> str:
+    from ftkit.checkpoint.finite import describe
+
     lines = [["step", "time (UTC)", "ranks", "MiB", "MiB written", "folder", "state"]]
     for row in rows:
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(row["time"])) if row["time"] else "-"
         sizes = (f"{row[key] / 2**20:.1f}" for key in ("bytes", "bytes_written"))
-        state = "deleted" if row["problem"] is None else "unusable" if row["problem"] else good
+        intact = "not finite" if row["non_finite"] else good
+        state = "deleted" if row["problem"] is None else "unusable" if row["problem"] else intact
         lines.append([str(row["step"]), when, str(row["ranks"]), *sizes, row["name"], state])
-    problems = [plain(f"step {row['step']}: {row['problem']}") for row in rows if row["problem"]]
+    problems = [
+        plain(f"step {row['step']}: {row['problem'] or describe(row['non_finite'])}")
+        for row in rows
+        if row["problem"] or row["non_finite"]
+    ]
     return "\n".join([*table(lines), *problems])
 
 
 def _export(store: CheckpointStore, found: list[Checkpoint], args: argparse.Namespace) -> int:
     from ftkit.checkpoint.export import choose_model, export, find_models
+    from ftkit.checkpoint.finite import describe
     from transport.errors import TransportError
 
     output = Path(args.output)
     if "://" in args.output or output.is_dir() or not output.parent.is_dir():
         raise ConfigError("the output must be a file in an existing local folder, such as model.safetensors")
-    for checkpoint in found:
+    for checkpoint in sorted(found, key=lambda one: bool(one.non_finite)):
         try:
             reader = store.reader(checkpoint)
             models = find_models(reader.manifest)
@@ -127,6 +136,8 @@ def _export(store: CheckpointStore, found: list[Checkpoint], args: argparse.Name
             continue
         except TransportError as error:
             raise CheckpointError(f"cannot export the checkpoint {checkpoint.name}: {error}") from error
+        if (newest := found[0]).non_finite:
+            print(f"ftkit: the checkpoint {newest.name} has {describe(newest.non_finite)}", file=sys.stderr)
         count, left_out = len(models[name].weights), sorted(models[name].others)
         if left_out:
             print(

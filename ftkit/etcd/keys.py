@@ -90,6 +90,8 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
     """The step of the checkpoint, or None if the directory has no checkpoint yet."""
     time: float = 0.0
     """The time at which the checkpoint was completed, in seconds since 1970."""
+    non_finite: bool = False
+    """Whether the checkpoint has NaN or infinite values which show that training has failed."""
 
 
 KINDS: dict[str, type] = {

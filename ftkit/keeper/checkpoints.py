@@ -49,7 +49,7 @@ class CheckpointStatus:
         self.error = report.error
         self._launcher.saved(report.step, report.error, report.failed_step)
         if report.publishes:
-            self._publish(NewestCheckpoint(step=report.step, time=report.time))
+            self._publish(NewestCheckpoint(step=report.step, time=report.time, non_finite=report.non_finite))
 
     def look(self) -> None:
         """Remember whether etcd has ever marked the job as finished.

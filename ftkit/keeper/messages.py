@@ -217,6 +217,8 @@ class CheckpointReport(msgspec.Struct, frozen=True, kw_only=True, tag="checkpoin
     """The step of the newest checkpoint. It is None after an error, and if the directory is empty."""
     time: float = 0.0
     error: str = ""
+    non_finite: bool = False
+    """Whether the state in the newest checkpoint is not finite."""
     failed_step: int | None = None
     """The step whose checkpoint has failed with `error`."""
     publishes: bool = False

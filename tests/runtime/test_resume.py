@@ -347,3 +347,22 @@ def test_checkpoints_without_a_lineage_are_resumed_and_deleted_in_turn(tmp_path:
     for steps, kept in ((4, [4, 3, 3]), (5, [5, 4, 3]), (6, [6, 5, 4])):
         torch.testing.assert_close(train(tmp_path, steps), plain_torch(steps), rtol=0, atol=0)
         assert stored(tmp_path) == kept
+
+
+def test_a_job_that_has_reached_nan_keeps_its_finite_checkpoints_and_resumes_from_them(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def spoil(manager: ftkit.Manager, model: torch.nn.Module) -> None:
+        if manager.current_step() == 4:
+            model[0].weight.data[0, 0] = torch.inf
+        manager.save_checkpoint()
+
+    train(tmp_path, 8, after=spoil, checkpoint_keep=2)
+    assert stored(tmp_path) == [8, 3, 2]
+    assert "not finite: the checkpoint of step 4 has NaN or infinite values in user/model/0.w" in caplog.text
+    for steps, kept in ((5, [5, 8, 3]), (9, [9, 5])):
+        torch.testing.assert_close(
+            train(tmp_path, steps, checkpoint_keep=2), plain_torch(steps), rtol=0, atol=0
+        )
+        assert stored(tmp_path) == kept
+    assert "goes back to the finite checkpoint of step 3" in caplog.text

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 
 from ftkit.checkpoint.lineage import Lineage
 from ftkit.checkpoint.share import Share
-from ftkit.checkpoint.store import CheckpointStore, Receipt
+from ftkit.checkpoint.store import Checkpoint, CheckpointStore, Receipt
 from ftkit.config import Settings
 from ftkit.core.model import Quorum, Seat, Version
 from ftkit.errors import CheckpointError
@@ -97,6 +97,8 @@ class Attempt:
         self.share = share
         self.commits = share.writer == 0 and share.rank == 0
         """Whether this rank completes the checkpoint, by writing the manifest once all parts are stored."""
+        self.committed: Checkpoint | None = None
+        """The checkpoint, once this rank has completed it."""
         self.write_s = 0.0
         self.error: Exception | None = None
         self._stopped = threading.Event()
@@ -166,9 +168,10 @@ class Attempt:
         if not self._is_allowed():
             return False
         lineage, settings = self._directory.lineage(), self._directory.settings
-        if not self._store.commit(
+        self.committed = self._store.commit(
             name, receipts, info=info, number=version.epoch, lineage=lineage, allowed=self._is_allowed
-        ):
+        )
+        if self.committed is None:
             return False
         try:
             self._store.prune(settings.checkpoint_keep, lineage=lineage, allowed=self._is_allowed)

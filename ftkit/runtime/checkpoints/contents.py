@@ -101,6 +101,10 @@ class Contents:
         """
         return [] if self.local is not None else self._registry.trained()
 
+    def learned(self) -> list[torch.Tensor]:
+        """Return the tensors of `trained` without the frozen parameters."""
+        return [one for one in self.trained() if one.requires_grad or not isinstance(one, torch.nn.Parameter)]
+
     def is_rebuild(self, state: object) -> bool:
         """Return whether loading `state` changes the structure of the models or optimizers."""
         return self._registry.is_rebuild(state)

@@ -97,7 +97,7 @@ class Resumer:
             CheckpointDirInUse: the checkpoints belong to several trainings.
         """
         readable = [one for one in checkpoints if one.manifest is not None]
-        newest = min(readable, key=lambda one: bool(one.problem), default=None)
+        newest = min(readable, key=lambda one: (bool(one.problem), bool(one.non_finite)), default=None)
         if newest is not None and (foreign := Lineage.after(newest, run=-1).foreign(readable)):
             raise refuse_to_choose(newest, foreign, self._store.url)
         return newest
@@ -129,9 +129,7 @@ class Resumer:
         checkpoint = None if self._agree(is_ahead) else self._load_newest()
         # A script that has loaded a later state by itself is taken to continue the directory's training.
         self._directory.origin.set(checkpoint or chosen, claim.token)
-        newest = checkpoint or good
-        step, at = (None, 0.0) if newest is None else (newest.step, newest.time)
-        self._saver.report(step, at, publishes=leads)
+        self._saver.report(checkpoint or good, publishes=leads)
         is_used = chosen is not None or checkpoint is not None
         if is_used:
             rank.resume(rank.version)

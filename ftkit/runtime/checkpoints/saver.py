@@ -13,9 +13,10 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
+from ftkit.checkpoint.finite import describe
 from ftkit.checkpoint.lineage import Lineage
 from ftkit.checkpoint.share import Share
-from ftkit.checkpoint.store import checkpoint_name
+from ftkit.checkpoint.store import Checkpoint, checkpoint_name
 from ftkit.core.checkpoints import Schedule
 from ftkit.core.model import BROKEN, Quorum, Seat, Version
 from ftkit.errors import CheckpointError, GroupError, StorageError
@@ -117,6 +118,7 @@ class Saver:
             rank=settings.group_rank,
             ranks=settings.group_world_size,
             private=[INNER],
+            learned=self._contents.learned(),
         )
         return Attempt(self._directory, assignment, share)
 
@@ -288,7 +290,7 @@ class Saver:
         found = next((one for one in stored if not one.problem and lineage.owns(one)), None)
         if found is None or not self._contents.covers(found, version, reason):
             return False
-        self.report(found.step, found.time)
+        self.report(found)
         return True
 
     def _remaining(self, quorum: Quorum, seats: Sequence[Seat]) -> list[Seat]:
@@ -318,10 +320,17 @@ class Saver:
         assignment, seconds = attempt.assignment, time.monotonic() - began
         if outcome is Outcome.COMMITTED:
             self.saved = max(self.saved, assignment.version)
-            self.report(assignment.version.step, time.time(), publishes=attempt.commits)
+            self.report(attempt.committed or Checkpoint(assignment.name, None), publishes=attempt.commits)
             self._quorums.record("checkpoint", saved=assignment.version.step, seconds=seconds)
             text = "wrote the checkpoint %s to %s in %.2f s (%s)"
             logger.info(text, assignment.name, self._directory.store.url, seconds, assignment.info["reason"])
+            if attempt.committed is not None and attempt.committed.non_finite:
+                logger.error(
+                    "the training state is not finite: the checkpoint of step %d has %s. ftkit keeps the "
+                    "finite checkpoints, and a restart of the job resumes from the newest of them",
+                    assignment.version.step,
+                    describe(attempt.committed.non_finite),
+                )
         elif attempt.error is not None:
             self._fail(assignment.version, attempt.error)
 
@@ -332,10 +341,14 @@ class Saver:
         self._quorums.record("checkpoint_failed", why=why)
         self._quorums.tell_keeper(CheckpointReport(error=why, failed_step=version.step))
 
-    def report(self, step: int | None, at: float, *, publishes: bool = False) -> None:
-        """Report the step and the time of the newest checkpoint to the group's helper process (keeper).
+    def report(self, newest: Checkpoint | None, *, publishes: bool = False) -> None:
+        """Report the newest checkpoint, or that there is none, to the group's helper process (keeper).
 
-        With `publishes`, the keeper also stores both values in etcd, where `ftkit status` reads them. See
+        With `publishes`, the keeper also stores the report in etcd, where `ftkit status` reads them. See
         `CheckpointReport`.
         """
-        self._quorums.tell_keeper(CheckpointReport(step=step, time=at, publishes=publishes))
+        step, at = (None, 0.0) if newest is None else (newest.step, newest.time)
+        non_finite = newest is not None and bool(newest.non_finite)
+        self._quorums.tell_keeper(
+            CheckpointReport(step=step, time=at, non_finite=non_finite, publishes=publishes)
+        )

@@ -14,8 +14,7 @@ from collections.abc import Iterable, Set
 
 import torch
 
-from ftkit.checkpoint.share import Share
-from transport.state.tree import flatten
+from ftkit.checkpoint.share import Share, storages
 
 SMALL_BYTES = 64 << 10
 """Tensors of at most this many bytes are copied immediately instead of in the background.
@@ -44,7 +43,7 @@ class Staging:
         copied now.
         """
         self._share = share
-        memory = {leaf.tensor.untyped_storage().data_ptr() for leaf in flatten(list(trained))[1]}
+        memory = storages(trained)
         self._later = {
             part.entry.name: (tensor, _sample(tensor))
             for part in share.parts
