@@ -39,7 +39,7 @@ class Checkpoint:
     The tensor data is not read for this check, so a checkpoint without an error may still be corrupt.
     """
     was_damaged: bool = False
-    """Whether an earlier attempt to load this checkpoint found its tensor files damaged."""
+    """Whether a resume or a later checkpoint has found this checkpoint's tensor files damaged."""
 
     @property
     def step(self) -> int:
@@ -54,7 +54,7 @@ class Checkpoint:
     @property
     def problem(self) -> str:
         """Return why the checkpoint is known to be unusable, or an empty string."""
-        return str(self.error or ("an earlier resume found it damaged" if self.was_damaged else ""))
+        return str(self.error or ("a job has found its data damaged" if self.was_damaged else ""))
 
     @property
     def non_finite(self) -> tuple[str, ...]:

@@ -41,8 +41,8 @@ If a folder has this marker but no manifest, the checkpoint was once complete an
 DAMAGED: Final = "damaged.txt"
 """The name of a file that marks a checkpoint as damaged.
 
-The file is written when loading the checkpoint fails. Later checkpoints do not reuse data from a marked
-checkpoint.
+The file is written when loading the checkpoint or reusing its data fails. Later checkpoints do not reuse data
+from a marked checkpoint.
 """
 OWNER: Final = "owner.json"
 

@@ -9,7 +9,7 @@ through a temporary buffer, for example after the number of ranks has changed.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cached_property
 from operator import add
 from typing import Final, NamedTuple
@@ -126,15 +126,17 @@ class Reader:
 
     def verify(self) -> None:
         """Read every chunk and compare it with its checksum."""
-        self._run(
-            [
-                _Read(chunk, entry.dtype)
-                for state, chunks in zip(self.manifest.ranks, self._chunks, strict=True)
-                for index, entry in enumerate(state.tensors)
-                if entry.block == index
-                for chunk in chunks[entry.name]
-            ]
+        self.verify_chunks(
+            (chunk, entry.dtype)
+            for state, chunks in zip(self.manifest.ranks, self._chunks, strict=True)
+            for index, entry in enumerate(state.tensors)
+            if entry.block == index
+            for chunk in chunks[entry.name]
         )
+
+    def verify_chunks(self, chunks: Iterable[tuple[Chunk, str]]) -> None:
+        """Read some chunks, each given with its dtype, and compare them with their checksums."""
+        self._run([_Read(chunk, dtype) for chunk, dtype in chunks])
 
     def _plan(
         self, rank: int, entry: TensorEntry, wanted: Box | None, memory: torch.Tensor

@@ -8,6 +8,7 @@ checkpoint does not count until its manifest is complete.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -26,6 +27,7 @@ from ftkit.checkpoint.manifest import (
     INDEX,
     MANIFEST,
     OWNER,
+    Chunk,
     Index,
     Manifest,
     check,
@@ -109,23 +111,48 @@ class CheckpointStore:
 
     # -- writing -----------------------------------------------------------------------------------------
 
-    def write(self, name: str, share: Share, *, stage: bool = True) -> Receipt:
+    def write(self, name: str, share: Share, *, stage: bool = True, verify_s: float = math.inf) -> Receipt:
         """Durably save this process's part of the checkpoint `name`.
 
         The tensors are first copied to a buffer in CPU memory, which is released afterwards. With
         `stage=False`, CPU tensors are written without that copy, so they must not change during the call.
+
+        Unchanged data of an earlier checkpoint is read back before it is reused, and written again if it is
+        damaged. After `verify_s` seconds, the remaining data is reused without that check.
         """
         step_of(name)
         try:
             if stage:  # Training may be waiting for the copy, so it comes before any request to the store.
                 share.stage()
-            index = write_share(self._storage, name, share, Catalog(self._storage).latest_intact())
+            base, until = Catalog(self._storage).latest_intact(), time.monotonic() + verify_s
+
+            def is_intact(path: str, chunks: list[tuple[Chunk, str]]) -> bool:
+                assert base is not None, "only the chunks of an earlier checkpoint are reused"
+                return time.monotonic() >= until or self._is_intact(base, path, chunks)
+
+            index = write_share(self._storage, name, share, base, is_intact)
         finally:
             share.release()
         raw = dump(index)
         receipt = _receipt(index, raw)
         self._storage.write(f"{name}/{receipt.file}", [raw], durable=False)
         return receipt
+
+    def _is_intact(self, base: Manifest, path: str, chunks: list[tuple[Chunk, str]]) -> bool:
+        """Verify chunks of the shard at `path`. If they are damaged, mark the checkpoints that use them."""
+        try:
+            Reader(self._storage, base).verify_chunks(chunks)
+        except (CheckpointDamaged, StorageError) as error:
+            logger.warning("data in %s cannot be reused, so it is written again: %s", self.url, error)
+            with suppress(StorageError):
+                for one in self.checkpoints() if isinstance(error, CheckpointDamaged) else ():
+                    if one.manifest is not None and path in one.manifest.shards:
+                        self._mark_damaged(one, str(error))
+            return False
+        return True
+
+    def _mark_damaged(self, checkpoint: Checkpoint, problem: str) -> None:
+        self._storage.write(f"{checkpoint.name}/{DAMAGED}", [f"{problem}\n".encode()])
 
     def receipts(self, name: str) -> list[Receipt]:
         """Return a receipt for each process that has finished saving its part of the checkpoint `name`.
@@ -316,7 +343,7 @@ class CheckpointStore:
             failed = agree(bool(problem))
             with suppress(StorageError):
                 if problem and checkpoint.error is None:
-                    self._storage.write(f"{checkpoint.name}/{DAMAGED}", [f"{problem}\n".encode()])
+                    self._mark_damaged(checkpoint, problem)
                 elif not failed and checkpoint.was_damaged:  # The checkpoint has been repaired.
                     self._storage.delete(f"{checkpoint.name}/{DAMAGED}")
             if not failed:
@@ -374,7 +401,9 @@ class CheckpointStore:
         self._storage.write(OWNER, [msgspec.json.encode(owner)], durable=False)
 
 
-def _merge(name: str, indexes: list[Index], number: int, info: dict[str, Any], previous: Manifest | None) -> Manifest:
+def _merge(
+    name: str, indexes: list[Index], number: int, info: dict[str, Any], previous: Manifest | None
+) -> Manifest:
     """Build a checkpoint's manifest by merging the index files of all processes that saved a part.
 
     The indexes must be sorted by rank and then by writer. `previous` belongs to the last checkpoint.
@@ -398,7 +427,13 @@ def _merge(name: str, indexes: list[Index], number: int, info: dict[str, Any], p
         states.append(msgspec.structs.replace(group[0].state, chunks=chunks))
     shards = {path: shard for one in indexes for path, shard in one.shards.items()}
     manifest = Manifest(
-        step=step_of(name), number=number, time=time.time(), info=info, shards=shards, ranks=states, finiteness=judge(indexes, previous.finiteness if previous else None)
+        step=step_of(name),
+        number=number,
+        time=time.time(),
+        info=info,
+        shards=shards,
+        ranks=states,
+        finiteness=judge(indexes, previous.finiteness if previous else None),
     )
     try:
         check(manifest)

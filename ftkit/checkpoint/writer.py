@@ -5,10 +5,10 @@ Data that has not changed since an earlier checkpoint is not written again.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from itertools import groupby
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -31,6 +31,10 @@ A reused file cannot be deleted. Without this limit, a few constant bytes would 
 """
 
 
+IsIntact: TypeAlias = Callable[[str, list[tuple[Chunk, str]]], bool]
+"""A function that gets the path of a shard and some chunks with their dtypes, and verifies those chunks."""
+
+
 class _Staged(NamedTuple):
     entry: TensorEntry
     box: Box
@@ -38,11 +42,14 @@ class _Staged(NamedTuple):
     checksum: str
 
 
-def write_share(storage: Storage, folder: str, share: Share, base: Manifest | None) -> Index:
+def write_share(
+    storage: Storage, folder: str, share: Share, base: Manifest | None, is_intact: IsIntact
+) -> Index:
     """Write this process's part of a checkpoint into `folder`.
 
     `base` is the manifest of an earlier checkpoint, whose unchanged chunks are reused instead of written
-    again. The returned index gives the location of every chunk, whether new or reused.
+    again, if `is_intact` confirms them. The returned index gives the location of every chunk, whether new or
+    reused.
     """
     staged = []
     non_finite: dict[str, int] = {}
@@ -51,7 +58,7 @@ def write_share(storage: Storage, folder: str, share: Share, base: Manifest | No
         if not entry.name.startswith(share.private) and (worst := worst_value(data, entry.dtype)):
             non_finite[entry.name] = max(worst, non_finite.get(entry.name, FINITE))
     chunks, shards, new = [], {}, []
-    for item, old in zip(staged, _find_unchanged(staged, base), strict=True):
+    for item, old in zip(staged, _find_unchanged(staged, base, is_intact), strict=True):
         if old is None or base is None:
             new.append(item)
         else:
@@ -82,7 +89,7 @@ def write_share(storage: Storage, folder: str, share: Share, base: Manifest | No
     )
 
 
-def _find_unchanged(staged: list[_Staged], base: Manifest | None) -> list[Chunk | None]:
+def _find_unchanged(staged: list[_Staged], base: Manifest | None, is_intact: IsIntact) -> list[Chunk | None]:
     """Find the chunks that need not be written, because the earlier checkpoint `base` already has them.
 
     The result has one item for each item of `staged`: the old chunk to reuse, or None.
@@ -91,15 +98,15 @@ def _find_unchanged(staged: list[_Staged], base: Manifest | None) -> list[Chunk 
         return [None] * len(staged)
     known = {(c.tensor, c.shape, c.checksum): c for state in base.ranks for c in state.chunks}
     found = [known.get((item.entry.name, item.box.shape, item.checksum)) for item in staged]
-    used: Counter[str] = Counter()
+    used = defaultdict(list)
     for item, old in zip(staged, found, strict=True):
         if old is not None:
-            used[old.shard] += len(item.data)
-    worthwhile = {
-        path
-        for path, shard in base.shards.items()
-        if used[path] >= MIN_REUSE * (shard.size - shard.header_size)
-    }
+            used[old.shard].append((old, item.entry.dtype))
+    worthwhile = set()
+    for path, chunks in used.items():
+        shard, nbytes = base.shards[path], sum(chunk.box.size * ITEMSIZES[dtype] for chunk, dtype in chunks)
+        if nbytes >= MIN_REUSE * (shard.size - shard.header_size) and is_intact(path, chunks):
+            worthwhile.add(path)
     return [old if old is not None and old.shard in worthwhile else None for old in found]
 
 

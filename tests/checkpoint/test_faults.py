@@ -158,6 +158,27 @@ def test_a_missing_shard_is_not_reused_and_is_not_committed(store, tmp_path):
     same(resume(store), (3, tuned(3)))
 
 
+@pytest.mark.parametrize("position", [30, 5000])
+def test_the_next_checkpoint_replaces_a_corrupt_shard_that_all_checkpoints_share(
+    store, tmp_path, caplog, position
+):
+    """The frozen weights are still intact in memory, so a flipped bit must not outlive the next save."""
+    first, *_ = (save(store, tuned(step), step, writers=2) for step in (1, 2, 3))
+    flip(shards(tmp_path / first.name)[1], position)
+    save(store, tuned(4), 4, writers=2)
+    assert "written again" in caplog.text
+    assert [one.step for one in store.checkpoints() if one.problem] == [3, 2, 1]
+    store.prune(1)
+    same(resume(store), (4, tuned(4)))
+
+
+def test_a_writer_without_time_reuses_data_without_reading_it(store, tmp_path, monkeypatch):
+    first = save(store, tuned(1), 1)
+    monkeypatch.setattr(Storage, "read_into", pytest.fail)
+    second = store.commit("step-000000002-a", [store.write("step-000000002-a", Share(tuned(2)), verify_s=0)])
+    assert set(first.manifest.shards) < set(second.manifest.shards)
+
+
 def test_retention_deletes_only_what_ftkit_wrote(store, tmp_path):
     oldest = save(store, weights(1), 1)
     abandoned, _ = write(store, weights(2), 2)

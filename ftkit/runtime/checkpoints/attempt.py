@@ -37,6 +37,11 @@ PROOF_S = 0.5
 
 A replica needs such a check before it completes or deletes a checkpoint.
 """
+VERIFY_AT_EXIT_S = 5.0
+"""How long an exiting replica may verify the data that it reuses, in seconds.
+
+Reading all of a large frozen model could use up the time between SIGTERM and SIGKILL.
+"""
 _FIRST_PAUSE_S, _LAST_PAUSE_S = 0.005, 1.0
 
 
@@ -85,6 +90,8 @@ class Assignment:
 
     An example is the checkpoint that all replicas write together at the end of training.
     """
+    is_urgent: bool = False
+    """Whether the replica may be killed soon."""
 
 
 class Attempt:
@@ -115,9 +122,10 @@ class Attempt:
 
     def write(self) -> bool:
         """Write this rank's part of the checkpoint to storage, and return whether that succeeded."""
+        verify_s = VERIFY_AT_EXIT_S if self.assignment.is_urgent else math.inf
         began = time.monotonic()
         with self._catching():
-            self._store.write(self.assignment.name, self.share, stage=False)
+            self._store.write(self.assignment.name, self.share, stage=False, verify_s=verify_s)
         self.write_s = time.monotonic() - began
         return self.error is None
 

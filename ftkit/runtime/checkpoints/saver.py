@@ -110,6 +110,7 @@ class Saver:
             writers=tuple(writers),
             info=self._contents.describe(reason),
             is_last=reason in (Reason.FINAL, Reason.EXIT) and len(writers) == len(quorum.seats),
+            is_urgent=reason is Reason.EXIT,
         )
         share = Share(
             state,
