@@ -377,7 +377,7 @@ class Keeper:
 
     def _feed_group(self) -> None:
         """Merge the ranks' messages into events for the whole group, and pass those to the state machine."""
-        for event in self._group.news(self._reach.amend) if self._admitted is not None else ():
+        for event in self._group.take_events(self._reach.amend) if self._admitted is not None else ():
             self._core.feed_now(event)
 
     def _check_reach(self) -> None:

@@ -30,12 +30,12 @@ class ReplicaGroup:
         self._wants: dict[int, ev.Want] = {}
         self._entered: dict[int, ev.Entered] = {}
         self._urgent: list[ev.Event] = []
-        """The `Failed` and `Leaving` messages that the next call of `news` will return.
+        """The `Failed` and `Leaving` messages that the next call of `take_events` will return.
 
         One rank's message is enough for these events, so they do not wait for the other ranks.
         """
         self._merged: list[ev.Event] = []
-        """The events that all ranks agreed on at the last call of `news`.
+        """The events that all ranks agreed on at the last call of `take_events`.
 
         The next call compares against this list, so that it does not return the same event again.
         """
@@ -94,7 +94,7 @@ class ReplicaGroup:
         return ev.Ready(record=record, running=running, run=first.run)
 
     def hear(self, rank: int, message: ev.Want | ev.Entered | ev.Failed | ev.Leaving) -> None:
-        """Record a rank's message. `news` returns the resulting events for the group."""
+        """Record a rank's message. `take_events` returns the resulting events for the group."""
         if isinstance(message, ev.Want):
             self._wants[rank] = message
         elif isinstance(message, ev.Entered):
@@ -102,7 +102,7 @@ class ReplicaGroup:
         else:
             self._urgent.append(message)
 
-    def news(self, amend: Callable[[ev.Want], ev.Want | None] = lambda want: want) -> list[ev.Event]:
+    def take_events(self, amend: Callable[[ev.Want], ev.Want | None] = lambda want: want) -> list[ev.Event]:
         """Return the group's new events since the last call, or [] until all ranks have connected.
 
         `amend` may change the group's request for a quorum, or return None to hold it back.

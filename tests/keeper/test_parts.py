@@ -70,13 +70,13 @@ class TestGroup:
         assert not group.complete
         assert group.joined(hello(1)) is None
         group.hear(0, ev.Want(version=Version(2, 5)))
-        assert group.news() == []
+        assert group.take_events() == []
         group.hear(1, ev.Want(version=Version(2, 4), failed="lost a peer", shrink_only=True))
-        assert group.news() == [ev.Want(version=Version(2, 4), failed="lost a peer", shrink_only=True)]
-        assert group.news() == [], "the event is returned only once"
+        assert group.take_events() == [ev.Want(version=Version(2, 4), failed="lost a peer", shrink_only=True)]
+        assert group.take_events() == [], "the event is returned only once"
         group.offered()
         group.hear(0, ev.Want(version=Version(3, 9)))
-        assert group.news() == [], "the other rank has not asked again"
+        assert group.take_events() == [], "the other rank has not asked again"
 
     def test_one_ranks_request_survives_an_offer_to_the_running_ranks(self):
         """The next quorum is offered to all ranks, but a rank that left the running one needs another."""
@@ -86,18 +86,18 @@ class TestGroup:
         group.hear(0, ev.Want(version=Version(7, 1), failed="peer died"))
         group.offered()
         group.hear(1, ev.Want(version=Version(7, 1)))
-        assert group.news() == [ev.Want(version=Version(7, 1), failed="peer died")]
+        assert group.take_events() == [ev.Want(version=Version(7, 1), failed="peer died")]
 
     def test_the_group_is_in_a_quorum_when_all_its_ranks_are(self):
         group = ReplicaGroup(2, "a", "i")
         group.joined(hello(0))
         group.joined(hello(1))
         group.hear(0, ev.Entered(3, Version(3, 8)))
-        assert group.news() == []
+        assert group.take_events() == []
         group.hear(1, ev.Entered(3))
-        assert group.news() == [ev.Entered(3)]
+        assert group.take_events() == [ev.Entered(3)]
         group.hear(1, ev.Entered(3, Version(3, 8)))
-        assert group.news() == [ev.Entered(3, Version(3, 8))]
+        assert group.take_events() == [ev.Entered(3, Version(3, 8))]
 
     def test_out_of_range_and_duplicate_ranks_are_refused(self):
         group = ReplicaGroup(1, "a", "i")

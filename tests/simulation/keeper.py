@@ -201,7 +201,7 @@ class Keeper:
             self._hand_on()
 
     def _hand_on(self) -> None:
-        for event in self.group.news():
+        for event in self.group.take_events():
             self.hear(event)
 
     def work(self) -> None:
