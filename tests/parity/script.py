@@ -16,6 +16,8 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+_GROUPS: list[dist.ProcessGroup] = []
+
 
 @dataclass
 class Run:
@@ -61,6 +63,9 @@ def main(order: dict) -> None:
     logging.getLogger("ftkit").addHandler(warnings)
     if not run.ftkit and run.size > 1:
         dist.init_process_group("gloo", Path("store").resolve().as_uri(), world_size=run.size, rank=run.index)
+        # If a situation destroys the group, DDP's reducer would drop the last reference while it holds the
+        # GIL. It would then wait forever for a thread of gloo that needs the GIL to free the last all-reduce.
+        _GROUPS.append(dist.group.WORLD)
     function = getattr(importlib.import_module(order["module"]), order["function"])
     torch.set_default_dtype(torch.float64)
     torch.manual_seed(0)

@@ -284,8 +284,7 @@ def accelerate_fit(run, loader, *, net=None, clip=None, handlers=(), **options):
                 schedule.step()
                 optimizer.zero_grad()
             run.reached("after_step", step)
-    if run.ftkit:  # The oracle keeps its process group, since destroying one of gloo sometimes hangs.
-        accelerator.end_training()
+    accelerator.end_training()
     return tensors_of(net) | {"learning_rate": schedule.get_last_lr()}
 
 
