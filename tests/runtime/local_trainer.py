@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import os
+import signal
 import time
 from pathlib import Path
 
@@ -31,11 +33,13 @@ class Model(nn.Module):
         return -sum(p.sum() for p in self.weights)
 
 
-def tell(diloco: ftkit.DiLoCo) -> None:
-    """Make each round log what it sent and received."""
+def tell(diloco: ftkit.DiLoCo, die: Path | None) -> None:
+    """Make each round log what it sent and received. Once the file `die` exists, die after the next vote."""
     part, outer, apply = diloco._round, diloco._global, diloco._round.apply
 
     def told(*, unchanged: bool) -> None:
+        if die and die.exists():
+            os.kill(os.getpid(), signal.SIGKILL)
         p = part.fragment
         apply(unchanged=unchanged)
         values = outer.values[p]
@@ -47,7 +51,7 @@ def tell(diloco: ftkit.DiLoCo) -> None:
             value=values[0].item(),
             hash=digest(values),
             members=len(part._members),
-            done=part._dealer.report().done,
+            trained={name: report.done for name, report in part._reports.items()},
         )
 
     part.apply = told
@@ -61,6 +65,7 @@ def main() -> None:
     parser.add_argument("--delay", type=lambda text: None if text == "none" else int(text), default=0)
     parser.add_argument("--period-ms", type=float, default=2)
     parser.add_argument("--until", default="", help="end when this file exists")
+    parser.add_argument("--die", type=Path, help="die between a vote and its log line if this file exists")
     parser.add_argument("--bug", default="")
     parser.add_argument("--length", type=int, default=0, help="read so many samples; `until` means: hurry")
     parser.add_argument("--shard", action="store_true", help="split the model over the ranks of the group")
@@ -79,7 +84,7 @@ def main() -> None:
         )
         options = {"num_fragments": args.fragments, "fragment_sync_delay": args.delay}
         diloco = ftkit.DiLoCo(manager, model, inner, outer, args.sync_every, **options)
-        tell(diloco)
+        tell(diloco, args.die)
         if args.bug == "undo":
             diloco._global._keep_overlap = False
         elif args.bug == "twice":

@@ -85,27 +85,31 @@ def wait_rounds(cluster: Cluster, groups: list[Group], more: int = 3) -> None:
 
 @pytest.mark.slow
 def test_each_sample_counts_once_though_members_are_killed(etcd_url: str, local: Make) -> None:
-    """A dead replica's unsent samples are reassigned, and no survivor's work is repeated."""
+    """A dead replica's unsent samples are reassigned, and no survivor's work is repeated.
+
+    The first victim dies between a vote and its log line. Only the survivors' logs show that round, so the
+    samples are counted from the rounds as the replicas that lived longest have logged them.
+    """
     length = 4000  # At 30 ms per step, the samples last for at least 40 s.
     cluster = local(etcd_url, min_replicas=2)
     options = ("--length", length, "--period-ms", 30)
-    groups = [cluster.start(f"trainer-{i}", *options) for i in range(3)]
+    die = cluster.folder / "die"
+    groups = [cluster.start("trainer-0", *options, "--die", die)]
+    groups += [cluster.start(f"trainer-{i}", *options) for i in (1, 2)]
     wait_rounds(cluster, groups)
-    for _ in range(2):
-        groups.pop(0).signal(signal.SIGKILL)
+    for kill in (die.touch, lambda: cluster.groups[1].signal(signal.SIGKILL)):
+        kill()
+        groups.pop(0)
         wait_rounds(cluster, groups)
         groups.append(cluster.start(f"trainer-{len(cluster.groups)}", *options))
         wait_rounds(cluster, groups)
     cluster.finish(groups)
     check(cluster)
     done: Counter[int] = Counter()
+    trained = {row["round"]: row["trained"] for group in cluster.groups for row in rounds(group)}
     for group in cluster.groups:
-        drawn: list[int] = []
-        for row in group.rows():
-            drawn += row.get("samples", ())
-            if "round" in row:
-                done.update(drawn[: row["done"]])
-                del drawn[: row["done"]]
+        drawn = [sample for row in group.rows() for sample in row.get("samples", ())]
+        done.update(drawn[: sum(counts.get(group.replica_id, 0) for counts in trained.values())])
     assert done == Counter(range(length))
 
 
