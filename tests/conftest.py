@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from ftkit.etcd.embedded import EtcdServer
+from ftkit.launcher.guardian import die_with_parent
 from tests import timing
 from tests.runtime import warm
 
@@ -104,7 +105,8 @@ def fork_server() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def etcd_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdServer]:
     """An etcd shared by the whole run. To stop, freeze or wipe etcd, use `own_etcd` instead."""
-    with EtcdServer(data_dir=tmp_path_factory.mktemp("etcd") / "data") as server:
+    folder = tmp_path_factory.mktemp("etcd")
+    with EtcdServer(data_dir=folder / "data", before_exec=die_with_parent()) as server:
         yield server
 
 

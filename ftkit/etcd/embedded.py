@@ -18,7 +18,7 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO
 
@@ -78,6 +78,8 @@ class EtcdServer:
     """Additional command line arguments, such as `--auth-token-ttl=2`; `--cert-file=…` enables TLS."""
     durable: bool = False
     """Whether etcd flushes to disk, which is only needed if the data must survive a crash of the host."""
+    before_exec: Callable[[], None] | None = None
+    """A function that runs in the new process before etcd does, for example to tie it to its parent."""
     process: subprocess.Popen[bytes] | None = None
     _log_start: int = 0
 
@@ -130,6 +132,7 @@ class EtcdServer:
                 stdout=output,
                 stderr=output,
                 start_new_session=True,  # so that Ctrl-C does not stop etcd before the training script
+                preexec_fn=self.before_exec,
             )
 
     def _command(self) -> list[str]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,6 +13,7 @@ import pytest
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdError, EtcdNoSpace
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.lab.faults.servers import Servers, impossible
+from ftkit.launcher.guardian import kill, processes
 
 
 def wait_until(condition: Callable[[], bool], what: str) -> None:
@@ -119,3 +122,21 @@ def test_an_unsupported_fault_is_rejected_with_a_reason() -> None:
     assert impossible("etcd-lose-one", num=3, auth=False) == impossible("etcd-kill", num=1, auth=True) == ""
     with pytest.raises(ConfigError, match="must be 1 or 3"):
         Servers(Path(), "j", num=2)
+
+
+KILLED = """
+import os, pathlib, signal, sys
+from ftkit.lab.faults.servers import Servers
+Servers(pathlib.Path(sys.argv[1]), "j").start()
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_a_run_that_is_killed_leaves_no_server_behind(tmp_path: Path) -> None:
+    """An interrupted test kills its script with SIGKILL, so the script cannot clean up."""
+    assert subprocess.run([sys.executable, "-c", KILLED, tmp_path]).returncode == -9
+    try:
+        wait_until(lambda: not processes("cmdline", f"--data-dir={tmp_path}"), "the end of etcd")
+    finally:
+        for pid in processes("cmdline", f"--data-dir={tmp_path}"):
+            kill(pid)

@@ -21,6 +21,7 @@ from ftkit.etcd.embedded import EtcdCluster, EtcdServer, find_etcd
 from ftkit.etcd.keys import JobKeys
 from ftkit.lab.faults.kinds import OF_THREE, OUTAGE, TABLE
 from ftkit.lab.faults.strikes import Undo
+from ftkit.launcher.guardian import die_with_parent
 
 PASSWORD = "chaos"
 QUOTA = 16_000_000
@@ -40,7 +41,10 @@ Faults that simply send SIGKILL are not listed.
 
 
 class Servers(EtcdCluster):
-    """One etcd server, or three that form a cluster, on this machine."""
+    """One etcd server, or three that form a cluster, on this machine.
+
+    The servers die with the thread that has started them, so a run that is killed leaves none behind.
+    """
 
     def __init__(self, folder: Path, job: str, *, num: int = 1, auth: bool = False) -> None:
         """Prepare the servers. With `auth`, clients need a password and their tokens expire."""
@@ -53,6 +57,8 @@ class Servers(EtcdCluster):
         self.user = ""
         """The value that clients need in FTKIT_ETCD_USER, or an empty string without authentication."""
         super().__init__(folder, num, extra=(f"--quota-backend-bytes={QUOTA}", "--auth-token-ttl=2"))
+        for server in self.servers:
+            server.before_exec = die_with_parent()
 
     urls = EtcdCluster.endpoints
 
