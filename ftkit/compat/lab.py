@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+from collections.abc import Sequence
 
 import msgspec
 
 from ftkit.etcd import embedded
-from ftkit.lab.faults import orders, proxy
+from ftkit.lab.faults import netns, orders, proxy
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,6 +70,15 @@ class Proxy(proxy.Proxy):
 
     def __init__(self, target: str, *, seed: int = 0, host: str = "127.0.0.1") -> None:
         super().__init__(target, seed=seed, host=host)
+
+
+class Machines(netns.Machines):
+    """Simulated hosts whose partitions leave no host on both sides."""
+
+    def part(self, *sides: Sequence[str], network: str | None = None) -> None:
+        """Split a network into `sides`. A host that is not listed belongs to the first side."""
+        first = set(self._hosts).difference(*sides[1:])
+        super().part([*first], *sides[1:], network=network)
 
 
 @dataclasses.dataclass(kw_only=True)

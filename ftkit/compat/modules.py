@@ -38,6 +38,7 @@ MOVED = {
 """The current path of each module that has moved."""
 
 _ADAPTED = {
+    "ftkit.chaos.netns": ("Machines",),
     "ftkit.chaos.orders": ("Order", "Orders"),
     "ftkit.chaos.proxy": ("Proxy",),
     "ftkit.keeper.embedded": ("EtcdServer",),

@@ -51,7 +51,7 @@ class ChaosJob(LocalJob):
         """
         super().__init__(setup)
         self.gauges = Gauges()
-        self._machines = Machines((ETCD, *self.names), **link) if machines else None
+        self._machines = Machines((ETCD, *self.names), ["net"], **link) if machines else None
         self._ways: dict[str, Proxy] = {}
         """One TCP proxy per replica group, placed between that group and etcd.
 

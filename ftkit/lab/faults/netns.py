@@ -1,10 +1,10 @@
 """Simulate the hosts of a job with network namespaces, on a network that can be slow or partitioned.
 
-Each namespace has one interface, and a thread of this process forwards packets between them. The simulation
-therefore affects all traffic between hosts, including gloo's own connections. Across a partition, packets are
-silently dropped, as by a broken switch: no error is reported and connections stay open. This needs root
-privileges, iproute2 and a kernel with TUN devices; `missing` reports what is unavailable. The interfaces and
-routes of the real host are not changed.
+Each namespace has one interface per network, and a thread of this process forwards packets between them. The
+simulation therefore affects all traffic between hosts, including gloo's own connections. Across a partition,
+packets are silently dropped, as by a broken switch: no error is reported and connections stay open. This
+needs root privileges, iproute2 and a kernel with TUN devices; `missing` reports what is unavailable. The
+interfaces and routes of the real host are not changed.
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ from ftkit.lab.faults.strikes import Undo
 _CLONE_NEWNET = 0x40000000
 _DEVICE = "/dev/net/tun"
 _TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
-_INTERFACE = "e0"
 _MTU = 9000
 """The maximum packet size of the simulated network, in bytes.
 
@@ -63,10 +62,10 @@ def missing() -> str:
         return str(error)
 
 
-def _open() -> int:
+def _open(interface: str) -> int:
     """Create a TUN interface in the calling thread's namespace, and return its file descriptor."""
     fd = os.open(_DEVICE, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
-    fcntl.ioctl(fd, _TUNSETIFF, struct.pack("16sH22x", _INTERFACE.encode(), _IFF_TUN | _IFF_NO_PI))
+    fcntl.ioctl(fd, _TUNSETIFF, struct.pack("16sH22x", interface.encode(), _IFF_TUN | _IFF_NO_PI))
     return fd
 
 
@@ -75,12 +74,21 @@ class Machines:
 
     Args:
         hosts: The names of the hosts, at most 250.
-        bytes_per_s: The outgoing bandwidth of each host.
+        networks: The names of the networks. Each host has one interface and one address in each network.
+            The methods use the first network unless they are given another one.
+        bytes_per_s: The outgoing bandwidth of each interface.
         delay_s: The one-way latency of a packet.
     """
 
-    def __init__(self, hosts: Sequence[str], *, bytes_per_s: float = math.inf, delay_s: float = 0.0) -> None:
-        self._hosts = tuple(hosts)
+    def __init__(
+        self,
+        hosts: Sequence[str],
+        networks: Sequence[str] = ("net",),
+        *,
+        bytes_per_s: float = math.inf,
+        delay_s: float = 0.0,
+    ) -> None:
+        self._hosts, self._networks = tuple(hosts), tuple(networks)
         self._bytes_per_s, self._delay_s = bytes_per_s, delay_s
         self._run = uuid.uuid4().hex[:8]
         self._cuts: list[tuple[frozenset[bytes], frozenset[bytes]]] = []
@@ -102,9 +110,10 @@ class Machines:
             self._ready.result()
             for host in self._hosts:
                 ip = ("-n", self._namespace(host))
-                _ip(*ip, "addr", "add", f"{self.address(host)}/24", "dev", _INTERFACE)
                 _ip(*ip, "link", "set", "lo", "up")
-                _ip(*ip, "link", "set", _INTERFACE, "mtu", str(_MTU), "up")
+                for number, network in enumerate(self._networks):
+                    _ip(*ip, "addr", "add", f"{self.address(host, network)}/24", "dev", f"e{number}")
+                    _ip(*ip, "link", "set", f"e{number}", "mtu", str(_MTU), "up")
         except BaseException:
             self.close()
             raise
@@ -125,9 +134,10 @@ class Machines:
     def _namespace(self, host: str) -> str:
         return f"ftkit-{self._run}-{self._hosts.index(host)}"
 
-    def address(self, host: str) -> str:
-        """Return a machine's address."""
-        return f"10.64.0.{self._hosts.index(host) + 1}"
+    def address(self, host: str, network: str | None = None) -> str:
+        """Return a machine's address in a network."""
+        number = 0 if network is None else self._networks.index(network)
+        return f"10.{64 + number}.0.{self._hosts.index(host) + 1}"
 
     def command(self, host: str, *words: str) -> list[str]:
         """Return a command line that runs `words` in the network namespace of a simulated host.
@@ -147,12 +157,12 @@ class Machines:
 
     # -- partitions ------------------------------------------------------------------------------------
 
-    def cut(self, side: Iterable[str], other: Iterable[str]) -> Undo:
+    def cut(self, side: Iterable[str], other: Iterable[str], network: str | None = None) -> Undo:
         """Drop all packets between two sets of hosts, and return a function that ends this partition.
 
         Several partitions may be active at once, and may involve the same hosts.
         """
-        cut = self._addresses(side), self._addresses(other)
+        cut = self._addresses(side, network), self._addresses(other, network)
         self._cuts = [*self._cuts, cut]
 
         def take_back() -> None:
@@ -160,21 +170,22 @@ class Machines:
 
         return take_back
 
-    def part(self, *sides: Sequence[str]) -> None:
-        """Split the network, so that hosts in different `sides` cannot reach each other.
+    def part(self, *sides: Sequence[str], network: str | None = None) -> None:
+        """Split a network, so that hosts in different `sides` cannot reach each other.
 
-        Any earlier partition is removed first. A host that is not listed can still reach every host.
+        Earlier partitions of that network are removed first. A host that is not listed still reaches all.
         """
-        self.join()
+        self.join(network)
         for side, other in itertools.combinations(sides, 2):
-            self.cut(side, other)
+            self.cut(side, other, network)
 
-    def join(self) -> None:
-        """Remove all partitions."""
-        self._cuts = []
+    def join(self, network: str | None = None) -> None:
+        """Remove all partitions of a network."""
+        inside = self._addresses(self._hosts, network)
+        self._cuts = [cut for cut in self._cuts if not cut[0] <= inside]
 
-    def _addresses(self, hosts: Iterable[str]) -> frozenset[bytes]:
-        return frozenset(inet_aton(self.address(host)) for host in hosts)
+    def _addresses(self, hosts: Iterable[str], network: str | None) -> frozenset[bytes]:
+        return frozenset(inet_aton(self.address(host, network)) for host in hosts)
 
     # -- the thread ------------------------------------------------------------------------------------
 
@@ -183,12 +194,13 @@ class Machines:
         try:
             for host in self._hosts:
                 self.enter(host)
-                fds[inet_aton(self.address(host))] = _open()
+                for number, network in enumerate(self._networks):
+                    fds[inet_aton(self.address(host, network))] = _open(f"e{number}")
             self._ready.set_result(None)
         except (OSError, ConfigError) as error:
             self._ready.set_exception(ConfigError(f"{_DEVICE}: {error}"))
         free_at = dict.fromkeys(fds.values(), 0.0)
-        """When each host will have finished sending its queued packets.
+        """When each interface will have finished sending its queued packets.
 
         A new packet has to wait until then. This is how the bandwidth limit is simulated.
         """
