@@ -29,8 +29,9 @@ from ftkit.errors import (
 )
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.quantized import Quantize, codec_of
-from ftkit.runtime.activity.sections import section
+from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.hooks import Hook
+from ftkit.runtime.drivers.peers import Peers
 from ftkit.runtime.engine import Engine
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.reporting import choose_log_format
@@ -117,9 +118,10 @@ class Manager(DeprecatedManagerNames):
         """The name of this replica group."""
         own = None if isinstance(transport, str) else transport
         self._engine = Engine(self.settings, pg, own, dict(user_data or {}))
+        self._driver = self._engine.driver
         if state_dict is not None and load_state_dict is not None:
-            self._engine.state.register("user", load_state_dict, state_dict)
-        self._engine.add_objects(objects)
+            self._driver.state.register("user", load_state_dict, state_dict)
+        self._driver.state.add_objects(objects)
         if handle_sigterm:
             self._engine.handle_sigterm()
 
@@ -142,7 +144,7 @@ class Manager(DeprecatedManagerNames):
             StateDiffers: this replica diverged from its peers twice in a row.
             FtkitError: the job refuses this replica.
         """
-        return self._engine.start_step()
+        return self._driver.start_step()
 
     def join(self) -> None:
         """Join the replicas that are training, without beginning a step.
@@ -150,7 +152,7 @@ class Manager(DeprecatedManagerNames):
         If this replica is behind, it receives the current state from its peers. Calling this method again has
         no effect. It raises the same errors as `start_step`.
         """
-        self._engine.join()
+        self._driver.join()
 
     start_quorum = start_step
 
@@ -167,16 +169,7 @@ class Manager(DeprecatedManagerNames):
         Raises:
             ConfigError: the tensor is in host memory, but the process group is NCCL.
         """
-        self._engine.need_step()
-        group = self._engine.connections.data
-        if not (tensor.is_cuda or group.takes_host_tensors):
-            raise ConfigError(
-                f"{type(group).__name__} reduces tensors on a GPU only; move the tensor "
-                "to the GPU, or pass `pg=ProcessGroupGloo()` to the manager"
-            )
-        self._engine.step.passes.note_averaged(tensor.numel() * average)
-        collectives, codec = self._engine.step.collectives, codec_of(should_quantize)
-        return self._engine.step.reduce(Collective(collectives, tensor, average=average, codec=codec))
+        return self._driver.allreduce(tensor, codec_of(should_quantize), average=average)
 
     def average_metrics(
         self, metrics: Mapping[str, float | torch.Tensor], *, weight: float = 1.0, by_all_ranks: bool = False
@@ -193,16 +186,8 @@ class Manager(DeprecatedManagerNames):
         In a replica group with several ranks, call this method on every rank with `by_all_ranks=True`.
         Otherwise a failure between steps also makes the call return the numbers unaveraged.
         """
-        self._engine.refuse_in_local_training()
-        self._engine.finish_update()
-        if not self.quorum_id:
-            self.join()
         own = {n: float(v.detach() if isinstance(v, torch.Tensor) else v) for n, v in metrics.items()}
-        by_all_ranks, before = by_all_ranks or self.settings.group_world_size == 1, self.quorum_id
-        averages = self._engine.step.average(own, weight, by_all_ranks=by_all_ranks)
-        if self.quorum_id != before:  # The checkpoint writer may be among the lost replicas.
-            self._engine.saves = self._engine.committed and self.participating_rank() == 0
-        return averages
+        return self._driver.average(own, weight, by_all_ranks=by_all_ranks)
 
     def set_weight(self, w: float) -> None:
         """Set the weight of this replica's gradients in the averages of the current step.
@@ -220,7 +205,7 @@ class Manager(DeprecatedManagerNames):
 
         The caller must update the parameters only if the result is True.
         """
-        return self._engine.should_commit()
+        return self._driver.should_commit()
 
     def finish_step(self, error: BaseException | None = None) -> None:
         """Tell the manager that the optimizer update has ended. `ftkit.Optimizer` does this for you.
@@ -229,7 +214,7 @@ class Manager(DeprecatedManagerNames):
         half-updated state with the state of a peer. If this method is never called, the next `start_step`
         assumes that the update succeeded.
         """
-        self._engine.finish_step(error)
+        self._driver.finish_step(error)
 
     def report_error(self, e: Exception, *, at_once: bool = True) -> None:
         """Mark the current step as failed, so that all replicas repeat it.
@@ -240,7 +225,7 @@ class Manager(DeprecatedManagerNames):
 
     def errored(self) -> Exception | None:
         """Return the first error of this step, if any."""
-        return self._engine.errored()
+        return self._driver.errored()
 
     def section(self, name: str, timeout: float | None = None) -> AbstractContextManager[None]:
         """Return a context manager for a phase that is known to be slow, such as validation or saving.
@@ -257,7 +242,7 @@ class Manager(DeprecatedManagerNames):
         Raises:
             ConfigError: the name is empty, or `timeout` is not a positive number.
         """
-        return section(self._engine.step.quorums.progress, self._engine.timer, name, timeout)
+        return self._driver.section(name, timeout)
 
     # -- queries -----------------------------------------------------------------------------------
 
@@ -266,7 +251,7 @@ class Manager(DeprecatedManagerNames):
 
         With LocalSGD or DiLoCo, return the number of synchronizations that were applied to the model.
         """
-        return self._engine.read_step()
+        return self._driver.read_step()
 
     def batches_committed(self) -> int:
         """Return the number of batches in the committed steps, counting one per replica and step."""
@@ -278,7 +263,7 @@ class Manager(DeprecatedManagerNames):
         The result covers the whole job, including the time before this replica started. It is None until this
         replica has committed two steps since it joined. The call needs no communication.
         """
-        totals = self._engine.step.meter.totals()
+        totals = self._engine.meter.totals()
         return None if totals is None else totals.goodput()
 
     @property
@@ -287,7 +272,7 @@ class Manager(DeprecatedManagerNames):
 
         The id is 0 until this replica has joined a quorum.
         """
-        return self._engine.quorum_id
+        return self._driver.quorum_id
 
     @property
     def epoch(self) -> int:
@@ -300,7 +285,7 @@ class Manager(DeprecatedManagerNames):
 
         A version consists of the step number and the id of the quorum that committed the last step.
         """
-        return self._engine.step.rank.version
+        return self._driver.version
 
     def members(self) -> tuple[str, ...]:
         """Return the names of the replica groups in the current step, in the order of their ranks.
@@ -309,12 +294,11 @@ class Manager(DeprecatedManagerNames):
             FtkitError: this replica has not joined a quorum yet. `num_participants` and `participating_rank`
                 raise it too.
         """
-        self._engine.need_quorum()
-        return self._engine.step.quorums.members()
+        return self._driver.members()
 
     def num_participants(self) -> int:
         """Return how many replica groups contribute to the current step."""
-        self._engine.need_quorum()
+        self._driver.need_quorum()
         return self._engine.step.num_replicas()
 
     def planned_replicas(self) -> int:
@@ -327,22 +311,22 @@ class Manager(DeprecatedManagerNames):
 
     def participating_rank(self) -> int:
         """Return this replica group's rank among the groups in the current step."""
-        return self._engine.participating_rank()
+        return self._driver.participating_rank()
 
     def is_participating(self) -> bool:
         """Return whether this replica group is currently one of the groups that train together.
 
         Only those groups contribute gradients to a step.
         """
-        return self._engine.step.rank.plan is not None
+        return self._driver.is_participating()
 
     def is_checkpoint_writer(self) -> bool:
         """Return whether this rank should write checkpoints.
 
         Among all the replicas that train together, only one rank gets True.
         """
-        self._engine.finish_update()
-        return self.settings.group_rank == 0 and self._engine.saves and not self._engine.is_left_out()
+        self._driver.finish_update()
+        return self.settings.group_rank == 0 and self._driver.saves and not self._driver.is_left_out()
 
     def is_checkpoint_group(self) -> bool:
         """Return whether this replica group is the one that should write checkpoints.
@@ -350,9 +334,9 @@ class Manager(DeprecatedManagerNames):
         Use this when all ranks of a group write a checkpoint together. The result is the same on all ranks of
         the group. It is valid after a committed step, until the next `zero_grad`.
         """
-        self._engine.finish_update()
+        self._driver.finish_update()
         # Ranks learn of an exclusion at different times, but must all give the same answer.
-        return self._engine.saves and (self.settings.group_world_size > 1 or not self._engine.is_left_out())
+        return self._driver.saves and (self.settings.group_world_size > 1 or not self._driver.is_left_out())
 
     def seed(self, base: int) -> int:
         """Seed torch, `random` and numpy (if imported) differently on each rank, and return the seed.
@@ -390,18 +374,20 @@ class Manager(DeprecatedManagerNames):
         objects = check_objects(state)
         for name in objects:
             self._refuse_after_join(name)
-        self._engine.add_objects({name: item for name, item in objects.items() if not self._heals(item)})
+        self._driver.state.add_objects(
+            {name: item for name, item in objects.items() if not self._heals(item)}
+        )
 
     def _heals(self, item: object) -> bool:
         """Return whether `item` is this manager itself or one of its data loaders.
 
         These objects register their own state for transfer to joining replicas. `register_state` skips them.
         """
-        is_ours = getattr(item, "__dict__", {}).get("_engine") is self._engine
+        is_ours = getattr(item, "__dict__", {}).get("_driver") is self._driver
         return is_ours and not isinstance(item, torch.nn.Module | torch.optim.Optimizer)
 
     def _refuse_after_join(self, name: str) -> None:
-        if self._engine.joined:
+        if self._driver.joined:
             raise ConfigError(
                 f"{name!r} is registered too late: this replica has already joined the job. Create "
                 "loaders and schedulers and register all shared state before the first step, and before "
@@ -415,9 +401,9 @@ class Manager(DeprecatedManagerNames):
         replica. `name` identifies this piece of the state.
         """
         self._refuse_after_join(name)
-        if self._engine.peers is not None and name != "local training":
-            self._engine.refuse_shared(name)
-        self._engine.state.register(name, load, save)
+        if self._driver.is_local and name != "local training":
+            self._driver.refuse_shared(name)
+        self._driver.state.register(name, load, save)
 
     def save_checkpoint(self, *, wait: bool = True) -> bool:
         """Write a checkpoint to `checkpoint_dir`, and return True if the current step is now saved.
@@ -437,23 +423,18 @@ class Manager(DeprecatedManagerNames):
 
     def state_dict(self) -> dict[str, int]:
         """Return the quorum id and the numbers of committed steps and batches, for a checkpoint."""
-        self._engine.finish_update()
-        step = self._engine.step.current_step
-        version = self._engine.step.rank.version
-        return {
-            "epoch": version.epoch,
-            "step": step,
-            "batches_committed": self._engine.step.batches_committed,
-        }
+        self._driver.finish_update()
+        step, epoch = self._engine.step, self.version.epoch
+        return {"epoch": epoch, "step": step.current_step, "batches_committed": step.batches_committed}
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
         """Resume from the counters in a checkpoint; call this before the first step."""
-        if self._engine.joined:
+        if self._driver.joined:
             raise FtkitError(
                 "this replica has already joined the job; load the manager's state before the first step"
             )
-        self._engine.step.rank.version = Version(int(state.get("epoch", 0)), int(state["step"]))
-        self._engine.step.batches_committed = int(state.get("batches_committed", 0))
+        version = Version(int(state.get("epoch", 0)), int(state["step"]))
+        self._engine.step.resume(version, int(state.get("batches_committed", 0)))
 
     # -- hooks -------------------------------------------------------------------------------------
 
@@ -463,18 +444,18 @@ class Manager(DeprecatedManagerNames):
         Do not change replicated state in `fn`. If `fn` has a required parameter, it receives
         `current_step()`. `on_abort`, `on_vote` and `on_heal` pass the step number in the same way.
         """
-        self._engine.commits.add(fn)
+        self._driver.add_hook("on_commit", fn)
 
     def on_abort(self, fn: Hook) -> None:
         """Call `fn()` or `fn(step)` each time a step fails and is discarded."""
-        self._engine.aborts.add(fn)
+        self._driver.add_hook("on_abort", fn)
 
     def on_vote(self, fn: Hook) -> None:
         """Call `fn()` or `fn(step)` in each step, just before the replicas agree on whether it succeeded.
 
         If `fn` raises an exception, this replica does not take part in that agreement.
         """
-        self._engine.before_votes.add(fn)
+        self._driver.add_hook("on_vote", fn)
 
     def on_heal(self, fn: Hook) -> None:
         """Call `fn()` or `fn(step)` after this replica has received its peers' state.
@@ -482,7 +463,7 @@ class Manager(DeprecatedManagerNames):
         The call happens before the next step. It also happens at the start of a job, when the first replica
         sends its state to all other replicas.
         """
-        self._engine.heals.add(fn)
+        self._driver.add_hook("on_heal", fn)
 
     def on_event(self, fn: Callable[[TimelineEvent], None]) -> None:
         """Call `fn` with each `TimelineEvent`.
@@ -530,6 +511,21 @@ class Manager(DeprecatedManagerNames):
         return isinstance(error, Overtaken) or self._engine.has_reached_end(error)
 
 
-def engine_of(manager: Manager) -> Engine:
-    """Return the internal object behind a manager, for ftkit's own wrappers and adapters."""
-    return manager._engine
+def driver_of(manager: Manager) -> StepDriver:
+    """Return the interface through which ftkit's own wrappers and adapters take part in a manager's steps."""
+    return manager._driver
+
+
+def keep_group(manager: Manager) -> None:
+    """Keep the manager's default gloo process group, even if the gradients are on a GPU."""
+    manager._engine.keep_group()
+
+
+def save_final_checkpoint(manager: Manager) -> None:
+    """Write the final checkpoint now instead of at shutdown. Do nothing without `checkpoint_dir`."""
+    manager._engine.save_final_checkpoint()
+
+
+def train_locally(manager: Manager, dealer: object) -> Peers:
+    """Switch a manager to LocalSGD or DiLoCo, and return the interface for their background thread."""
+    return manager._engine.train_locally(dealer)

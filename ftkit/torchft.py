@@ -206,7 +206,7 @@ class Manager(ours.Manager):
 
         `state_dict` is called on a running replica. `load_state_dict` receives the result on the new one.
         """
-        name = "set_state_dict_fns" if "user" in self._engine.state.names else "user"
+        name = "set_state_dict_fns" if "user" in self._driver.state.names else "user"
         self.register_state_dict_fn(name, load_state_dict, state_dict)
 
     def shutdown(self, wait: bool = True) -> None:

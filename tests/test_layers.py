@@ -5,6 +5,7 @@ file, the line and the import.
 """
 
 import ast
+import graphlib
 import re
 import subprocess
 import sys
@@ -28,7 +29,16 @@ LAYERS = {
     "ftkit.groups": 3,
     "ftkit.etcd": 3,
     "ftkit.keeper": 3,
-    "ftkit.runtime": 4,
+    "ftkit.runtime.feature": 4.0,
+    "ftkit.runtime.telemetry": 4.0,
+    "ftkit.runtime.activity": 4.1,
+    "ftkit.runtime.state": 4.1,
+    "ftkit.runtime.quorum": 4.2,
+    "ftkit.runtime.step": 4.3,
+    "ftkit.runtime.checkpoints": 4.4,
+    "ftkit.runtime.features": 4.4,
+    "ftkit.runtime.drivers": 4.5,
+    "ftkit.runtime": 4.6,
     "ftkit.manager": 5,
     "ftkit.algorithms": 6,
     "ftkit.data": 6,
@@ -163,6 +173,27 @@ def test_imports_go_downwards_only():
         if LAYERS[there] >= LAYERS[here]:
             wrong.append(found)
     assert not wrong, listed(wrong)
+
+
+def test_the_runtime_has_no_import_cycle():
+    """Imports under `TYPE_CHECKING` and inside functions count too, because they hide a cycle from Python."""
+    uses = {module_name(path): {i.module for i in imports_of(path)} for path in sources("ftkit/runtime")}
+    graphlib.TopologicalSorter(uses).prepare()
+
+
+def test_only_the_manager_sees_the_engine():
+    """Wrappers and adapters that reach through the engine would depend on every part of the runtime."""
+    allowed = {"ftkit.manager", "ftkit.compat.manager", "ftkit.torchft"}  # The last two extend `Manager`.
+    wrong = [
+        str(path.relative_to(ROOT))
+        for path in sources("ftkit", "scripts")
+        if module_name(path) not in allowed
+        and (
+            any(found.module == "ftkit.runtime.engine" for found in imports_of(path))
+            or any(isinstance(node, ast.Attribute) and node.attr == "_engine" for node in nodes_of(path))
+        )
+    ]
+    assert not wrong
 
 
 def test_inside_the_package_names_come_from_their_module():
@@ -371,7 +402,9 @@ def test_libraries_do_not_print():
 def test_the_check_itself_sees_imports(tmp_path):
     """The other checks are meaningful only if the import scanner finds imports."""
     path = tmp_path / "x.py"
-    path.write_text("def f():\n    from ftkit import manager\n    import grpc.aio\n    from . import y\n")
+    path.write_text(
+        "if TYPE_CHECKING:\n    from ftkit import manager\n    import grpc.aio\n    from . import y\n"
+    )
     found = [(i.line, i.module, i.level) for i in imports_of(path)]
     assert found == [(2, "ftkit", 0), (2, "ftkit.manager", 0), (3, "grpc.aio", 0), (4, "", 1)]
     assert unit_of("ftkit.config.values") == "ftkit.config"

@@ -21,7 +21,7 @@ from ftkit.accelerate.processes import Processes
 from ftkit.accelerate.saving import Checkpoints
 from ftkit.frameworks.accelerated import LoaderState, is_prepared
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.state.registry import can_be_sent
 
@@ -90,7 +90,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         The value is False while this replica is excluded from the quorum, because its state is then outdated.
         """
         prepared = self.__dict__.get("_prepared")  # Accelerate reads this property in its constructor
-        is_excluded = prepared is not None and engine_of(prepared.manager).is_left_out()
+        is_excluded = prepared is not None and driver_of(prepared.manager).is_left_out()
         return bool(super().is_main_process) and not is_excluded
 
     # -- preparing ---------------------------------------------------------------------------------------
@@ -193,7 +193,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         With `automatic_checkpoint_naming`, only the main process writes, using the next free checkpoint
         number. The other replicas return None.
         """
-        if engine_of(self.manager).is_left_out():
+        if driver_of(self.manager).is_left_out():
             return None  # its state is out of date
         self._processes.refresh(place_to_save(self.manager))
         if self.project_configuration.automatic_checkpoint_naming and not self.is_main_process:

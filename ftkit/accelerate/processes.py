@@ -20,7 +20,7 @@ from accelerate.utils import recursively_apply
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks import numbers
 from ftkit.frameworks.prepared import place_of
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 
 
 class Processes:
@@ -33,10 +33,10 @@ class Processes:
     """
 
     def __init__(self, manager: Manager, state: Any, *, distributed: bool) -> None:
-        self._manager, self._engine = manager, engine_of(manager)
+        self._manager, self._driver = manager, driver_of(manager)
         self._states = (PartialState(), state)
         self.is_distributed = distributed
-        self._engine.on_quorum(self.refresh)
+        self._driver.on_quorum(self.refresh)
         self.refresh()
 
     def distribute(self, distributed: bool) -> None:
@@ -143,12 +143,12 @@ class Processes:
 
         The result has `num_processes` entries, one from each replica.
         """
-        manager, engine = self._manager, self._engine
-        if not self.is_distributed or engine.closed:
+        manager, driver = self._manager, self._driver
+        if not self.is_distributed or driver.closed:
             return [payload]
-        if engine.step.started:
+        if driver.in_step:
             return self._exchange_in_step(payload)
-        if engine.is_left_out():  # an excluded replica has no peers until its next step
+        if driver.is_left_out():  # an excluded replica has no peers until its next step
             return [payload]
         parts = numbers.exchange(manager, payload)
         self.refresh()  # replicas may have been lost
@@ -160,18 +160,18 @@ class Processes:
         If a replica dies meanwhile, the step is marked as failed and will be repeated. That is necessary
         because the loss may depend on the missing bytes.
         """
-        manager, engine = self._manager, self._engine
-        size = len(engine.step_members())
+        manager, driver = self._manager, self._driver
+        size = len(driver.step_members())
         if size == 1:
             return [payload]
-        lengths = engine.gather(len(payload))
+        lengths = driver.gather(len(payload))
         if len(lengths) == size:
             rank = manager.participating_rank()
             # All other replicas send zeros in place of a payload, so the sum is that payload.
             parts = [payload if at == rank else bytes(length) for at, length in enumerate(lengths)]
             data = torch.frombuffer(bytearray(b"".join(parts) + b"\0"), dtype=torch.uint8)
-            if not engine.connections.data.takes_host_tensors:
-                data = data.to(engine.state.gpu())
+            if not manager._engine.connections.data.takes_host_tensors:
+                data = data.to(driver.state.gpu())
             if manager.allreduce(data, average=False).wait():
                 return [part.numpy().tobytes() for part in torch.split(data.cpu()[:-1], lengths)]
         if not manager.errored():

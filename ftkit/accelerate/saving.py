@@ -10,7 +10,7 @@ from typing import Any
 
 from ftkit.frameworks.prepared import Prepared
 from ftkit.frameworks.saving import LoadFailure, numbered, readable, staged, with_older
-from ftkit.manager import engine_of
+from ftkit.manager import driver_of
 
 logger = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ class Checkpoints:
         self._prepared, self._project, self._manager = prepared, project, prepared.manager
         self._failure = LoadFailure()
         self._loaded: dict[str, Any] = {}
-        engine_of(self._manager).on_quorum(self.check_loaded)
+        driver_of(self._manager).on_quorum(self.check_loaded)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step and the position in the data."""

@@ -28,7 +28,8 @@ from ftkit.algorithms.buffer_table import Backup, BufferTable, ExtraStates, Mark
 from ftkit.algorithms.gradients import Flag
 from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.ballots import BallotBox
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
+from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.divergence import highest_of_many
 
 logger = logging.getLogger(__name__)
@@ -91,7 +92,7 @@ class _Knowledge:
     """
 
 
-class Buffers:
+class Buffers(Feature):
     """Broadcasts one model's buffers, and restores them after a failed step."""
 
     def __init__(self, manager: Manager, *, broadcasts: bool, has_bucket_flag: bool) -> None:
@@ -101,7 +102,7 @@ class Buffers:
         travel as one extra element in a gradient all-reduce. `has_bucket_flag` says whether that is possible.
         It is not possible with quantized gradients.
         """
-        self._manager, self._engine = manager, engine_of(manager)
+        self._manager, self._driver = manager, driver_of(manager)
         self.broadcasts, self._has_bucket_flag = broadcasts, has_bucket_flag
         self._table = BufferTable((), frozenset())
         self._extra_states = ExtraStates(())
@@ -157,7 +158,7 @@ class Buffers:
 
     def back_up(self, *, broadcasts: bool = False) -> None:
         """Back up the buffers in case the step fails. With `broadcasts`, broadcast them first."""
-        self._extra_states.save(self._engine.passes.step)
+        self._extra_states.save(self._driver.passes.step)
         if not self._known.is_active:
             return
         self._enter_step()
@@ -204,15 +205,15 @@ class Buffers:
         self._enter_step()
         self._flags.append(is_flagged)
 
-    def before_vote(self) -> None:
+    def on_vote(self) -> None:
         """Copy the first replica's buffers to all other replicas, just before the step is committed."""
         self.is_due = True
         if not (self._known.is_active or self._table.has_any()):
             return
-        self._engine.need_step()
+        self._driver.need_step()
         self._enter_step()
         known = self._known
-        if self._manager.errored() is not None or (self.broadcasts and self._engine.cuts_differ()):
+        if self._manager.errored() is not None or (self.broadcasts and self._driver.cuts_differ()):
             return
         if not known.is_active and not self._guess():  # a module has registered its first buffer
             return
@@ -222,15 +223,15 @@ class Buffers:
             self._review(forgets=is_periodic)
         elif self._communicates() and not self.uses_bucket_flag:
             self._broadcast()
-        elif len(self._engine.step_members()) == 1 and self.wants_review():
+        elif len(self._driver.step_members()) == 1 and self.wants_review():
             self._review(forgets=False)
         self._known = replace(self._known, age=known.age + 1)
 
-    def roll_back(self) -> None:
+    def on_abort(self) -> None:
         """After a failed step, restore the buffers and the record of which buffers change."""
         self.is_due, self._message = True, None  # an aborted collective may still write to the message
-        self._extra_states.restore(self._engine.passes.step)
-        if self._step != self._engine.passes.step:
+        self._extra_states.restore(self._driver.passes.step)
+        if self._step != self._driver.passes.step:
             return
         self._failed_guesses += self._has_guessed
         self._known, self._has_guessed = self._before, False
@@ -271,12 +272,12 @@ class Buffers:
     # -- internals -----------------------------------------------------------------------------------
 
     def _enter_step(self) -> None:
-        if self._step != self._engine.passes.step:
-            self._step, self._before, self._backup = self._engine.passes.step, self._known, None
+        if self._step != self._driver.passes.step:
+            self._step, self._before, self._backup = self._driver.passes.step, self._known, None
             self._flags, self._has_guessed = [], False
 
     def _communicates(self) -> bool:
-        return self.broadcasts and len(self._engine.step_members()) > 1 and not self._engine.cuts_differ()
+        return self.broadcasts and len(self._driver.step_members()) > 1 and not self._driver.cuts_differ()
 
     def _guess(self) -> bool:
         """Return True if this replica may start a comparison of buffers without asking its peers first.
@@ -310,10 +311,10 @@ class Buffers:
         )
 
     def _mark(self, tensor: torch.Tensor) -> Mark:
-        return marks_of([tensor], self._engine.state.checksums.total)[0]
+        return marks_of([tensor], self._driver.state.checksums.total)[0]
 
     def _marks(self, slots: Mapping[str, Slot]) -> dict[str, Mark]:
-        marks = marks_of([slot.tensor for slot in slots.values()], self._engine.state.checksums.total)
+        marks = marks_of([slot.tensor for slot in slots.values()], self._driver.state.checksums.total)
         return dict(zip(slots, marks, strict=True))
 
     def _make_backup(self) -> Backup:
@@ -345,7 +346,7 @@ class Buffers:
         names: list[str] | None = [name for name in slots if name in changed]
         if self._communicates():
             question = partial(_agree, slots=slots, marks=marks, changed=changed)
-            names = self._engine.step.ask(question, binds=True)  # so the first member stays the same
+            names = self._driver.ask(question, binds=True)  # so the first member stays the same
         if names is None:
             return
         if mismatched := changed.difference(names, self._mismatched):
@@ -368,7 +369,7 @@ class Buffers:
         fails the step instead.
         """
         own = [int(self.wants_review())]
-        found = self._engine.step.ask(lambda votes: votes.highest(own), binds=bool(self._known.changing))
+        found = self._driver.ask(lambda votes: votes.highest(own), binds=bool(self._known.changing))
         if found == [1]:
             self._review(forgets=False)
         elif found is not None and self._known.changing:

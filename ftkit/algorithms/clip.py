@@ -17,7 +17,7 @@ from torch.distributed.tensor import DTensor
 
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.torch_inside import scale_all
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 
 
 def clip_grad_norm_(
@@ -41,8 +41,8 @@ def clip_grad_norm_(
     """
     parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
     pipeline = None if stages is None else stages.get_group()
-    engine = engine_of(manager)
-    passes = engine.passes
+    driver = driver_of(manager)
+    passes = driver.passes
     for replica in passes.replicas:
         if not (parameters and replica.parameters.isdisjoint(parameters)):  # A stage may have no parameters.
             replica.average_what_is_owed()
@@ -53,7 +53,7 @@ def clip_grad_norm_(
     nothing = torch.zeros(1, device=parameters[0].device if parameters else None)
     total = _group_norm(grads, norm_type, pipeline, nothing)
     # Between the `step()` calls of two optimizers, a collective would begin the next step.
-    if not passes.updates.is_between_steps or engine.cuts_differ():
+    if not passes.updates.is_between_steps or driver.cuts_differ():
         total = _agree(manager, total)
     if error_if_nonfinite and not total.isfinite():
         raise RuntimeError(

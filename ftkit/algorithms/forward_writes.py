@@ -22,7 +22,7 @@ import torch
 from torch import nn
 
 from ftkit.algorithms.torch_inside import versions
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 from ftkit.runtime.state.digest import checksums
 
 logger = logging.getLogger(__name__)
@@ -39,8 +39,9 @@ class ForwardWrites:
     """
 
     def __init__(self, manager: Manager) -> None:
-        self._engine = engine_of(manager)
-        self._divergence = self._engine.state.divergence
+        self._driver = driver_of(manager)
+        self._digest_every = manager.settings.digest_every
+        self._divergence = self._driver.state.divergence
         self._names: Mapping[torch.Tensor, str] = {}
         self._watched: list[torch.Tensor] = []
         self._written: set[torch.Tensor] = set()
@@ -75,10 +76,10 @@ class ForwardWrites:
 
     def before_forward(self) -> None:
         """Record the parameters' version counters and checksums, to detect writes by the forward pass."""
-        step, summed = self._engine.passes.step, self._divergence.suspects
+        step, summed = self._driver.passes.step, self._divergence.suspects
         if step != self._step:
             self._step, self._num_steps = step, self._num_steps + 1
-            compares = self._engine.step.rank.compares()
+            compares = self._driver.compares_states()
             self.is_thorough = self._num_steps <= _FIRST_STEPS or compares
             if self.is_thorough:
                 summed = set(self._watched)
@@ -99,7 +100,7 @@ class ForwardWrites:
         does nothing and returns False.
         """
         before, self._versions = self._versions, None
-        if before is None or self._step != self._engine.passes.step:
+        if before is None or self._step != self._driver.passes.step:
             return False
         after = versions(self._watched)
         if after != before:
@@ -112,16 +113,16 @@ class ForwardWrites:
     def _was_copied_ahead(self, parameter: torch.Tensor) -> bool:
         """Return whether the parameter is a frozen tensor whose checksums were cached during the join."""
         is_plain = type(parameter) is nn.Parameter and parameter.layout is torch.strided
-        return is_plain and self._engine.state.checksums.tracks(parameter)
+        return is_plain and self._driver.state.checksums.tracks(parameter)
 
     def _hash(self, parameters: list[torch.Tensor]) -> dict[torch.Tensor, int]:
-        return dict(zip(parameters, checksums(parameters, self._engine.state.checksums.total), strict=True))
+        return dict(zip(parameters, checksums(parameters, self._driver.state.checksums.total), strict=True))
 
     def roll_back(self) -> None:
         """After a failed step, restore the parameters that the forward pass is known to modify."""
         backups, self._backups = self._backups, {}
         for parameter, backup in backups.items():
-            if self._step == self._engine.passes.step and parameter.shape == backup.shape:
+            if self._step == self._driver.passes.step and parameter.shape == backup.shape:
                 parameter.data.copy_(backup)
 
     def state_dict(self) -> list[str]:
@@ -129,7 +130,7 @@ class ForwardWrites:
 
         The replicas agree on these names whenever they compare their states.
         """
-        exempt = self._divergence.exempt if self._engine.settings.digest_every else set()
+        exempt = self._divergence.exempt if self._digest_every else set()
         return sorted(name for parameter, name in self._names.items() if parameter in exempt)
 
     def load_state_dict(self, names: Iterable[str]) -> None:

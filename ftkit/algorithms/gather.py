@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 
 _KIND_BITS = 32
 """The number of bits in the hash of a tensor's dtype and row shape.
@@ -60,15 +60,15 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
         ConfigError: the replica groups shard the model differently, as groups of different sizes do.
         FtkitError: the replicas pass different dtypes, or rows of different shapes.
     """
-    engine = engine_of(manager)
-    counts = engine.share() > 0 and not engine.passes.stands_in
-    if engine.cuts_differ():
+    driver = driver_of(manager)
+    counts = driver.share() > 0 and not driver.passes.stands_in
+    if driver.cuts_differ():
         raise ConfigError("all_gather needs replica groups that all have the same number of ranks")
     found = Gathered(x, slice(0, len(x))) if counts else Gathered(x[:0], slice(0, 0))
     if mesh is not None:
         found = _gather_in_group(found.rows, mesh)
     kind = crc32(f"{x.dtype} {tuple(x.shape[1:])}".encode())
-    told = engine.gather(len(found.rows) << _KIND_BITS | kind)
+    told = driver.gather(len(found.rows) << _KIND_BITS | kind)
     if any(number % 2**_KIND_BITS != kind for number in told):
         raise FtkitError(
             "all_gather needs the same dtype and row shape on all replicas; this replica has "
@@ -76,19 +76,19 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
         )
 
     def average(grads: torch.Tensor) -> None:
-        by_script = engine.passes.by_script
+        by_script = driver.passes.by_script
         manager.allreduce(grads).wait()
-        engine.passes.reset_averaged(by_script)  # the parameters' gradients have yet to be averaged
-        grads.div_(engine.share())  # averaging the parameters' gradients applies this weight again
+        driver.passes.reset_averaged(by_script)  # the parameters' gradients have yet to be averaged
+        grads.div_(driver.share())  # averaging the parameters' gradients applies this weight again
 
     if len(told) > 1:
         lengths, place = [number >> _KIND_BITS for number in told], manager.participating_rank()
         rows, start = _collect(found.rows, lengths, place)
-        engine.passes.note_gathered(len(rows), start)
+        driver.passes.note_gathered(len(rows), start)
         if len(rows) and manager.allreduce(_bytes(rows), average=False).wait():
             whole = _attach(rows, found.rows, start, average)
             return Gathered(whole, slice(start + found.own.start, start + found.own.stop))
-    return _stand_in(found if len(found.rows) else Gathered(x, slice(0, len(x))), *engine.passes.gathered)
+    return _stand_in(found if len(found.rows) else Gathered(x, slice(0, len(x))), *driver.passes.gathered)
 
 
 def _stand_in(found: Gathered, num_rows: int, start: int) -> Gathered:

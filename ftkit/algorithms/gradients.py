@@ -18,7 +18,7 @@ from ftkit.algorithms.buckets import BUCKET_BYTES, FIRST_BUCKET_BYTES, plan_buck
 from ftkit.algorithms.sparse import restore_sparse
 from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.quantized import Codec
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 from ftkit.runtime.state.host_copy import HostCopy
 from ftkit.runtime.step.collectives import Collective
 from transport.state.tensors import contiguous_stride
@@ -269,8 +269,8 @@ def cut_buckets(
 
 def send(manager: Manager, buckets: list[Bucket], codec: Codec | None = None) -> list[Collective]:
     """Fill all buckets with the current gradients, and start averaging them."""
-    engine = engine_of(manager)
-    return [engine.reduce_bucket(b.fill(), b.refill, b is buckets[-1], codec=codec) for b in buckets]
+    driver = driver_of(manager)
+    return [driver.reduce_bucket(b.fill(), b.refill, b is buckets[-1], codec=codec) for b in buckets]
 
 
 def hand_out(
@@ -305,11 +305,11 @@ def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torc
     If the step fails, the gradients stay unchanged and the step is not committed.
     """
     given = [parameters] if isinstance(parameters, torch.Tensor) else parameters
-    engine, trained = engine_of(manager), list(dict.fromkeys(p for p in given if p.requires_grad))
+    driver, trained = driver_of(manager), list(dict.fromkeys(p for p in given if p.requires_grad))
     buckets, own = cut_buckets(trained, has_flag=True), [p.grad for p in trained]
     if buckets:
         buckets[-1].flag = any(grad is not None and grad.is_sparse for grad in own)
     is_flagged = hand_out(manager, buckets, send(manager, buckets))
     if is_flagged():
         restore_sparse(manager, trained, own)
-    engine.passes.note_averaged(math.inf)
+    driver.passes.note_averaged(math.inf)

@@ -23,8 +23,7 @@ from ftkit.algorithms.gradients import average_gradients
 from ftkit.algorithms.rollback import Rollback
 from ftkit.algorithms.torch_inside import creates_state
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager, engine_of
-from ftkit.runtime.engine import refuse_step_in_backward
+from ftkit.manager import Manager, driver_of
 from ftkit.runtime.state.optimizer_state import (
     calls_closure_once,
     load_optimizer_state,
@@ -34,6 +33,7 @@ from ftkit.runtime.state.optimizer_state import (
     parameters_of,
     prepare_optimizer_state,
 )
+from ftkit.runtime.state.registry import refuse_step_in_backward
 
 logger = logging.getLogger(__name__)
 
@@ -121,8 +121,8 @@ class Optimizer(torch.optim.Optimizer):
         for member in members:
             _refuse_state_across_groups(member, manager.settings.group_world_size)
         self._manager = manager
-        self._engine = engine_of(manager)
-        self._updates = self._engine.passes.updates
+        self._driver = driver_of(manager)
+        self._updates = self._driver.passes.updates
         self._name = name
         self._schedulers: list[Scheduler] = []
         """The schedulers that advance with each update."""
@@ -144,12 +144,12 @@ class Optimizer(torch.optim.Optimizer):
         self._warned_of_averaging = self._warned_of_schedule = False
         self.optimizer = optimizer
         for member in members:
-            self._engine.declare_optimizer(member, create_state=prepare_optimizer_state)
+            self._driver.declare_optimizer(member, create_state=prepare_optimizer_state)
         self._heal_nested_state()
         self._updates.add(self)
-        self._engine.on_give_up(self.optimizer.zero_grad)  # Some scripts reset gradients only after `step`.
+        self._driver.on_give_up(self.optimizer.zero_grad)  # Some scripts reset gradients only after `step`.
         known = weakref.ref(self)  # The script may replace this optimizer with a new one.
-        self._engine.passes.on_end(lambda: _average_what_is_left(known()))
+        self._driver.passes.on_end(lambda: _average_what_is_left(known()))
         for scheduler in schedulers:
             self.register_scheduler(scheduler)
 
@@ -181,7 +181,7 @@ class Optimizer(torch.optim.Optimizer):
         if type(self.optimizer).__name__ == "ZeroRedundancyOptimizer":
             return
         for attribute, nested in nested_optimizers(self.optimizer).items():
-            if nested.state is not self.optimizer.state and not self._engine.joined:
+            if nested.state is not self.optimizer.state and not self._driver.joined:
                 name = f"{self._name}.{len(self._updates.wrappers)}.{attribute}"
                 self._manager.register_state_dict_fn(
                     name, functools.partial(self._load_nested, nested), nested.state_dict
@@ -227,13 +227,13 @@ class Optimizer(torch.optim.Optimizer):
             begins = not self._updates.has_stepped(self.optimizer)
             if begins:
                 self._manager.finish_step()
-        if begins and not self._engine.data_has_ended():  # A script may call this after its last step.
+        if begins and not self._driver.data_has_ended():  # A script may call this after its last step.
             step = self._manager.start_step()
-            self._engine.passes.drop()
+            self._driver.passes.drop()
             if self._averages is not None:
                 self._averages = None
         else:
-            step = self._engine.current_step()
+            step = self._driver.current_step()
         self.optimizer.zero_grad(set_to_none)
         self.mark_averaged()
         return step
@@ -258,8 +258,8 @@ class Optimizer(torch.optim.Optimizer):
                 return self.step_with_rollback(lambda c: self.optimizer.step(c, *args, **kwargs), closure)
             with torch.enable_grad():
                 loss = closure()
-        if "found_inf" in self.__dict__ and not self._engine.passes.shares_scale:
-            self._engine.passes.share_scale()  # Warn only once.
+        if "found_inf" in self.__dict__ and not self._driver.passes.shares_scale:
+            self._driver.passes.share_scale()  # Warn only once.
             logger.warning(
                 "torch's GradScaler keeps a separate loss scale on each replica. After a replica restarts, "
                 "gradients with different scales would be averaged; use ftkit.GradScaler(manager, device) "
@@ -284,7 +284,7 @@ class Optimizer(torch.optim.Optimizer):
         The optimizer sees the loss averaged over the replicas, so it takes the same decisions on every
         replica.
         """
-        passes = self._engine.passes
+        passes = self._driver.passes
 
         def evaluate() -> Any:
             self._averages = None
@@ -314,7 +314,7 @@ class Optimizer(torch.optim.Optimizer):
         """Return a closure's loss averaged over the replicas, or the local loss if the step has failed."""
         if not isinstance(loss, torch.Tensor | float):
             return loss
-        passes, device = self._engine.passes, parameters_of(self.optimizer)[0].device
+        passes, device = self._driver.passes, parameters_of(self.optimizer)[0].device
         if isinstance(loss, torch.Tensor):
             average = loss.detach().to(device, copy=True)
         else:
@@ -332,7 +332,7 @@ class Optimizer(torch.optim.Optimizer):
         The method may step an inner optimizer. In that case, the replicas first agree on whether to commit
         the training step.
         """
-        if self._engine.in_state_callback():
+        if self._driver.in_state_callback():
             return method(*args, **kwargs)
         voted = False
 
@@ -391,7 +391,7 @@ class Optimizer(torch.optim.Optimizer):
         For example, torch's `get_state_dict` calls `step` only to create missing optimizer state. Such a call
         must not count as a training step.
         """
-        return self._engine.in_state_callback() or creates_state()
+        return self._driver.in_state_callback() or creates_state()
 
     def _unwrapped(self) -> list[torch.Tensor]:
         """Return this optimizer's trainable parameters that are not in a model wrapped by ftkit.
@@ -399,7 +399,7 @@ class Optimizer(torch.optim.Optimizer):
         No backward hook averages their gradients, so the optimizer has to do that.
         """
         left = [p for p in parameters_of(self.optimizer) if p.requires_grad]
-        for replica in self._engine.passes.replicas:
+        for replica in self._driver.passes.replicas:
             left = [parameter for parameter in left if parameter not in replica.parameters]
         return left
 
@@ -428,7 +428,7 @@ class Optimizer(torch.optim.Optimizer):
         Without this, each replica would update those parameters from its own gradients, and the replicas
         would diverge. Nothing is averaged if the script has already averaged these gradients.
         """
-        manager, passes = self._manager, self._engine.passes
+        manager, passes = self._manager, self._driver.passes
         left = self._unwrapped() if passes.computes else []
         if not left:
             return
@@ -439,7 +439,7 @@ class Optimizer(torch.optim.Optimizer):
             return
         manager.start_step()  # New replicas may join here.
         is_done = passes.by_script >= sum(parameter.numel() for parameter in left)
-        if not is_done and len(self._engine.step_members()) > 1:
+        if not is_done and len(self._driver.step_members()) > 1:
             if not self._warned_of_averaging:
                 self._warn_of_averaging(len(left))
             by_script = passes.by_script

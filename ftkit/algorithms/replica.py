@@ -41,7 +41,7 @@ from ftkit.algorithms.torch_inside import (
 )
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Codec
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 from ftkit.runtime.state.host_copy import HostCopy, to_device
 from ftkit.runtime.step.collectives import Collective
 
@@ -91,7 +91,7 @@ class Replica:
         other backward pass.
         """
         self._manager, self._modules = manager, modules
-        self._engine = engine_of(manager)
+        self._driver = driver_of(manager)
         self._options = options = options or DDPOptions()
         self._model = Inventory(modules)
         self._model.check(manager.settings.group_world_size)
@@ -160,15 +160,16 @@ class Replica:
         """
         self._gradient_hooks: list[Any] = []
         self._hooks = [] if by_wrapper else [follow_schedules(modules, self._scheduled)]
-        num_wrappers = len(self._engine.passes.replicas)
-        self._engine.passes.add_replica(self, self.end)
+        num_wrappers = len(self._driver.passes.replicas)
+        self._driver.passes.add_replica(self, self.end)
         self._follow_model()
-        if len(self._engine.passes.replicas) > num_wrappers:  # otherwise all replicas wrap the model again
+        if len(self._driver.passes.replicas) > num_wrappers:  # otherwise all replicas wrap the model again
             self._adopt_peer_state()
-        self._engine.on_give_up(self._forget)
+        self._driver.on_give_up(self._forget)
         manager.on_vote(self._before_vote)
         manager.on_abort(self._roll_back)
         manager.on_heal(self._healed)
+        self._driver.add_feature(self.buffers)
 
     # -- what scripts and adapters call --------------------------------------------------------------
 
@@ -215,7 +216,7 @@ class Replica:
         """
         self._manager.start_step()
         self._before_forward(accumulates=not self.syncs_gradients)
-        before, self._redirected_in = self._redirected_in, self._engine.passes.step
+        before, self._redirected_in = self._redirected_in, self._driver.passes.step
         try:
             yield
         finally:
@@ -245,13 +246,14 @@ class Replica:
             hook.remove()
         self._hooks, self._gradient_hooks = [], []
         self._batch_norms.remove()
+        self._driver.remove_feature(self.buffers)
 
     def watch(self, module: nn.Module) -> None:
         """Install hooks so that a training forward pass of `module` starts the step.
 
         The hooks also report when a backward pass through the module begins and ends.
         """
-        passes = self._engine.passes
+        passes = self._driver.passes
         passes.watch()
 
         def begun() -> None:
@@ -276,7 +278,7 @@ class Replica:
                     self._before_forward(accumulates=accumulates)
             elif torch.is_grad_enabled() and self._redirected_in != passes.step:
                 self._writes.before_forward()  # a script may train in evaluation mode
-                if self._engine.step.started:
+                if self._driver.in_step:
                     self.buffers.back_up()
             elif module.training and self._is_plain_pass_of_a_step():
                 self.buffers.back_up()
@@ -311,7 +313,7 @@ class Replica:
         self._gradient_hooks = hook_gradients(model.averaged, self._arrived)
         self._see_what_is_trained()
         for parameter in model.names.keys() - model.averaged.keys():
-            self._engine.state.divergence.excuse(parameter)
+            self._driver.state.divergence.excuse(parameter)
         self.buffers.follow(model.modules, model.ignored, model.device)
         if not model.is_sharded:
             self._writes.follow(model.averaged, model.modules.values())
@@ -337,7 +339,7 @@ class Replica:
 
         They are not planned until the first backward pass. By then, the parameters are on their final device.
         """
-        differ = self._engine.cuts_differ()
+        differ = self._driver.cuts_differ()
         key = differ, self.buffers.uses_bucket_flag and not differ
         if key not in self._cut:
             if differ:
@@ -354,7 +356,7 @@ class Replica:
             self._check_hooks()
         if self._model.is_outdated():
             self.refresh()
-        self.buffers.before_forward(accumulates=accumulates or self._engine.passes.more_follow)
+        self.buffers.before_forward(accumulates=accumulates or self._driver.passes.more_follow)
         self._writes.before_forward()
 
     def _is_plain_pass_of_a_step(self) -> bool:
@@ -362,10 +364,8 @@ class Replica:
 
         The result is False inside a backward pass, and inside a `with forward_pass()` block.
         """
-        is_redirected = self._redirected_in == self._engine.passes.step
-        return (
-            self._by_wrapper and self._engine.step.started and not is_redirected and backward_id() == OUTSIDE
-        )
+        is_redirected = self._redirected_in == self._driver.passes.step
+        return self._by_wrapper and self._driver.in_step and not is_redirected and backward_id() == OUTSIDE
 
     def _after_forward(self) -> None:
         if self._writes.after_forward() and self._writes.is_thorough and self._model.is_outdated():
@@ -386,12 +386,10 @@ class Replica:
         if not self._is_removed:
             self._initial = []
             self._after_forward()  # with manual optimization, the update is inside `forward_pass`
-            self.buffers.before_vote()
 
     def _roll_back(self) -> None:
         if not self._is_removed:
             self._writes.roll_back()
-            self.buffers.roll_back()
 
     def state_dict(self) -> object:
         """Return what a joining replica needs to know about the model, apart from its values.
@@ -402,7 +400,7 @@ class Replica:
         This method runs before every state transfer. Before the first step, it also backs up the tensors that
         must keep their local values, such as the parameters that DDP ignores.
         """
-        if not self._engine.current_step() and not self._initial:
+        if not self._driver.current_step() and not self._initial:
             own = self._model.ignored_tensors()
             own += [] if self._options.syncs_initial_buffers else self.buffers.tensors()
             self._initial = [(tensor, tensor.detach().clone()) for tensor in own]
@@ -412,13 +410,13 @@ class Replica:
         initial, self._initial = self._initial, []
         if self._is_removed:
             return
-        for tensor, copy in () if self._engine.current_step() else initial:
+        for tensor, copy in () if self._driver.current_step() else initial:
             tensor.data.copy_(copy)
         self.refresh()
         self._adopt_peer_state()
 
     def _adopt_peer_state(self) -> None:
-        state = self._engine.passes.received_for(self)
+        state = self._driver.passes.received_for(self)
         if isinstance(state, Mapping):
             self.buffers.load_state_dict(state["buffers"])
             self._writes.load_state_dict(state["written"])
@@ -432,7 +430,7 @@ class Replica:
         On entry, this context manager begins the training step. On exit, it averages the gradients over the
         replica groups.
         """
-        passes, self.pipeline = self._engine.passes, step.ranks
+        passes, self.pipeline = self._driver.passes, step.ranks
         if step.trains:
             self._manager.start_step()
             accumulates = not (self.syncs_gradients and step.is_last)
@@ -467,7 +465,7 @@ class Replica:
         This is the autograd hook that is installed on each parameter. For a sharded parameter, FSDP2 has
         already reduced the gradient within the replica group.
         """
-        passes, number, running = self._engine.passes, backward_id(), self._pass
+        passes, number, running = self._driver.passes, backward_id(), self._pass
         if self._by_wrapper and passes.is_of_another(number, parameter, self):
             return
         self._owes_in, self._held_back = passes.step, False
@@ -509,7 +507,7 @@ class Replica:
     def _make_ready(self) -> None:
         """Prepare for a backward pass, and clean up if an exception interrupted the previous one."""
         if self._pass is not None and self._pass.sent:
-            self._engine.break_off_backward()
+            self._driver.break_off_backward()
         self._pass = None
         self._see_what_is_trained()
 
@@ -541,7 +539,7 @@ class Replica:
         at = len(running.sent)
         if at >= len(running.buckets) - 1 or running.buckets[at].copied_late or running.nested:
             return False
-        if len(self._engine.passes.replicas) > 1:  # replicas may use the models in any order (H4)
+        if len(self._driver.passes.replicas) > 1:  # replicas may use the models in any order (H4)
             return False
         if self._finds_unused and self._batch_norms.layers:  # their collectives must keep their order, too
             return False
@@ -554,13 +552,13 @@ class Replica:
             torch.cuda.current_stream(stream.device).wait_stream(stream)
         # Copying first and dividing afterwards is faster on a GPU, and for buckets that fit in the cache.
         two_goes = running.streams or bucket.nbytes <= FIRST_BUCKET_BYTES
-        divisor = 1 if two_goes else self._engine.num_contributors()
+        divisor = 1 if two_goes else self._driver.num_contributors()
         if bucket.has_flag:
             bucket.flag = self.buffers.wants_review()
         buffer = bucket.fill(divisor)
-        differ = self._engine.cuts_differ()
+        differ = self._driver.cuts_differ()
         parts = dict(zip(bucket.parameters, bucket.views, strict=True)) if differ else None
-        call = self._engine.reduce_bucket(
+        call = self._driver.reduce_bucket(
             buffer, bucket.refill, last, divided_by=divisor, codec=self._codec, parts=parts
         )
         running.sent.append(call)
@@ -576,7 +574,7 @@ class Replica:
         if running.buckets and running.buckets[-1].has_flag:
             self.buffers.note_flag(is_flagged)
         sparse = [p for p in self._model.sparse if p.requires_grad]
-        if sparse and not self._engine.cuts_differ():
+        if sparse and not self._driver.cuts_differ():
             average_sparse(self._manager, sparse)
         if missing and users is not None:  # as in torch's DDP, only then does the CPU wait for the counts
             self._drop_unused(missing, users)
@@ -612,7 +610,7 @@ class Replica:
         running, held_back = self._pass, self._held_back
         self._forget()
         if running is not None and running.averages:
-            self._engine.break_off_backward()  # the pass raised, so its gradients are incomplete
+            self._driver.break_off_backward()  # the pass raised, so its gradients are incomplete
         if self._is_removed or self._manager.errored() is not None:
             return
         if held_back:
@@ -625,5 +623,5 @@ class Replica:
 
     def average_what_is_owed(self) -> None:
         """Average the gradients that were accumulated but not averaged in this step."""
-        if self._owes_in == self._engine.passes.step:
+        if self._owes_in == self._driver.passes.step:
             self.average()

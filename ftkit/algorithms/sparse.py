@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 
 
 def sparse_parameters(module: nn.Module) -> set[torch.Tensor]:
@@ -58,7 +58,7 @@ def average_sparse(manager: Manager, parameters: Sequence[torch.Tensor]) -> None
     if all_rows is None:
         return
     values = [_values(*each) for each in zip(parameters, grads, all_rows, strict=True)]
-    share = engine_of(manager).share()
+    share = driver_of(manager).share()
     works = [manager.allreduce(part.mul_(share), average=False) for part in values if part.numel()]
     if all(work.wait() for work in works):
         for parameter, rows, part in zip(parameters, all_rows, values, strict=True):

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 from ftkit.algorithms.torch_inside import check_batch_norm_input, outside_compiler
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 from ftkit.runtime.state.host_copy import to_device
 
 
@@ -28,7 +28,7 @@ class SyncBatchNorms:
     """
 
     def __init__(self, manager: Manager) -> None:
-        self._manager, self._engine = manager, engine_of(manager)
+        self._manager, self._driver = manager, driver_of(manager)
         self.layers: list[nn.SyncBatchNorm] = []
         self._surplus_in = 0
         """The last training step in which this replica had more micro-batches than some other replica.
@@ -55,13 +55,13 @@ class SyncBatchNorms:
 
     def _forward(self, layer: nn.SyncBatchNorm, x: torch.Tensor) -> torch.Tensor:
         check_batch_norm_input(layer, x)
-        engine, channels = self._engine, x.shape[1]
+        driver, channels = self._driver, x.shape[1]
         if torch.is_grad_enabled():
-            engine.need_step()
+            driver.need_step()
         shape = (1, channels, *[1] * (x.dim() - 2))
         wide = x.to(torch.promote_types(x.dtype, torch.float32))
         own = _moments(wide)
-        is_filler = engine.step.started and (engine.passes.stands_in or not engine.share())
+        is_filler = driver.in_step and (driver.passes.stands_in or not driver.share())
         total = self._sum(own * 0 if is_filler else own)
         if total is None:
             total = own
@@ -82,17 +82,17 @@ class SyncBatchNorms:
         The result is None if the step has failed or no rank has a sample. The call makes the CPU wait for the
         GPU once, as torch's SyncBatchNorm does.
         """
-        engine = self._engine
+        driver = self._driver
         if self._manager.settings.group_world_size > 1 and dist.is_initialized():
             moments = _sum_with(moments, _sum_in_group)
-        if not engine.step.started:  # a pass without gradients between two steps, such as `update_bn`
+        if not driver.in_step:  # a pass without gradients between two steps, such as `update_bn`
             own = moments.tolist()
-            found = engine.step.ask(lambda votes: votes.totals(own)) if engine.quorum_id else None
+            found = driver.ask(lambda votes: votes.totals(own)) if driver.quorum_id else None
             return _unless_empty(moments if found is None else moments.new_tensor(found))
-        if len(engine.step_members()) == 1:
+        if len(driver.step_members()) == 1:
             return _unless_empty(moments)
-        more_follow = engine.passes.more_follow
-        while not (more_follow and self._surplus_in == engine.passes.step):
+        more_follow = driver.passes.more_follow
+        while not (more_follow and self._surplus_in == driver.passes.step):
             # Replicas may have different numbers of micro-batches. Their last ones are always paired, and
             # surplus ones are normalized locally.
             place = to_device([more_follow, not more_follow], moments.dtype, moments.device)
@@ -103,7 +103,7 @@ class SyncBatchNorms:
             if not (num_earlier and num_last):
                 return _attach(moments, total[:-2], self._sum_gradients) if count else None
             if more_follow:
-                self._surplus_in = engine.passes.step
+                self._surplus_in = driver.passes.step
         return _unless_empty(moments)
 
     def _sum_gradients(self, grad: torch.Tensor) -> torch.Tensor:
@@ -113,7 +113,7 @@ class SyncBatchNorms:
         weights are those of the gradient average. The division is needed because averaging the parameters'
         gradients later applies this replica's weight again.
         """
-        share = self._engine.share()
+        share = self._driver.share()
         total = grad * share
         return total / share if self._manager.allreduce(total, average=False).wait() and share else grad
 

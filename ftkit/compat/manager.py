@@ -1,4 +1,4 @@
-"""Keep deprecated attributes of `Manager` working, by forwarding them to its internal `Engine`."""
+"""Keep deprecated attributes of `Manager` working, by forwarding them to its internal objects."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from ftkit.compat import deprecated
 
 
 class _Forward:
-    """A descriptor that forwards a deprecated attribute of `Manager` to the manager's internal `Engine`."""
+    """A descriptor that forwards a deprecated attribute of `Manager` to the manager's driver or engine."""
 
-    def __init__(self, target: str = "") -> None:
-        self._target = target
+    def __init__(self, target: str = "", *, of_engine: bool = False) -> None:
+        self._target, self._of_engine = target, of_engine
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name, self._target = name, self._target or name
@@ -25,10 +25,11 @@ class _Forward:
             def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
                 return forward(self)(*args, **kwargs)
 
-            forward, engine = self.__get__, pkgutil.resolve_name("ftkit.runtime.engine:Engine")
-            return functools.wraps(getattr(engine, self._target, call))(call)
+            path = "engine:Engine" if self._of_engine else "drivers.driver:StepDriver"
+            forward, kind = self.__get__, pkgutil.resolve_name(f"ftkit.runtime.{path}")
+            return functools.wraps(getattr(kind, self._target, call))(call)
         deprecated(f"Manager.{self._name}", "it is internal to ftkit")
-        return getattr(manager._engine, self._target)
+        return getattr(manager._engine if self._of_engine else manager._driver, self._target)
 
 
 class DeprecatedManagerNames:
@@ -54,7 +55,7 @@ class DeprecatedManagerNames:
     reduce_bucket = _Forward()
     share = _Forward()
     step_members = _Forward()
-    train_locally = _Forward()
+    train_locally = _Forward(of_engine=True)
 
     def register_update(self, fn: Callable[[], bool | None]) -> None:
         """Do nothing; `fn` is never called.

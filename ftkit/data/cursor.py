@@ -18,7 +18,8 @@ from typing import Any
 
 from ftkit.data.stream import Draw, Part, Span, Stream, StreamPosition, check_group_rank, least_of
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
+from ftkit.runtime.feature import Feature, Numbers
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +50,7 @@ high bits hold the start.
 """
 
 
-class Cursor:
+class Cursor(Feature):
     """Tracks how far the job has read through its training samples.
 
     The samples of all epochs form one sequence, which is called a stream. At the start of a step, all
@@ -122,7 +123,7 @@ class Cursor:
         """
         self.whole = accumulate is not None or global_batch_size is not None
         self._manager = manager
-        self._engine = engine_of(manager)
+        self._driver = driver_of(manager)
         self._global_batch_size = global_batch_size
         self._gives_up = gives_up
         self._group_rank = group_rank
@@ -173,11 +174,8 @@ class Cursor:
         self._num_failed = 0
         """How many batches in a row this replica has not trained on."""
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
-        self._engine.passes.on_drop(self._hear_drop)
-        self._engine.on_quorum(self._hear_members)
-        manager.on_vote(self._check)
-        manager.on_commit(self._commit)
-        manager.on_abort(self._abort)
+        self._driver.passes.on_drop(self._hear_drop)
+        self._driver.add_feature(self)
 
     @property
     def _at_once(self) -> int:
@@ -218,7 +216,7 @@ class Cursor:
             # All remaining samples are skipped. A vote moves the position, so all members stop or none does.
             self._forget_draws()
             self._after = start
-            self._engine.passes.skip_gradients()
+            self._driver.passes.skip_gradients()
             if self._manager.should_commit():
                 self._manager.finish_step()
         return None
@@ -227,7 +225,7 @@ class Cursor:
         if self._voted:
             self._forget_draws()
         # The current members may change during a step, and the replicas do not notice that at once.
-        self._begun_by = self._engine.step_members()
+        self._begun_by = self._driver.step_members()
         drawn = Draw.at(
             start,
             batch_size=self._at_once,
@@ -252,7 +250,7 @@ class Cursor:
         other replicas repeat the step.
         """
         if self.lost:  # this replica sends no weight, but its peers wait for one before any gradient
-            self._engine.break_off_backward()
+            self._driver.break_off_backward()
         try:
             self._manager.set_weight(weight)
         except FtkitError as error:
@@ -278,7 +276,7 @@ class Cursor:
         """
         if self._voted or not self.draws:
             return
-        if self._engine.passes.num_begun:
+        if self._driver.passes.num_begun:
             self._give_up()  # an exception has ended the last iteration
         else:  # the script has only looked at a batch, which does not affect its peers
             self._forget_draws()
@@ -293,7 +291,7 @@ class Cursor:
 
         The cursor later uses this record to find batches that had no backward pass.
         """
-        passes = self._engine.passes
+        passes = self._driver.passes
         self._handed.append((part, passes.num_ended))
         self._num_forwards = passes.num_forwards
         passes.begin_batch(is_last=part.is_last, stands_in=not part.mine)
@@ -319,7 +317,7 @@ class Cursor:
 
     def _without_pass(self) -> list[Part]:
         """Return the micro-batches of this step that were not directly followed by a backward pass."""
-        ended = [number for _, number in self._handed] + [self._engine.passes.num_ended]
+        ended = [number for _, number in self._handed] + [self._driver.passes.num_ended]
         return [part for (part, before), now in zip(self._handed, ended[1:], strict=True) if now == before]
 
     def _lacks_gradients(self) -> bool:
@@ -328,7 +326,7 @@ class Cursor:
         There are two signs. The script did not fetch all micro-batches, or it ran fewer backward passes than
         it usually does.
         """
-        passes = self._engine.passes
+        passes = self._driver.passes
         if not self._gives_up or passes.num_forwards == passes.num_ended == 0:
             return False
         drawn = self.draws[-1].num_parts if self.whole else len(self.draws)
@@ -359,7 +357,7 @@ class Cursor:
             return False
         if self.whole:
             return True
-        passes = self._engine.passes
+        passes = self._driver.passes
         if not (self._gives_up and passes.watched):
             return self.lost
         if passes.by_hand or self._accumulates:
@@ -372,7 +370,7 @@ class Cursor:
         habit = self._habit if self.lost or self._without_pass() else _SEVERAL
         if not self.lost:
             self._note_failure()
-        self._engine.give_step_up("a batch was not followed by optimizer.step(), so the step is repeated")
+        self._driver.give_step_up("a batch was not followed by optimizer.step(), so the step is repeated")
         self._habit = habit
 
     def _note_failure(self) -> None:
@@ -400,24 +398,23 @@ class Cursor:
         self._skip(self._without_pass())
         self._together = _ANY  # if it happens again immediately, it is the script's normal behavior
 
-    def _check(self) -> None:
-        """Just before the commit, check that the script has trained on every batch of the step.
-
-        If it has not, the step fails. The step also fails if the replicas have reached different positions in
-        the data.
-        """
-        if self._after is not None:
-            # The hash of a tuple of numbers is the same in all processes.
-            self._engine.passes.add_position(hash(self._after) >> 8)
+    def on_vote(self) -> None:
+        """Just before the commit, fail the step unless the script has trained on each of its batches."""
         if self._voted or not self.draws or self.lost:
             return
         if self._lacks_gradients():
             self._note_failure()
             self._lose("a batch of the step had no backward pass")
-        elif self._engine.passes.num_ended:
+        elif self._driver.passes.num_ended:
             self._together = self._num_together()
-            # If only one replica discards batches, the vote fails.
-            self._engine.passes.add_position(self._together)
+
+    def ballot(self) -> Numbers:
+        """Return the position in the data. The step fails if the replicas' positions differ."""
+        # The hash of a tuple of numbers is the same in all processes.
+        position = 0 if self._after is None else hash(self._after) >> 8
+        if self.draws and self._driver.passes.num_ended and not (self._voted or self.lost):
+            position += self._together  # If only one replica discards batches, the vote fails.
+        return Numbers(position=position)
 
     def _hear_drop(self) -> None:
         """Abort the step if the script throws away gradients in the middle of accumulating them.
@@ -427,9 +424,9 @@ class Cursor:
         """
         if self._accumulates and self.draws and not self._voted:
             self.lost = True
-            self._engine.break_off_backward()
+            self._driver.break_off_backward()
 
-    def _hear_members(self) -> None:
+    def on_quorum(self) -> None:
         """Agree with the other replicas on how to read the data, in the first step of each quorum.
 
         The replicas agree on the number of samples per step, and on how the script accumulates gradients.
@@ -439,14 +436,14 @@ class Cursor:
         if not self._habit:
             self._warn_of_equal_samples()
         self.takes, self._least = self._own, None
-        if self._engine.cuts_differ():  # replica groups may have different numbers of ranks
-            self.takes = self._engine.highest(self._own) or self._own
-            self._least = self._engine.highest(least_of(self._at_once)) or None
-        if habit := self._engine.highest(self._habit):
+        if self._driver.cuts_differ():  # replica groups may have different numbers of ranks
+            self.takes = self._driver.highest(self._own) or self._own
+            self._least = self._driver.highest(least_of(self._at_once)) or None
+        if habit := self._driver.highest(self._habit):
             self._accumulates = habit == _SEVERAL
             if self._habit:  # otherwise this member has just joined
                 self._habit = habit  # this member may have had a gradient when it skipped a batch
-        if known := self._engine.highest(_ANY - self._together):
+        if known := self._driver.highest(_ANY - self._together):
             self._together = _ANY - known
         own = {
             at << _LENGTH_BITS | min(stop - at, 2**_LENGTH_BITS - 1)
@@ -454,14 +451,14 @@ class Cursor:
             for at in range(start, stop, 2**_LENGTH_BITS - 1)
         }
         found: list[Span] = []
-        while highest := self._engine.highest(max(own, default=0)):
+        while highest := self._driver.highest(max(own, default=0)):
             own.discard(highest)
             start = highest >> _LENGTH_BITS
             found.append((start, start + highest % 2**_LENGTH_BITS))
         self._skipped_by_all = tuple(found)
 
     def _warn_of_equal_samples(self) -> None:
-        shards = max((replica.num_shards for replica in self._engine.passes.replicas), default=1)
+        shards = max((replica.num_shards for replica in self._driver.passes.replicas), default=1)
         if self._ranks == 1 and shards > 1:
             logger.warning(
                 "the %d ranks over which FSDP shards the model all train on the same samples of %r; to "
@@ -490,7 +487,8 @@ class Cursor:
             )
         self._forget_draws()
 
-    def _commit(self) -> None:
+    def on_commit(self) -> None:
+        """Advance the position past the samples of the committed step."""
         if self._after is not None:
             voters = self._manager.members()
             unused = [
@@ -508,9 +506,10 @@ class Cursor:
 
     def _note_habit(self) -> None:
         if self.draws:
-            self._habit = _SEVERAL if len(self.draws) > 1 and not self._engine.passes.dropped else _ONE
+            self._habit = _SEVERAL if len(self.draws) > 1 and not self._driver.passes.dropped else _ONE
 
-    def _abort(self) -> None:
+    def on_abort(self) -> None:
+        """Forget the draws of a failed step, so that its samples are drawn again."""
         self._note_habit()
         self._voted, self._after, self.lost = True, None, False
         self._skipped_by_all = ()

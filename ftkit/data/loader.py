@@ -20,7 +20,7 @@ from ftkit.data.dealer import Dealer
 from ftkit.data.prefetch import MapDataset, Prefetcher
 from ftkit.data.stream import Draw, Part, Stream
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 
 logger = logging.getLogger(__name__)
 
@@ -203,13 +203,13 @@ class DataLoader:
         if mesh is not None:
             group_rank, group_world_size = mesh.get_local_rank(), mesh.size()
         self._manager = manager
-        self._engine = engine_of(manager)
+        self._driver = driver_of(manager)
         self._part: Part | None = None
         """The micro-batch that the script received last."""
         self._stream = Stream(len(dataset), shuffle=shuffle, seed=seed, epochs=epochs)
         place = {"batch_size": batch_size, "group_rank": group_rank, "group_world_size": group_world_size}
         self._cursor: Cursor | Dealer
-        if not isinstance(self._engine.dealer, Dealer):
+        if not isinstance(self._driver.dealer, Dealer):
             self._cursor = Cursor(
                 manager,
                 self._stream,
@@ -220,7 +220,7 @@ class DataLoader:
                 **place,
             )
         elif accumulate is None and global_batch_size is None:  # local training assigns samples ahead
-            self._cursor = self._engine.dealer.open(self._stream, **place)
+            self._cursor = self._driver.dealer.open(self._stream, **place)
         else:
             raise ConfigError(
                 "local training does not support accumulate and global_batch_size, because the replicas "
@@ -240,7 +240,7 @@ class DataLoader:
             timeout=timeout,
             multiprocessing_context=multiprocessing_context,
         )
-        self._engine.declare_data(lambda: cursor.finished, self._prefetcher.close)
+        self._driver.declare_data(lambda: cursor.finished, self._prefetcher.close)
 
     def __iter__(self) -> Iterator[Any]:
         """Start a loop over the batches that the job has not trained on yet.
@@ -303,7 +303,7 @@ class DataLoader:
 
     def _per_batch(self) -> int:
         """Return how many samples all replicas take in a step."""
-        replicas = len(self._engine.step_members()) or self._manager.planned_replicas()
+        replicas = len(self._driver.step_members()) or self._manager.planned_replicas()
         takes = self._cursor.takes if isinstance(self._cursor, Cursor) else self._group_takes
         return self._global_batch_size or takes * replicas
 

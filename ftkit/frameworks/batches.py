@@ -26,8 +26,9 @@ from ftkit.frameworks import sharding
 from ftkit.frameworks.indexed import IndexedEpoch, IndexedSource, batch_size_of
 from ftkit.frameworks.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.frameworks.streamed import StreamedEpoch, StreamedSource
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 from ftkit.runtime.activity.timer import Use
+from ftkit.runtime.feature import Numbers
 
 logger = logging.getLogger(__name__)
 
@@ -92,7 +93,7 @@ class Batches(LoaderProxy):
         epoch_of: Callable[[], int] | None = None,
         on_iter: Callable[[], None] = lambda: None,
     ) -> None:
-        self._manager, self._engine, self._follow = manager, engine_of(manager), follow
+        self._manager, self._driver, self._follow = manager, driver_of(manager), follow
         self._name, self._splits, self._restarts, self._epoch_of = name, splits, restarts, epoch_of
         self._on_iter = on_iter
         self._open: dict[int, IndexedEpoch | StreamedEpoch] = {}
@@ -145,11 +146,11 @@ class Batches(LoaderProxy):
         again, for the new loader.
         """
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
-        manager.on_vote(self._add_position)
+        self._driver.add_hook("ballot", self._ballot)  # A base class would hide the loader's attributes.
         manager.on_commit(self._commit)
         manager.on_abort(self._abort)
-        self._engine.on_quorum(self._agree)
-        self._engine.declare_data(lambda: False, self._close)
+        self._driver.on_quorum(self._agree)
+        self._driver.declare_data(lambda: False, self._close)
 
     def _use(self, loader: Any) -> None:
         split, planned = None, planned_world_size(self._manager)
@@ -222,7 +223,7 @@ class Batches(LoaderProxy):
         loop = self._loop
         if loop is not None and self._restarts:
             self._manager.finish_step()
-            has_trained = self._after is not None and self._engine.passes.num_begun > 0
+            has_trained = self._after is not None and self._driver.passes.num_begun > 0
             if self.is_at_end:
                 if self._after is not None and not has_trained:  # the script has only read the data
                     self._move_to(self._after)
@@ -283,7 +284,7 @@ class Batches(LoaderProxy):
         step began. This keeps the dict equal on all survivors, which notice a death at different times.
         """
         own = self._manager.settings.group_world_size
-        return {member: self._ranks.get(member, own) for member in self._engine.step_members()}
+        return {member: self._ranks.get(member, own) for member in self._driver.step_members()}
 
     def _epoch(self, place: _Place) -> IndexedEpoch | StreamedEpoch:
         """Return the batches of an epoch, and run the samplers for it if they have not run yet."""
@@ -351,8 +352,8 @@ class Batches(LoaderProxy):
             if is_last or self._ranks:
                 self._bind(weighted=len(positions) < count or bool(self._ranks))
         self._stands_in = share >= len(positions)
-        self._engine.passes.begin_batch(is_last=True, stands_in=self._stands_in)
-        with self._engine.passes.timer.spend(Use.DATA):  # The loader need not be torch's.
+        self._driver.passes.begin_batch(is_last=True, stands_in=self._stands_in)
+        with self._driver.passes.timer.spend(Use.DATA):  # The loader need not be torch's.
             batch = epoch.get(positions[share % len(positions)], count)
         left = within.left(total)
         self._follow(None if left is None else -(-left // count))
@@ -372,8 +373,8 @@ class Batches(LoaderProxy):
             if weighted:
                 manager.set_weight(float(sum(owner == manager.replica_id for owner, _ in self._assigned)))
             else:
-                self._engine.gather(0)
-            if manager.members() != self._engine.step_members():
+                self._driver.gather(0)
+            if manager.members() != self._driver.step_members():
                 raise FtkitError(
                     "a replica has died during the last step of an epoch, so the step is repeated"
                 )
@@ -382,14 +383,10 @@ class Batches(LoaderProxy):
 
     # -- votes and quorums -----------------------------------------------------------------------------
 
-    def _add_position(self) -> None:
-        """Add this replica's data position to the values that the replicas compare before they commit.
-
-        If the positions differ, the step is not committed.
-        """
-        if self._after is not None:
-            # The hash of a tuple of integers is the same in all processes.
-            self._engine.passes.add_position(hash(self._after) >> 8)
+    def _ballot(self) -> Numbers:
+        """Return this replica's data position. If the replicas' positions differ, the step fails."""
+        # The hash of a tuple of integers is the same in all processes.
+        return Numbers(position=0 if self._after is None else hash(self._after) >> 8)
 
     def _commit(self) -> None:
         if self._after is None:
@@ -419,11 +416,11 @@ class Batches(LoaderProxy):
         The replicas agree on the world size, the epoch, and how many ranks each replica has. They also decide
         whether to skip the batches of a step that keeps failing.
         """
-        highest, own = self._engine.highest, self._manager.settings.group_world_size
+        highest, own = self._driver.highest, self._manager.settings.group_world_size
         self._ranks = {}
-        if self._engine.cuts_differ():
+        if self._driver.cuts_differ():
             me = self._manager.replica_id
-            ranks = {member: highest(own * (member == me)) or own for member in self._engine.step_members()}
+            ranks = {member: highest(own * (member == me)) or own for member in self._driver.step_members()}
             self._ranks = ranks if len(set(ranks.values())) > 1 else {}
         self._agreed_world_size = highest(self._world_size())
         # A script that leaves its loop after some batches counts them from where this replica joined.
@@ -439,7 +436,7 @@ class Batches(LoaderProxy):
         than the others, so the positions never match. All replicas skip to the lowest position that any of
         them reached.
         """
-        highest, place = self._engine.highest, self._place
+        highest, place = self._driver.highest, self._place
         has_failed = self._num_failed > 0
         far, near = highest(self._reached * has_failed), _FAR - highest((_FAR - self._reached) * has_failed)
         if place.within.position < near < far:

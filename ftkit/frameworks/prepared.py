@@ -27,7 +27,7 @@ from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.sharding import unsharded
 from ftkit.frameworks.streamed import iterate_whole
 from ftkit.frameworks.torch_inside import device_of
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of, save_final_checkpoint
 from ftkit.runtime.state.optimizer_state import ScheduleBefore
 
 logger = logging.getLogger(__name__)
@@ -84,9 +84,9 @@ class _Optimizer(Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> int:  # type: ignore[override]  # as in `Optimizer`
         """Drop the gradients."""
-        engine_of(self._manager).passes.drop()
+        driver_of(self._manager).passes.drop()
         self.optimizer.zero_grad(set_to_none)
-        return engine_of(self._manager).current_step()
+        return driver_of(self._manager).current_step()
 
 
 class Prepared:
@@ -148,11 +148,11 @@ class Prepared:
         self.manager.on_abort(self._keep_schedules)
         self.manager.on_commit(self._failed.clear)
         # A peer may be healed before the next batch, for example while the script reduces its loss.
-        engine_of(self.manager).state.before_save.append(self._take_back)
+        driver_of(self.manager).state.before_save.append(self._take_back)
 
     def _save_epoch(self) -> dict[str, Any]:
         ends = [loader.has_ended_epoch for loader in self._loaders if loader.is_in_epoch]
-        finished = self._limit if engine_of(self.manager).has_finished else 0
+        finished = self._limit if driver_of(self.manager).has_finished else 0
         return {
             "epoch": self._epoch,
             "has_ended": bool(ends) and all(ends),
@@ -252,7 +252,7 @@ class Prepared:
         # If the checkpoint writer has died since the last step, this elects another one.
         self.manager.average_metrics({"ended": 1.0}, by_all_ranks=True)
         # The rest of the script may fail or change the model. A job that resumes runs that part again.
-        engine_of(self.manager).save_final_checkpoint()
+        save_final_checkpoint(self.manager)
 
     def is_training(self) -> bool:
         """Return whether the script is training: gradients are enabled and a model is in training mode."""
@@ -283,7 +283,7 @@ class Prepared:
         If the previous step failed, its effects on the schedulers and optimizers are undone first.
         """
         self.is_dealing = True
-        if engine_of(self.manager).step.started:
+        if driver_of(self.manager).in_step:
             return next(batches)
         self.manager.finish_step()
         self._take_back()

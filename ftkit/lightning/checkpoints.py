@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from ftkit.frameworks.saving import staged
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 
 logger = logging.getLogger(__name__)
 
@@ -50,12 +50,12 @@ def is_confirmed(manager: Manager, *, wrote: bool) -> bool:
     All replicas call this after a save, in place of DDP's barrier. During a training step, the function
     returns True without waiting, because a replica that has just joined might not make the same call.
     """
-    engine = engine_of(manager)
-    if engine.closed or engine.step.started or not manager.quorum_id:
+    driver = driver_of(manager)
+    if driver.closed or driver.in_step or not manager.quorum_id:
         return True
     limit = manager.settings.heal_timeout
-    answer = engine.step.ask(lambda votes: votes.totals([float(wrote)], timeout_s=limit))
-    return wrote or answer is not None or engine.is_left_out()
+    answer = driver.ask(lambda votes: votes.totals([float(wrote)], timeout_s=limit))
+    return wrote or answer is not None or driver.is_left_out()
 
 
 class UnreadableCheckpoint:

@@ -13,7 +13,7 @@ from ftkit.frameworks.numbers import gather, reduce
 from ftkit.lightning.objects import broadcast
 from ftkit.lightning.options import TIMER_REFUSAL, refuse_group
 from ftkit.lightning.sections import Sections
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 
 
 class Collectives(Sections):
@@ -76,7 +76,7 @@ class Collectives(Sections):
         if str(name).endswith(("_dataloader()", ".save_checkpoint")):
             return
         manager = self._reachable
-        if manager is not None and not engine_of(manager).step.started:
+        if manager is not None and not driver_of(manager).in_step:
             manager.average_metrics({"barrier": 1.0}, by_all_ranks=True)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:

@@ -41,7 +41,7 @@ from ftkit.lightning.ranks import (
     whole_model,
     whole_optimizer,
 )
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 
@@ -124,8 +124,8 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         That includes the models, optimizers and loaders. The object is created when Fabric launches.
         """
         prepared = Prepared(shards=self._shards, **self._options.manager)
-        engine_of(prepared.manager).on_quorum(self._update_rank)
-        engine_of(prepared.manager).on_quorum(self._check_recovery)
+        driver_of(prepared.manager).on_quorum(self._update_rank)
+        driver_of(prepared.manager).on_quorum(self._check_recovery)
         return prepared
 
     @property
@@ -182,7 +182,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
     @property
     def is_global_zero(self) -> bool:
         """Whether this replica writes logs and checkpoints."""
-        return bool(self.global_rank == 0) and not engine_of(self.manager).is_left_out()
+        return bool(self.global_rank == 0) and not driver_of(self.manager).is_left_out()
 
     def _unscale(self, optimizer: Any) -> None:
         """Unscale the gradients.
@@ -290,7 +290,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         own = (tensor if sync_grads else tensor.detach())[None]
         if not self._prepared.is_training():
             return own
-        if engine_of(self.manager).step.started or sync_grads or self._shards:
+        if driver_of(self.manager).in_step or sync_grads or self._shards:
             return all_gather(self.manager, own, mesh=self._mesh).rows
         if not self.manager.quorum_id:
             self.manager.join()
@@ -298,15 +298,15 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
     @property
     def _is_in_job(self) -> bool:
-        return bool(self.manager.quorum_id) and not engine_of(self.manager).closed
+        return bool(self.manager.quorum_id) and not driver_of(self.manager).closed
 
     def barrier(self, name: str | None = None) -> None:
         """Wait for the other replicas.
 
         There is no wait before this replica has joined the job, or in the middle of a training step.
         """
-        engine = engine_of(self.manager)
-        if self._is_in_job and not engine.step.started:
+        driver = driver_of(self.manager)
+        if self._is_in_job and not driver.in_step:
             self.manager.average_metrics({"barrier": 1.0}, by_all_ranks=True)
             self._update_rank()
 

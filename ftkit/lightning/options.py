@@ -13,7 +13,7 @@ import torch
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, keep_group
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ class Options:
         if self._backend == "nccl" and device.type != "cuda":
             raise ConfigError(f'process_group_backend="nccl" needs a GPU, but the device is {device}')
         if self._backend == "gloo":
-            engine_of(manager).keep_group()
+            keep_group(manager)
 
     def register_hook(self, replica: Replica) -> None:
         """Register `ddp_comm_hook`, if one was given."""

@@ -23,7 +23,7 @@ from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import MetricsBefore, metrics_of
 from ftkit.lightning.progress import count_batches, count_updates
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 from ftkit.runtime.state.optimizer_state import ScheduleBefore, needs_closure, nested_optimizers
 
 logger = logging.getLogger(__name__)
@@ -168,7 +168,7 @@ class Steps(Base):  # type: ignore[misc]  # see above
     def _vote_and_update(self, optimizer: Any, closure: Callable[[], Any], update: Callable[..., Any]) -> Any:
         manager = self.manager
         assert manager is not None, "a fit is running"
-        updates = engine_of(manager).passes.updates
+        updates = driver_of(manager).passes.updates
         wrapper = next((w for w in self.states if w.optimizer is optimizer), None)
         if wrapper is not None and (needs_closure(optimizer) or nested_optimizers(optimizer)):  # LBFGS, SAM
             output = wrapper.step_with_rollback(update, closure)
@@ -284,7 +284,7 @@ class Steps(Base):  # type: ignore[misc]  # see above
     def _undo_updates(self) -> None:
         """Undo the optimizer updates that the current `training_step` has made, so that it can run again."""
         assert self.manager is not None, "a step was voted on"
-        engine_of(self.manager).passes.turns.restart()
+        driver_of(self.manager).passes.turns.restart()
         if self._stepped:
             self.round.undo()
             count_updates(self.lightning_module.trainer, begun=-len(self._stepped), ended=-len(self._stepped))

@@ -27,7 +27,7 @@ from ftkit.lightning.options import Options, check_processes, check_trainer
 from ftkit.lightning.place import one_at_a_time, tell_rank
 from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 
 
 class ReplicaStrategy(Steps, Collectives):
@@ -107,7 +107,7 @@ class ReplicaStrategy(Steps, Collectives):
         Lightning's loop may then be at an old epoch or batch. Such a replica must not write logs or
         checkpoints.
         """
-        return self.manager is not None and (self._shared.is_behind or engine_of(self.manager).is_left_out())
+        return self.manager is not None and (self._shared.is_behind or driver_of(self.manager).is_left_out())
 
     # -- one fit -------------------------------------------------------------------------------------
 

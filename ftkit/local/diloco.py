@@ -30,7 +30,7 @@ from ftkit.local.handover import Handover, State
 from ftkit.local.outer import GivenOptimizer, GlobalParameters, Nesterov
 from ftkit.local.round_thread import RoundThread
 from ftkit.local.rounds import FragmentRound, Place
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of, train_locally
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.state.registry import can_be_sent, reshard
 
@@ -100,7 +100,7 @@ class DiLoCo:
                     f"the inner optimizer must be a torch.optim.Optimizer, not {type(optimizer).__name__}"
                 )
         self._manager = manager
-        self._engine = engine_of(manager)
+        self._driver = driver_of(manager)
         self._rank = f"rank {manager.settings.group_rank}"
         self._schedulers = list(schedulers)
         if any(isinstance(s, torch.optim.lr_scheduler.ReduceLROnPlateau) for s in self._schedulers):
@@ -127,12 +127,12 @@ class DiLoCo:
         how = "float32" if codec is None else codec.name
         sent = f"as {how} in {len(fragments)} fragments, in buckets of {bucket} numbers"
         for module in modules:
-            self._engine.declare_model(module, sent=sent)
+            self._driver.declare_model(module, sent=sent)
         self._modules = nn.ModuleList(modules)
         self._dealer = Dealer(manager.replica_id, len(fragments), self._wait_for_round)
         self._round = FragmentRound(self._global, self._schedule, self._dealer, bucket=bucket, codec=codec)
-        self._peers = self._engine.train_locally(self._dealer)
-        self._timer, self._meter = self._engine.timer, self._engine.step.meter
+        self._peers = train_locally(manager, self._dealer)
+        self._timer, self._meter = self._driver.passes.timer, self._peers.meter
         self._meter.train_locally(holds_up=fragment_sync_delay is not None)
         self._timed = [module for module in modules if not isinstance(module, torch.jit.ScriptModule)]
         """The modules that get a forward pre-hook to measure data loading, which ends at the forward pass."""
@@ -198,7 +198,7 @@ class DiLoCo:
             raise
         self._adopt()
         self._global.take_rest()
-        self._engine.start_timer()
+        self._driver.start_timer()
         self._hooks = [optimizer.register_step_pre_hook(self._before_step) for optimizer in self._inner]
         self._hooks.append(self._inner[-1].register_step_post_hook(self._after_step))
         self._hooks += [m.register_forward_pre_hook(ModuleHook(self._before_forward)) for m in self._timed]
@@ -375,7 +375,7 @@ class DiLoCo:
                 optimizer.state.clear()
         self._needs_round = False
         self._rounds.taken()
-        self._engine.note_merge(place.number, saves=place.members[:1] == (self._manager.replica_id,))
+        self._driver.note_merge(place.number, saves=place.members[:1] == (self._manager.replica_id,))
 
     def _adopt(self) -> None:
         """Bring this replica in line with the others, for example after it has joined the job.
@@ -391,7 +391,7 @@ class DiLoCo:
             warnings.simplefilter("ignore")  # torch warns about scheduler steps without optimizer steps
             self._load_schedules()
             self._follow_schedule()
-        self._engine.note_merge(self.last_round.number, healed=healed)
+        self._driver.note_merge(self.last_round.number, healed=healed)
 
     def _reported_place(self) -> Place:
         assert self._rounds.place is not None, "a quorum was joined"
@@ -539,7 +539,7 @@ class DiLoCo:
         if len(self._modules) == 1:
             return self._modules[0]
         tensors = {*self._modules.parameters(), *self._modules.buffers()}
-        known = self._engine.objects.modules().values()
+        known = self._driver.state.objects.modules().values()
         return next((one for one in known if {*one.parameters(), *one.buffers()} == tensors), self._modules)
 
     def _resume_at(self, local_step: int) -> None:

@@ -211,8 +211,7 @@ class RoundThread(Generic[Place]):
 
     def _turn(self) -> bool:
         """Wait for the next piece of work and do it. Return False when training has ended."""
-        if self._peers.checkpoints is not None:
-            self._peers.checkpoints.before_step()
+        self._peers.begin_turn()
         self._peers.rest(self._has_reason)
         idle = self._stage is State.RESTING and not self.handover.requested
         if self._must_hand_over():

@@ -25,7 +25,7 @@ from transformers import set_seed
 from ftkit.accelerate.processes import Processes
 from ftkit.errors import ConfigError
 from ftkit.frameworks import numbers
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 
 LOCAL_TO_TRL = frozenset({"_buffered_inputs", "_current_train_step_time", "_entropy_window_stats", "_step"})
 """The attributes of TRL's trainers that differ between replicas. A replica that joins keeps its own."""
@@ -52,7 +52,7 @@ class PromptBatches:
     """
 
     def __init__(self, manager: Manager, trainer: Any, loader: Any, processes: Processes) -> None:
-        self._manager, self._engine = manager, engine_of(manager)
+        self._manager, self._driver = manager, driver_of(manager)
         self._trainer, self._loader, self._processes = trainer, loader, processes
         args = trainer.args
         per_generation = getattr(args, "steps_per_generation", args.gradient_accumulation_steps)
@@ -88,7 +88,7 @@ class PromptBatches:
         manager.on_vote(self._share_completions)
         manager.on_commit(self._commit)
         manager.on_abort(self._rewind)
-        self._engine.on_quorum(self._begin_quorum)
+        self._driver.on_quorum(self._begin_quorum)
 
     def __len__(self) -> int:
         """Return the number of micro-batches in an epoch, assuming the expected number of replicas."""
@@ -106,7 +106,7 @@ class PromptBatches:
             ConfigError: the dataset has too few prompts for the replicas.
         """
         self._manager.start_step()
-        members, position = self._engine.step_members(), self._position
+        members, position = self._driver.step_members(), self._position
         if position == self._committed:
             self._trainer._step = position["count"]
         if self._must_restore:
@@ -151,7 +151,7 @@ class PromptBatches:
         0 also gets its own random seed.
         """
         self._must_restore = True
-        members = self._engine.step_members()
+        members = self._driver.step_members()
         rank = members.index(self._manager.replica_id)
         if rank and not self._is_seeded:
             # TRL adds the rank to the seed, but it was 0 on all replicas when the trainer was created.
@@ -172,7 +172,7 @@ class PromptBatches:
         If the number of ranks has changed, the buffer is cleared, so that the trainer generates new
         completions.
         """
-        members = self._engine.step_members()
+        members = self._driver.step_members()
         usable = len(self._completions) == len(members) and _NOTHING not in self._completions
         own = self._completions[members.index(self._manager.replica_id)] if usable else None
         self._trainer._buffered_inputs = own and _decode(own, self._trainer.args.device)

@@ -19,7 +19,7 @@ from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.saving import LoadFailure
-from ftkit.manager import Manager, engine_of
+from ftkit.manager import Manager, driver_of
 from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.collectives import routed
@@ -50,7 +50,7 @@ class Run:
     _limits: Limits
 
     def __init__(self, manager: Manager, trainer: Any) -> None:
-        self._manager, self._engine, self._trainer = manager, engine_of(manager), trainer
+        self._manager, self._driver, self._trainer = manager, driver_of(manager), trainer
         # Before its first step, a replica cannot know whether its peers are setting up or already training.
         self._processes = Processes(manager, trainer.accelerator.state, distributed=False)
         self._failure = LoadFailure()
@@ -212,7 +212,7 @@ class Run:
 
     def check_committed(self) -> None:
         """Raise a `ConfigError` if the optimizer is about to apply a step that is not committed."""
-        if not self._engine.step.committing:
+        if not self._driver.is_committing:
             raise ConfigError(
                 "the Trainer is about to update the weights, but the replicas have not agreed that the step "
                 "succeeded. They agree in ftkit's wrapper around trainer.training_step, so the last backward "
@@ -313,14 +313,14 @@ class Run:
 
         The replica that logs and saves may have died, so that role is assigned again afterwards.
         """
-        if not self._engine.is_left_out():  # an excluded replica has no peers until its next step
+        if not self._driver.is_left_out():  # an excluded replica has no peers until its next step
             numbers = self._manager.average_metrics(numbers)
         self._choose_writer()
         return numbers
 
     def _choose_writer(self) -> None:
         state = self._trainer.state
-        is_writer = not self._engine.is_left_out() and self._manager.participating_rank() == 0
+        is_writer = not self._driver.is_left_out() and self._manager.participating_rank() == 0
         # Only the writer prints, also when several replicas share a host.
         state.is_world_process_zero = state.is_local_process_zero = is_writer
         self._processes.refresh()

@@ -9,13 +9,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from types import SimpleNamespace
 from typing import TypeVar
 
 import torch
 
 from ftkit.config import Settings
-from ftkit.core.rank import Rank
 from ftkit.errors import GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.quantized import Codec, QuantizedWork
@@ -47,8 +45,8 @@ class GlooManager:
         self.starts = 0
         self.passes = Passes()
         self.state = StateRegistry()
-        self.step = SimpleNamespace(rank=Rank(str(rank)), started=False)
-        self._engine = self
+        self.in_step = False
+        self._driver = self
         self.form("first", rank, size)
 
     def form(self, prefix: str, rank: int, size: int) -> None:
@@ -79,7 +77,7 @@ class GlooManager:
 
     def start_step(self) -> int:
         self.starts += 1
-        self.step.started = True
+        self.in_step = True
         return self.starts
 
     def begin(self) -> None:
@@ -102,6 +100,14 @@ class GlooManager:
     def cuts_differ(self) -> bool:
         """All replicas hold whole models here."""
         return False
+
+    def compares_states(self) -> bool:
+        return False
+
+    def add_feature(self, feature: object) -> None:
+        """No feature is called here, because there are no votes."""
+
+    remove_feature = add_feature
 
     def on_vote(self, fn: Callable[[], None]) -> None:
         """There are no votes here."""

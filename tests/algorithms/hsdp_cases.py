@@ -28,7 +28,7 @@ from ftkit.algorithms.gradients import local
 from ftkit.algorithms.replica import Replica
 from ftkit.algorithms.torch_inside import shard_groups
 from ftkit.errors import ConfigError
-from ftkit.manager import engine_of
+from ftkit.manager import driver_of
 from tests.algorithms.hsdp_world import Place, manager
 from tests.conftest import wait_until
 
@@ -177,13 +177,13 @@ def micro_batches(place: Place, settings: dict[str, Any], way: Callable[..., Any
 def count_buckets(m: ftkit.Manager) -> list[int]:
     """Return a list to which the size of each sent bucket is appended."""
     sent: list[int] = []
-    reduce = engine_of(m).reduce_bucket
+    reduce = driver_of(m).reduce_bucket
 
     def counted(buffer: torch.Tensor, *arguments: Any, **more: Any) -> Any:
         sent.append(buffer.numel())
         return reduce(buffer, *arguments, **more)
 
-    engine_of(m).reduce_bucket = counted  # type: ignore[method-assign]
+    driver_of(m).reduce_bucket = counted  # type: ignore[method-assign]
     return sent
 
 

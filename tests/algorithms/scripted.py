@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from ftkit.config import Settings
 from ftkit.errors import FtkitError
+from ftkit.runtime.feature import Feature
 from ftkit.runtime.step.passes import Passes
 
 _names = itertools.count()
@@ -31,7 +32,7 @@ class ScriptedManager:
         self._begun_by: tuple[str, ...] = ()
         self._begun_in = 0
         self.passes = Passes()
-        self._engine = self
+        self._driver = self
         self.weight: float | None = None
         self.no_weight = False
         self.errors: list[Exception] = []
@@ -73,6 +74,14 @@ class ScriptedManager:
         for fn in self._on_give_up:
             fn()
         self.abort()
+
+    def add_feature(self, feature: Feature) -> None:
+        self.on_quorum(feature.on_quorum)
+        self.on_commit(feature.on_commit)
+        self.on_abort(feature.on_abort)
+
+    def add_hook(self, event: str, fn: Callable[[], object]) -> None:
+        assert event == "ballot", "the test runs the votes"
 
     def on_quorum(self, fn: Callable[[], None]) -> None:
         self._on_quorum.append(fn)

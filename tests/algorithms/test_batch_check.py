@@ -77,7 +77,7 @@ def test_a_restarted_replica_that_repeats_its_data_is_reported(replicas, caplog,
 
 def test_a_model_that_is_saved_during_the_check_loads_without_ftkit():
     model = nn.Linear(3, 1)
-    BatchCheck().start([model], data_is_healed=False)
+    BatchCheck(lambda: [model], lambda: 0, lambda: False).on_quorum()
     saved = pickle.dumps(model)
     assert b"ftkit" not in saved
     assert torch.equal(pickle.loads(saved)(X[0, 0]), model(X[0, 0]))

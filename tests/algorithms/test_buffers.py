@@ -15,7 +15,7 @@ from torch import nn
 import ftkit
 from ftkit.algorithms import buffer_table
 from ftkit.errors import StateDiffers
-from ftkit.manager import engine_of
+from ftkit.manager import driver_of
 from ftkit.runtime.state.unchanged import survey
 
 PATIENT = {"lease_ttl": 30}
@@ -99,7 +99,7 @@ def test_buffers_follow_ddp_also_when_steps_are_repeated(replicas, start, passes
 def test_constant_buffers_cost_no_message_and_are_not_read(replicas, monkeypatch):
     def train(manager, rank):
         ddp, optimizer = prepare(manager, Centered(start=99))
-        engine, counts = engine_of(manager), []
+        engine, counts = manager._engine, []
         for step in range(5):
             optimizer.zero_grad()
             rounds, read = engine.connections.votes._round, len(summed)
@@ -195,7 +195,7 @@ def test_sync_batchnorm_pairs_the_last_micro_batches_of_replicas_that_have_diffe
         ddp, optimizer = prepare(manager, model)
         optimizer.zero_grad()
         for left in reversed(range(1 + 2 * rank)):
-            engine_of(manager).passes.begin_batch(is_last=not left, stands_in=False)
+            driver_of(manager).passes.begin_batch(is_last=not left, stands_in=False)
             y = ddp(data(rank, left).requires_grad_())
             y.pow(3).mean().backward()
         optimizer.step()

@@ -16,7 +16,6 @@ import ftkit
 from ftkit.errors import ConfigError, FtkitError, GroupError, Left
 from ftkit.local import round_thread
 from ftkit.local.handover import State
-from ftkit.manager import engine_of
 from ftkit.runtime.features.batch_check import SLOTS
 from tests.algorithms.conftest import DEADLINE_S, Replicas
 from tests.algorithms.local_reference import Parts, train
@@ -24,7 +23,7 @@ from tests.algorithms.local_reference import Parts, train
 
 def lose_next_vote(manager: ftkit.Manager) -> None:
     """Drop the result of the next vote on this replica only."""
-    votes = engine_of(manager).connections.votes
+    votes = manager._engine.connections.votes
     highest = votes.highest
 
     def lose(values: list[int], **options: object) -> list[int]:
@@ -471,7 +470,7 @@ def test_an_inner_step_between_rounds_takes_no_lock(replicas: Replicas) -> None:
             made = threading.Event()
 
             def hold() -> None:
-                with local._rounds._changed, engine_of(manager).mailbox._changed, local._round._lock:
+                with local._rounds._changed, manager._engine.mailbox._changed, local._round._lock:
                     held.set()
                     made.wait(5.0)
 
@@ -604,7 +603,7 @@ def test_a_leaving_replica_sends_its_updates_even_if_steps_are_long(
             while i or (manager.current_step() < 2 and diloco.local_step < 99):
                 step(inner, lambda p: torch.full_like(p, -1.0 - i))
                 if i and diloco.local_step == 4:
-                    engine_of(manager).step.leave("drained")
+                    manager._engine.step.leave("drained")
                 time.sleep(0.01 if diloco.local_step < 4 else 0.7)
         with diloco.global_parameters():
             return [p.item() for p in model.parameters()]

@@ -17,7 +17,6 @@ from torch.distributed.device_mesh import init_device_mesh
 import ftkit
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.hsdp import shard
-from ftkit.manager import engine_of
 from tests.algorithms.hsdp_world import Place, World, manager
 from tests.emulator.control import emulated, host_syncs
 
@@ -142,7 +141,7 @@ def infinite_gradients(place: Place, settings: dict[str, Any]) -> list[bool]:
             optimizer.zero_grad()
             factor = math.inf if step == place.group == 1 else 0.0
             (model(x, x) + net.layers[2].weight.sum() * factor).backward()
-            found.append(engine_of(m).step.collectives.finite)
+            found.append(m._engine.step.collectives.finite)
             net.zero_grad()
             optimizer.step()
     return found

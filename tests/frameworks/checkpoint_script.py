@@ -20,7 +20,6 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import ftkit
-from ftkit.manager import engine_of
 
 SAMPLES, BATCH = 80, 4
 SCALING = {"init_scale": 4.0, "growth_interval": 7}
@@ -64,7 +63,7 @@ class Run:
         return (net(inputs) - inputs.sum(1, keepdim=True).sin()).float().square().mean()
 
     def disturb(self, step: int) -> None:
-        rank = engine_of(self.manager).step.rank
+        rank = self.manager._engine.step.rank
         if step == self.args.sigterm_in and not rank.leaving:
             os.kill(os.getpid(), signal.SIGTERM)
             while not rank.leaving:

@@ -15,7 +15,6 @@ import xxhash
 from torch import nn
 
 import ftkit
-from ftkit.manager import engine_of
 from ftkit.runtime.quorum import copy_ahead
 from ftkit.runtime.state.unchanged import survey, writes
 from transport import HTTPTransport, Progress, SourceError
@@ -67,7 +66,7 @@ def main():
         net = ftkit.DistributedDataParallel(manager, model)
     optimizer = ftkit.Optimizer(manager, torch.optim.SGD(model.head.parameters(), lr=0.01))
     manager.on_event(lambda event: say(event=event.kind, **event.detail))
-    quorums = engine_of(manager).step.quorums
+    quorums = manager._engine.step.quorums
     hold = args.until.with_name("hold")
     while not args.until.exists():
         while hold.exists() and manager.current_step() >= int(hold.read_text()):  # see `Cluster.hold_at`

@@ -17,7 +17,6 @@ from torch import nn
 import ftkit
 from ftkit.errors import FtkitError
 from ftkit.lab.processes import keepers_of
-from ftkit.manager import engine_of
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 
@@ -49,7 +48,7 @@ def test_a_script_trains_alone_as_in_a_job(monkeypatch: pytest.MonkeyPatch) -> N
         assert manager.quorum_id == 2
         assert keepers_of(os.getpid()) == []
         assert manager.is_checkpoint_writer()
-        engine_of(manager).step.rank.left_out = True  # as if it had been excluded while suspended
+        manager._engine.step.rank.left_out = True  # as if it had been excluded while suspended
         assert not manager.is_checkpoint_writer(), "it would write over a newer checkpoint"
 
 
@@ -77,7 +76,7 @@ def test_the_model_works_without_ftkit_after_the_manager_has_shut_down(
     caplog.clear()
     model(torch.ones(1, 4)).sum().backward()
     inner.step()
-    assert not engine_of(manager).step.started, "a step of a job that this replica has left"
+    assert not manager._engine.step.started, "a step of a job that this replica has left"
     assert not caplog.messages
     assert wrapped is not None
 

@@ -16,7 +16,6 @@ import torch
 import ftkit
 from ftkit.cli.main import main
 from ftkit.errors import ConfigError
-from ftkit.manager import engine_of
 from tests.runtime.cluster import Cluster, Group
 from tests.timing import limit
 
@@ -184,7 +183,7 @@ def test_a_compilation_is_a_section_within_the_enclosing_one() -> None:
 
     compiled = torch.compile(lambda x: x + 1, backend=backend)
     with ftkit.Manager(alone=True) as manager:
-        progress = engine_of(manager).step.quorums.progress
+        progress = manager._engine.step.quorums.progress
         manager.join()
         with manager.section("validation", timeout=7):
             compiled(torch.ones(1))

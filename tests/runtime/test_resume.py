@@ -15,7 +15,6 @@ import ftkit
 from ftkit.checkpoint.manifest import dump
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch, ConfigError, NoUsableCheckpoint, StorageError
-from ftkit.manager import engine_of
 from ftkit.runtime.checkpoints.staging import Staging
 
 Hook = Callable[[ftkit.Manager, torch.nn.Module], object]
@@ -115,7 +114,7 @@ def test_a_loop_that_resumes_from_its_last_step_does_not_train_further(tmp_path:
 
 def crash_after_checkpoint(manager: ftkit.Manager) -> None:
     """Let the periodic checkpoint that has begun complete, and end the script without a final one."""
-    checkpoints = engine_of(manager).checkpoints
+    checkpoints = manager._engine.checkpoints
     checkpoints._saver.wait(60)
     if checkpoints._saver.saved.step > 0:
         raise KeyboardInterrupt

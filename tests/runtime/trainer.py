@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 import ftkit
-from ftkit.manager import engine_of
+from ftkit.manager import driver_of
 from transport import wire
 
 
@@ -151,7 +151,7 @@ def main() -> None:
         )
     )
     if args.plain:
-        engine_of(manager).declare_model(model)
+        driver_of(manager).declare_model(model)
     optimizer = ftkit.Optimizer(manager, inner)
     once = {"fail": args.fail_at, "report": args.report_at, "gil": args.hold_gil_at}
     once |= {"weight": args.flip_weight_at, "moment": args.flip_moment_at}

@@ -1,7 +1,7 @@
 """Decide when a rank saves a checkpoint and when it resumes from one.
 
-`Quorums`, `TrainingStep` and `Engine` call this module when the set of replicas changes, during each step,
-and at exit. `Saver` and `Resumer` do the actual writing and reading.
+The checkpointer is a `Feature`, so it is called when the set of replicas changes, during each step, and at
+exit. `Saver` and `Resumer` do the actual writing and reading.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from ftkit.runtime.checkpoints.contents import Contents, Reason, version_of
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.checkpoints.resume import Resumer
 from ftkit.runtime.checkpoints.saver import Saver
+from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.registry import StateRegistry
@@ -57,7 +58,7 @@ def create_checkpointer(quorums: Quorums, registry: StateRegistry, training: int
     return Checkpointer(CheckpointStore(url), quorums, registry)
 
 
-class Checkpointer:
+class Checkpointer(Feature):
     """The object that decides when one rank saves a checkpoint, and when it resumes from one."""
 
     def __init__(self, store: CheckpointStore, quorums: Quorums, registry: StateRegistry) -> None:
@@ -92,18 +93,18 @@ class Checkpointer:
         """Whether the first step after a resume must be discarded.
 
         The checkpoint may already hold the script's last step, so another step could be one too many. See
-        `before_vote`.
+        `before_ballot`.
         """
         self._discarded_at = 0
         """The step number of the loaded checkpoint if the step after the resume was discarded, or else 0.
 
-        The value is reset to 0 when the script begins another step. See `before_vote`.
+        The value is reset to 0 when the script begins another step. See `before_ballot`.
         """
         self._reloads = False
         """Whether the replicas must load the same checkpoint a second time.
 
         The first step after a resume may be discarded. If the script then continues to train, reloading
-        undoes that step's side effects, such as a scheduler step. See `before_vote`.
+        undoes that step's side effects, such as a scheduler step. See `before_ballot`.
         """
 
     @property
@@ -271,7 +272,7 @@ class Checkpointer:
             with self._stalling():
                 self._saver.start()
 
-    def before_vote(self) -> None:
+    def before_ballot(self) -> None:
         """Do the checkpoint work that must come before the replicas vote on whether a step succeeded.
 
         First, wait until a checkpoint in progress has copied its tensors, because the optimizer is about to
@@ -291,7 +292,7 @@ class Checkpointer:
             self._discarded_at = self._rank.version.step
             self._quorums.fail(Aborted("the script may have reached its end at the step of the checkpoint"))
 
-    def ballot(self) -> list[int]:
+    def ballot(self) -> Numbers:
         """Return this rank's checkpoint status as integers, for the all-reduce that ends a step.
 
         They say whether this rank wants a checkpoint, is still writing one, or has failed to write one.
@@ -299,18 +300,17 @@ class Checkpointer:
         now = self._voting_since = time.monotonic()
         self._saver.check_duration(now)
         busy = self._saver.is_busy  # The thread sets `has_failed` before it ends.
-        return self.schedule.ballot(
-            self._rank.version.step + 1, now, busy=busy, failed=self._saver.has_failed
-        )
+        step = self._rank.version.step + 1
+        return Numbers(job=self.schedule.ballot(step, now, busy=busy, failed=self._saver.has_failed))
 
-    def count(self, reduced: Sequence[int]) -> None:
+    def committed(self, reduced: Numbers) -> None:
         """Update the checkpoint schedule after the replicas have voted that a step succeeded.
 
         `reduced` is the all-reduced result of the lists that their `ballot` methods returned.
         """
         self._membership.voted_at = self._voting_since
         self.contents.loop.commit()
-        if self.schedule.count(reduced):
+        if self.schedule.count(reduced.job):
             self._saver.stop(has_failed=True)
 
     # -- saving at once --------------------------------------------------------------------------------

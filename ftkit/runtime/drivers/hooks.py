@@ -1,42 +1,27 @@
-"""Run a script's callbacks at a given point in the step."""
+"""Let a script's callback take part in the step as a feature."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, Literal
+
+from ftkit.runtime.feature import Feature
 
 Hook = Callable[[], Any] | Callable[[int], Any]
 """A callback; if it has a parameter, it receives the number of committed steps."""
 
+Event = Literal["on_heal", "on_quorum", "on_vote", "ballot", "on_commit", "on_give_up", "on_abort"]
 
-class Hooks:
-    """The callbacks for one event, in the order of their registration."""
 
-    def __init__(self, current_step: Callable[[], int]) -> None:
-        self._current_step = current_step
-        self._callbacks: list[tuple[Callable[..., Any], bool]] = []
-        """Pairs of a callback and a flag. The flag says whether the callback takes the step number."""
-        self.running = False
+class HookFeature(Feature):
+    """A feature whose method `event` calls `fn`, with the step number if `fn` requires an argument."""
 
-    def add(self, fn: Hook) -> None:
-        """Register `fn`, which is passed the step number if it has a required positional parameter."""
+    def __init__(self, event: Event, fn: Callable[..., Any], current_step: Callable[[], int]) -> None:
         parameters: Iterable[inspect.Parameter] = ()
         with suppress(ValueError):  # Some builtins have no signature.
             parameters = inspect.signature(fn).parameters.values()
         positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
         takes_step = any(p.kind in positional and p.default is inspect.Parameter.empty for p in parameters)
-        self._callbacks.append((fn, takes_step))
-
-    def call(self) -> None:
-        """Run all callbacks."""
-        self.running = True
-        try:
-            for fn, takes_step in tuple(self._callbacks):
-                if takes_step:
-                    fn(self._current_step())
-                else:
-                    fn()
-        finally:
-            self.running = False
+        setattr(self, event, (lambda: fn(current_step())) if takes_step else fn)

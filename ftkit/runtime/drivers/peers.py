@@ -17,7 +17,11 @@ import torch
 from ftkit.core.model import BROKEN, Version
 from ftkit.core.rank import Phase
 from ftkit.errors import Aborted, GroupError
+from ftkit.groups.ballots import ALL
 from ftkit.groups.quantized import Codec
+from ftkit.runtime.checkpoints.checkpointer import Checkpointer
+from ftkit.runtime.feature import Feature
+from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.state.registry import Load, StateRegistry
 from ftkit.runtime.step.collectives import Collective
@@ -36,7 +40,7 @@ A dead rank is still detected immediately.
 """
 
 
-class Peers:
+class Peers(Feature):
     """The communication interface of LocalSGD and DiLoCo.
 
     These algorithms train each replica on its own, and synchronize the replicas now and then. A background
@@ -44,7 +48,14 @@ class Peers:
     and vote on the result.
     """
 
-    def __init__(self, step: TrainingStep, state: StateRegistry, join_job: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        step: TrainingStep,
+        state: StateRegistry,
+        join_job: Callable[[], None],
+        meter: Meter,
+        checkpoints: Checkpointer | None,
+    ) -> None:
         """Switch `step` to LocalSGD or DiLoCo. One step then means one synchronization of the replicas.
 
         `join_job` is a callback that registers this replica group with the job. It does not register the
@@ -66,7 +77,7 @@ class Peers:
         A failure can keep this replica from learning that the other replicas have committed that result. The
         callback then lets it catch up. The callback returns False if this replica does not have the result.
         """
-        self.checkpoints = quorums.checkpoints
+        self.meter, self.checkpoints = meter, checkpoints
         self._step = step
         self._rank = step.rank
         self._mailbox = quorums.mailbox
@@ -75,14 +86,15 @@ class Peers:
         self._quorum_timeout_s = settings.quorum_timeout
         self._attempted = BROKEN
         """The version that the parameters will have if the latest synchronization is committed."""
-        self._awaits = self._stopped = False
+        self._awaits = self._stopped = self._has_left = False
         self.has_ended = False
         """Whether the background thread has stopped."""
         # These methods are delegated unchanged.
         self.members, self.note_inner_step = quorums.members, quorums.progress.inner_step
         self.vote, self.finish, self.told = step.vote, step.finish, step.told
         self.wait, self.wake = quorums.mailbox.wait, quorums.mailbox.wake
-        step.by_rounds = True
+        step.in_background = True
+        step.rank.drift.every = 0  # The models differ between rounds.
 
     # -- between rounds ------------------------------------------------------------------------------
 
@@ -148,6 +160,11 @@ class Peers:
             return {}
         finally:
             self._awaits = False
+
+    def begin_turn(self) -> None:
+        """Let the features act between two rounds, for example to begin a checkpoint."""
+        for feature in self._step.quorums.features:
+            feature.before_step()
 
     def rest(self, until: Callable[[], bool]) -> None:
         """Sleep between synchronizations until `until()` is true.
@@ -228,7 +245,23 @@ class Peers:
         The watchdog then removes this replica from the job if the other replicas keep training. Otherwise
         they would wait for it.
         """
-        self._step.has_ended = self.has_ended = True
+        self.has_ended = True
+
+    def on_tick(self) -> None:
+        """Leave the job if this replica has finished its training and is holding up its peers.
+
+        A finished replica leaves only when another replica keeps training, or when the quorum ends. If it
+        left earlier, a restarting replica could find the job empty and train again from the beginning.
+        """
+        if (
+            self.has_ended
+            and not self._has_left
+            and (self._rank.error or self._connections.votes.is_missed(ALL))
+        ):
+            self._has_left, why = True, "local training has ended on this replica"
+            logger.info("%s: %s leaves the quorum", why, self.name)
+            self._step.quorums.leave(why, asked=False)
+            self._step.abort(0, f"{why}: {self.name}")
 
     # -- a round -------------------------------------------------------------------------------------
 

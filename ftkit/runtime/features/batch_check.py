@@ -11,13 +11,14 @@ import ctypes
 import logging
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from typing import Any
 
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.state.host_copy import HostCopy
 
 logger = logging.getLogger(__name__)
@@ -49,13 +50,24 @@ _REPEATED = (
 )
 
 
-class BatchCheck:
+class BatchCheck(Feature):
     """Detects replicas that train on the same batches, or that repeat old batches after a restart.
 
     It hashes the model's inputs for a few steps, and compares the hashes with those of the other replicas.
     """
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        models: Callable[[], Iterable[torch.nn.Module]],
+        place: Callable[[], int],
+        has_loader: Callable[[], bool],
+    ) -> None:
+        """`place` returns this replica's rank in the step.
+
+        `has_loader` returns whether a data loader restores its position from peers. The check for repeated
+        data is then skipped.
+        """
+        self._models, self._place, self._has_loader = models, place, has_loader
         self.seen: list[int] = []
         """The hashes of the batches that were checked so far, on any replica.
 
@@ -81,18 +93,14 @@ class BatchCheck:
         if not self._has_stepped:
             self._before = set(self.seen)
 
-    def start(self, models: Iterable[torch.nn.Module], *, data_is_healed: bool) -> None:
-        """Hook `models` so that their inputs are hashed in the next few steps.
-
-        `data_is_healed` means that a data loader restores its position from peers. The check for repeated
-        data is then skipped.
-        """
+    def on_quorum(self) -> None:
+        """Hook the models, so that their inputs are hashed in the next few steps."""
         self.stop()
         self._steps_left = _STEPS
         self._identical.reset()
-        if data_is_healed:
+        if self._has_loader():
             self._before = set()
-        for model in models:
+        for model in self._models():
             with suppress(RuntimeError):  # TorchScript modules do not accept hooks.
                 self._handles.append(model.register_forward_pre_hook(_Hook(self._add), with_kwargs=True))
 
@@ -101,7 +109,7 @@ class BatchCheck:
         while self._handles:
             self._handles.pop().remove()
         self._steps_left = 0
-        self.end_step()
+        self.on_abort()
 
     def _add(self, inputs: object) -> None:
         for tensor in _tensors_in(inputs, _DEPTH):
@@ -115,22 +123,21 @@ class BatchCheck:
         data = ctypes.string_at(copy.data_ptr(), copy.nbytes) if copy.data_ptr() else b""
         self._hash = zlib.crc32(data, self._hash) or 1
 
-    def ballot(self, place: int) -> list[int]:
-        """Return `SLOTS` integers that carry this replica's batch hash in the all-reduce that ends the step.
-
-        One item is the hash, and the others are 0. `place` is this replica's rank.
-        """
+    def ballot(self) -> Numbers:
+        """Return `SLOTS` integers, of which one is this replica's batch hash and the others are 0."""
         while self._copies:
             self._hash_next()
         slots = [0] * SLOTS
-        slots[place % SLOTS] = self._hash
-        return slots
+        if self._hash:
+            slots[self._place() % SLOTS] = self._hash
+        return Numbers(plane=slots)
 
-    def compare(self, slots: Sequence[int], place: int) -> None:
+    def committed(self, reduced: Numbers) -> None:
         """Compare this replica's batch hash with all replicas' hashes after a committed step."""
         self._has_stepped = True
         if not self._steps_left:
             return
+        slots, place = reduced.plane, self._place()
         if self._hash:
             others = [value for slot, value in enumerate(slots) if value and slot != place % SLOTS]
             self._identical.add(self._hash, matches=self._hash in others)
@@ -139,12 +146,12 @@ class BatchCheck:
             self._repeated.add(self._hash, matches=self._hash in self._before and not is_new_epoch)
         new = [value for value in dict.fromkeys(slots) if value and value not in self.seen]
         self.seen = [*self.seen, *new][:_REMEMBERED]
-        self._steps_left -= 1
+        self._steps_left, self._hash = self._steps_left - 1, 0
         if not self._steps_left:
             self._before = set()
             self.stop()
 
-    def end_step(self) -> None:
+    def on_abort(self) -> None:
         """Forget the inputs of the step that has ended."""
         self._hash = 0
         self._copies.clear()

@@ -21,6 +21,7 @@ from ftkit.core.model import Quorum
 from ftkit.core.stragglers import WINDOW, Detector, DrainPolicy, Member, OwnTimes, Straggler, read_window
 from ftkit.keeper import messages as msg
 from ftkit.runtime.activity.timer import Use
+from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.quorum.quorums import Quorums
 
 logger = logging.getLogger(__name__)
@@ -34,7 +35,7 @@ One step would be too few, because the time lost to the change is recorded only 
 """
 
 
-class Meter:
+class Meter(Feature):
     """Records how long each committed step took, and what the time was spent on.
 
     With LocalSGD or DiLoCo, one synchronization round counts as one step. Two threads then use the meter. The
@@ -88,7 +89,8 @@ class Meter:
         self._committed = self._steps = 0
         self._data_s = self._compute_s = self._wait_s = self._recovery_s = 0.0
         self._committed_at = self._report_at = 0.0
-        quorums.before_goodbye = self._report
+        self._sent: list[int] = []
+        """The times that this rank has added to the latest vote."""
 
     def train_locally(self, *, holds_up: bool) -> None:
         """Prepare the meter for LocalSGD or DiLoCo.
@@ -111,7 +113,12 @@ class Meter:
 
     # -- the vote ------------------------------------------------------------------------------------
 
-    def ballot(self) -> list[int]:
+    def ballot(self) -> Numbers:
+        """Return this rank's step times for the other replicas, and for the other ranks of its group."""
+        self._sent = self._times()
+        return Numbers(plane=self._sent, group=self._group_times())
+
+    def _times(self) -> list[int]:
         """Return this rank's step times as integers, to be sent with the all-reduce that ends the step.
 
         The replicas exchange their times only every few steps, so the list is usually empty.
@@ -135,25 +142,21 @@ class Meter:
         )
         return self._ledger.words(votes.rank) + own
 
-    def group_words(self) -> list[int]:
+    def _group_times(self) -> list[int]:
         """Return two durations that this rank has measured in the current step, in microseconds.
 
         The first is the time spent loading data. The second is the time spent loading data and computing. The
-        caller all-reduces both with MAX within the replica group, which gives the times of the slowest rank.
-        With LocalSGD or DiLoCo, the list is empty.
+        vote all-reduces both with MAX within the replica group, which gives the times of the slowest rank.
+        With one rank, LocalSGD or DiLoCo, the list is empty.
         """
-        if self._inner is not None:
+        if self._inner is not None or self._settings.group_world_size == 1:
             return []
         data_s, compute_s = self._timer.own()
         return [int(data_s * 1e6), int((data_s + compute_s) * 1e6)]
 
-    def commit(self, sent: Sequence[int], reduced: Sequence[int], of_group: Sequence[int]) -> None:
-        """Record the time of a step that the replicas have just voted to commit.
-
-        `sent` is the list that `ballot` returned for this vote. `reduced` is that list after the all-reduce
-        between the replicas. `of_group` is the list from `group_words` after the all-reduce within this
-        replica group.
-        """
+    def committed(self, reduced: Numbers) -> None:
+        """Record the time of a step that the replicas have just voted to commit."""
+        sent, of_group = self._sent, reduced.group
         rank, inner, timer = self._quorums.rank, self._inner, self._timer
         quorum, previous, self._change = rank.quorum, self._change, None
         if inner is None and quorum is self._quorum and not sent:
@@ -168,7 +171,7 @@ class Meter:
         if quorum is not self._quorum:
             self._enter(quorum)
         elif sent:
-            self._exchange(sent, reduced, quorum)
+            self._exchange(sent, reduced.plane, quorum)
         self._step, self._committed_at = rank.version.step, time.monotonic()
         if inner is None:
             self._count(timer.take(), of_group, self._change)
@@ -217,7 +220,7 @@ class Meter:
         self._wait_s += wait_s - lost_s
         self._recovery_s += recovery_s + lost_s
 
-    def discard(self) -> None:
+    def on_abort(self) -> None:
         """Count the current step's time as lost, because the step was not committed.
 
         This does nothing with LocalSGD or DiLoCo. There, a replica keeps training when a synchronization
@@ -287,6 +290,10 @@ class Meter:
         self._report_at = 0.0
         if settings.group_rank == 0 and settings.replica_id in (name, self._quorums.members()[0]):
             logger.warning("%s %s", name, text % found)
+
+    def before_goodbye(self) -> None:
+        """Send the latest times to the keeper."""
+        self._report()
 
     def _report(self) -> None:
         self._catch_up()

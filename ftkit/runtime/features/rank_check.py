@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 import torch.distributed as dist
 
+from ftkit.core.model import Quorum, Record
 from ftkit.errors import ConfigError
+from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.state.digest import checksum
 
 logger = logging.getLogger(__name__)
@@ -38,7 +40,7 @@ _UNCONNECTED = (
 _WRAP = 1 << 62
 
 
-class RankCheck:
+class RankCheck(Feature):
     """Compares the weights of a replica group's ranks, if the model is not sharded."""
 
     def __init__(self, num_ranks: int, weights: Callable[[], Sequence[torch.Tensor]]) -> None:
@@ -47,31 +49,36 @@ class RankCheck:
         self._commits = 0
         self._sample = (0, 0, 0)
         """The number of commits at the last checksum, a hash of the parameters' shapes, and that checksum."""
-        self._is_done = num_ranks == 1
+        self._is_done = self._has_met = False
         self._were_equal = self._has_warned = self._is_fatal = False
 
-    def sample(self) -> None:
-        """Take a checksum of the weights. Call this while no optimizer step changes them."""
-        weights = () if self._is_done else self._weights()
+    def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
+        """Take a checksum of the initial weights, before the first heal replaces them."""
+        if not self._has_met:
+            self._has_met = True
+            self._take_sample()
+
+    def _take_sample(self) -> None:
+        weights = self._weights()
         self._is_done = not weights
         shapes = zlib.crc32(repr([tuple(weight.shape) for weight in weights]).encode())
         self._sample = (self._commits, shapes, checksum(weights) % _WRAP)
 
-    def applied(self) -> None:
+    def on_commit(self) -> None:
         """Count an update, and raise `ConfigError` if the ranks have certainly trained apart."""
         if self._is_fatal:
             raise ConfigError(_UNCONNECTED % (self._num_ranks, _ADVICE))
         self._commits += 1
         if not self._is_done and self._commits.bit_count() == 1:
-            self.sample()
+            self._take_sample()
 
-    def ballot(self) -> list[int]:
+    def ballot(self) -> Numbers:
         """Return this rank's numbers for a MAX all-reduce within the group, which also yields the minima."""
-        return [self._is_done, *self._sample, *(-number for number in self._sample)]
+        return Numbers(group=[self._is_done, *self._sample, *(-number for number in self._sample)])
 
-    def compare(self, reduced: Sequence[int]) -> None:
+    def committed(self, reduced: Numbers) -> None:
         """Warn if the all-reduced numbers of `ballot` show that the ranks may be training apart."""
-        is_done, *numbers = reduced
+        is_done, *numbers = reduced.group
         same_time, same_shapes, same_weights = (numbers[i] == -numbers[i + 3] for i in range(3))
         if is_done or not same_shapes:
             self._is_done = True

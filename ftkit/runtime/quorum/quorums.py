@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING
 
 from ftkit.config import Settings
 from ftkit.core import events as ev
@@ -37,14 +36,12 @@ from ftkit.keeper.hangs import patience_s
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.timer import StepTimer, Use
+from ftkit.runtime.feature import Feature
 from ftkit.runtime.quorum.connections import Connections, first_line
+from ftkit.runtime.quorum.copy_ahead import CopyAhead
 from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.telemetry import Timeline
-
-if TYPE_CHECKING:
-    from ftkit.runtime.checkpoints.checkpointer import Checkpointer
-from ftkit.runtime.quorum.copy_ahead import CopyAhead
 
 logger = logging.getLogger(__name__)
 
@@ -112,13 +109,11 @@ class Quorums:
         self.mailbox = mailbox
         self.connections = connections
         self.healer = healer
-        self.checkpoints: Checkpointer | None = None
-        """The job's checkpoints, or None without `checkpoint_dir`."""
+        self.features: list[Feature] = []
+        """The features that take part in quorums and steps, in the order in which they are called."""
         self.progress = ProgressReporter()
         self.timer = StepTimer()
         self._salvage_wait_s = 0.0
-        self.before_goodbye: Callable[[], None] = lambda: None
-        """A callback that runs before the keeper is told that this rank exits."""
         self._timeline = timeline
         self.digest = healer.digest
         self.driving = threading.RLock()
@@ -293,7 +288,7 @@ class Quorums:
         The method raises the same errors as `Manager.start_step`.
         """
         rank = self.rank
-        is_calm = not (rank.error or rank.leaving or self.owes_checkpoint)
+        is_calm = not (rank.error or rank.leaving or self.is_owed)
         if rank.phase is Phase.READY and is_calm and not self.connections.group_votes:
             return  # the usual case: a single rank has nothing to agree on
         until = None if can_resume is None else time.monotonic() + SAVE_S
@@ -301,7 +296,7 @@ class Quorums:
             self.agree()
             if rank.phase is Phase.READY:
                 self._form_once()
-            if self.checkpoints is not None and self.checkpoints.prepare(may_block=until is None):
+            if any(feature.prepare(may_block=until is None) for feature in self.features):
                 continue
             if rank.phase is Phase.OUT:
                 if until is not None and not rank.resumes:  # the ranks have just agreed that the step is lost
@@ -330,9 +325,9 @@ class Quorums:
         return seconds
 
     @property
-    def owes_checkpoint(self) -> bool:
-        """Whether the members must read or write a checkpoint before they run any other collective."""
-        return self.checkpoints is not None and self.checkpoints.is_owed
+    def is_owed(self) -> bool:
+        """Whether a feature must prepare the quorum before the members run any other collective."""
+        return any(feature.is_owed for feature in self.features)
 
     def agree(self, *, can_salvage: bool = False) -> bool:
         """Exchange status with the other ranks of this replica group, so that all of them act alike.
@@ -440,7 +435,7 @@ class Quorums:
         if unreached:
             named = ", ".join(f"{name} at {host_of(self._unmet[name])}" for name in unreached)
             logger.warning("cannot connect to %s; check the network, and FTKIT_BIND on those hosts", named)
-        unsaved = self.checkpoints is not None and self.checkpoints.is_unsaved
+        unsaved = any(feature.is_unsaved for feature in self.features)
         self._keeper.send(self.rank.want(offered=offered, unreached=unreached, unsaved=unsaved))
         return unreached
 
@@ -482,14 +477,16 @@ class Quorums:
             if rank.resumes and not (can_resume is not None and can_resume()):
                 rank.give_step_up()
             timeout = self.settings.quorum_timeout if rank.joins else None
-            more = [] if self.checkpoints is None else self.checkpoints.greeting()
+            parts = [(feature, feature.greeting()) for feature in self.features]
+            more = [number for _, part in parts for number in part]
             greetings = self.connections.votes.highest([*more, *rank.greeting()], timeout_s=timeout)
             self.connections.close_previous()
             with self._lock:
                 rank.met(greetings[len(more) :])
             self.quorum, self._unmet = quorum, {}
-            if self.checkpoints is not None:
-                self.checkpoints.met(quorum, self.offers[quorum.id].records, greetings[: len(more)])
+            for feature, part in parts:
+                feature.met(quorum, self.offers[quorum.id].records, greetings[: len(part)])
+                greetings = greetings[len(part) :]
             if rank.phase not in (Phase.COMPARING, Phase.HEALING) or self.healer.forms_meanwhile:
                 self._form_once()
             if quorum.after:
@@ -589,8 +586,8 @@ class Quorums:
     def _leave_job(self) -> None:
         """Leave the job gracefully, and stop training in this process."""
         why = self.rank.leaving
-        if self.checkpoints is not None and why != FINISHED:
-            self.checkpoints.before_exit(ended=self.finished)
+        for feature in self.features if why != FINISHED else ():
+            feature.before_exit(ended=self.finished)
         self.say_goodbye(planned=self.rank.planned, finished=self.finished)
         if why == FINISHED:
             logger.warning(
@@ -609,7 +606,8 @@ class Quorums:
         """
         self.progress.mark(StepPhase.LEAVING)
         self.record("left")
-        self.before_goodbye()
+        for feature in self.features:
+            feature.before_goodbye()
         version, since = self.rank.version, self.rank.trains_since or 0
         self._keeper.send(
             ev.Goodbye(how=how, version=version, planned=planned, finished=finished, trains_since=since)

@@ -19,6 +19,8 @@ from ftkit.errors import ConfigError, FtkitError, JobMismatch
 from ftkit.groups.recut import Part, Shares
 from ftkit.runtime.state.digest import digest, total
 from ftkit.runtime.state.divergence import Divergence, Highest
+from ftkit.runtime.state.objects import Stateful, StateObjects
+from ftkit.runtime.state.optimizer_state import parameters_of, prepare_optimizer_state
 from ftkit.runtime.state.sharding import boxes_of, cut_of, is_elementwise
 from ftkit.runtime.state.structure.describe import Declared, Description
 from ftkit.runtime.state.structure.layout import layout_of
@@ -49,6 +51,12 @@ _MISFITS = (LookupError, TypeError, ValueError, AttributeError)
 torch's modules raise RuntimeError instead. `StateRegistry.load` recognizes that error by its message.
 """
 
+_IN_BACKWARD = (
+    "optimizer-in-backward is not supported: it updates parameters during the backward pass, before the "
+    "replicas have averaged the gradients and agreed that the step succeeded. Call optimizer.step() "
+    "after backward()"
+)
+
 
 class StateRegistry:
     """The training state that a joining replica copies from a running one.
@@ -59,6 +67,12 @@ class StateRegistry:
 
     def __init__(self) -> None:
         self._parts: dict[str, tuple[Load, Save]] = {}
+        self.objects = StateObjects()
+        """The objects that the script has passed as `state=` or to `register_state`."""
+        self._in_models: set[torch.Tensor] = set()
+        """The parameters of all models that were passed to `declare_model`."""
+        self._in_optimizers: set[torch.Tensor] = set()
+        """The parameters of all optimizers that were passed to `declare_optimizer`."""
         self._models: dict[str, torch.nn.Module] = {}
         self._declared: dict[str, Declared] = {}
         self._layouts: dict[str, list[str]] = {}
@@ -108,6 +122,37 @@ class StateRegistry:
     def names(self) -> list[str]:
         """The names of all registered parts of the training state."""
         return sorted(self._parts)
+
+    def add_objects(self, objects: Mapping[str, Stateful]) -> None:
+        """Add objects to the state that a joining replica receives."""
+        if objects and not self.objects.by_name:
+            if self.beside_training:
+                raise ConfigError("register the state before you create LocalSGD or DiLoCo")
+            name = "objects" if "user" in self.names else "user"
+            self.register(name, self.objects.load, self.objects.save)
+        self.objects.add(objects)
+
+    def declare_objects(self) -> None:
+        """Register the script's modules and optimizers, so that they are compared between replicas.
+
+        They are taken from `self.objects`. Those that an ftkit wrapper has already registered are skipped.
+        """
+        if self.beside_training:  # In local training, they differ between the replicas.
+            return
+        for name, module in self.objects.modules().items():
+            reshard(module)
+            if not self._in_models.issuperset(module.parameters()):
+                self.declare_model(module, f"state.{name}")
+        if any(hasattr(parameter, "_in_backward_optimizers") for parameter in self._in_models):
+            raise ConfigError(_IN_BACKWARD)
+        for optimizer in self.objects.optimizers():
+            if self._in_optimizers.isdisjoint(parameters_of(optimizer)):
+                self.declare_optimizer(optimizer, prepare_optimizer_state)
+            optimizer.register_step_pre_hook(refuse_step_in_backward)
+
+    def models(self) -> list[torch.nn.Module]:
+        """Return the declared models."""
+        return list(self._models.values())
 
     def take(self, name: str) -> tuple[Load, Save] | None:
         """Unregister a part of the state. Return its load and save functions, or None if it is unknown."""
@@ -254,6 +299,7 @@ class StateRegistry:
         `any_cut` says whether each replica group may use its own sharding layout. `sent` is a text that
         describes how the gradients are sent. That text must also be the same on all replicas.
         """
+        self._in_models.update(module.parameters())
         if sent:
             self._ways.append(f"sent {sent}")
         self._any_cut = any_cut and (self._any_cut or not self._models)
@@ -266,6 +312,7 @@ class StateRegistry:
         self, optimizer: torch.optim.Optimizer, create_state: CreateState | None = None
     ) -> None:
         """Declare an optimizer, whose parameters and state must be equal on all replicas."""
+        self._in_optimizers.update(parameters_of(optimizer))
         self._create_state = create_state or self._create_state
         mine = {id(p) for group in optimizer.param_groups for p in group["params"]}
         replaced = [
@@ -368,6 +415,12 @@ class StateRegistry:
     def parameter_layout(self) -> tuple[str, ...]:
         """Return one line for each parameter that the models had when they were registered."""
         return tuple(line for lines in self._layouts.values() for line in lines)
+
+
+def refuse_step_in_backward(*_: object) -> None:
+    """Raise an error if an optimizer steps within a backward pass; usable as a step pre-hook."""
+    if torch._C._current_graph_task_id() != -1:
+        raise ConfigError(_IN_BACKWARD)
 
 
 def map_tensors(state: object, function: Callable[[torch.Tensor], torch.Tensor]) -> object:

@@ -122,11 +122,6 @@ class Passes:
 
         The value is infinite if the script averages all gradients.
         """
-        self.taken = 0
-        """A number that identifies how far the data loaders have read, including this step.
-
-        The replicas compare this number at the end of the step, to check that they agree on the position.
-        """
         self.computes = True
         """Whether this step computes gradients.
 
@@ -212,13 +207,6 @@ class Passes:
     def skip_gradients(self) -> None:
         """Record that this step computes no gradients. The replicas only agree on whether to commit it."""
         self.computes = False
-
-    def add_position(self, position: int) -> None:
-        """Record a data loader's position, encoded as a number, in the attribute `taken`.
-
-        At the end of the step, the replicas check that `taken` is the same on all of them.
-        """
-        self.taken += position
 
     def note_gathered(self, num_rows: int, own_start: int) -> None:
         """Record the size of an `all_gather` result and the offset of this replica's rows in it."""

@@ -18,15 +18,14 @@ from zlib import crc32
 
 from torch.distributed import Work
 
+from ftkit.core.model import Version
 from ftkit.core.rank import Phase
 from ftkit.errors import Aborted, FtkitError, GroupError
 from ftkit.groups.ballots import ALL, BallotBox
 from ftkit.keeper.progress import StepPhase
-from ftkit.runtime.features.batch_check import SLOTS, BatchCheck
-from ftkit.runtime.features.meter import Meter
-from ftkit.runtime.features.rank_check import RankCheck
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import LAST_WORD_S, Quorums
+from ftkit.runtime.step.ballot import FeatureBallot
 from ftkit.runtime.step.collectives import Collective, Collectives
 from ftkit.runtime.step.passes import Passes
 from ftkit.runtime.step.salvager import Salvager
@@ -43,13 +42,12 @@ class TrainingStep:
     they apply the update (commit), or they repeat the step.
     """
 
-    def __init__(self, quorums: Quorums, rank_check: RankCheck) -> None:
-        self._rank_check = rank_check
+    def __init__(self, quorums: Quorums) -> None:
         self.quorums = quorums
         self.rank = quorums.rank
         self._mailbox = quorums.mailbox
         self._connections = quorums.connections
-        self._checkpoints = quorums.checkpoints
+        self._features = quorums.features
         self._progress = quorums.progress
         self.started = False
         """Whether the script has begun a step and not voted on it yet."""
@@ -60,9 +58,7 @@ class TrainingStep:
         self.cuts_differ = False
         """Whether the replica groups in the current step use different sharding layouts."""
         self._timer = quorums.timer
-        self.meter = Meter(quorums, self.share, self.leave)
         self.passes = Passes(self._timer)
-        self.batch_check = BatchCheck()
         self.signalled = ""
         """The name of the signal that asks this process to leave the job.
 
@@ -73,14 +69,11 @@ class TrainingStep:
 
         LocalSGD and DiLoCo delay the exit, so that the replica can first send its local progress.
         """
-        self.by_rounds = False
-        """Whether LocalSGD or DiLoCo is in use.
+        self.in_background = False
+        """Whether the steps run on a background thread while the script trains, as in local training.
 
-        One step then means one synchronization of the replicas. These algorithms retry a failed
-        synchronization themselves.
+        That thread retries a failed step itself, and passes errors on to the training thread.
         """
-        self.has_ended = False
-        """Whether LocalSGD or DiLoCo has stopped on this replica. The peers then continue without it."""
         self.batches_committed = 0
         """The number of batches in the committed steps, counting one per replica and step."""
         self._computing = False
@@ -134,7 +127,7 @@ class TrainingStep:
             self._mailbox.wake()
 
     def _may_salvage(self) -> bool:
-        return self._computing and not (self._bound or self.by_rounds) and self.collectives.can_salvage()
+        return self._computing and not (self._bound or self.in_background) and self.collectives.can_salvage()
 
     def _gate(self, current: Callable[[], bool] = lambda: True) -> bool:
         """Return whether the script may use the averaged gradients of a backward pass.
@@ -233,7 +226,7 @@ class TrainingStep:
 
         The watchdog then does not need to kill the process.
         """
-        if not self.by_rounds:  # In local training, it has yet to reach the training thread.
+        if not self.in_background:  # Otherwise the error has yet to reach the training thread.
             self.told()
 
     def told(self) -> None:
@@ -375,7 +368,7 @@ class TrainingStep:
 
         No other collective may run before that.
         """
-        return self.rank.phase in (Phase.COMPARING, Phase.HEALING) or self.quorums.owes_checkpoint
+        return self.rank.phase in (Phase.COMPARING, Phase.HEALING) or self.quorums.is_owed
 
     def _ask_those_left(self, question: Callable[[BallotBox], T]) -> T | None:
         """Run a small collective between two steps, for example to average metrics.
@@ -477,17 +470,15 @@ class TrainingStep:
         try:
             with self._connections.script_waits():
                 self._end_reductions()
-            if self._checkpoints is not None:
-                self._checkpoints.before_vote()
+            for feature in self._features:
+                feature.before_ballot()
             self.started = False
             self.rank.loop.end(self.passes.turns.following)
             # In any other phase, salvaging the step has failed.
             committed = self.rank.phase is Phase.COMPUTING and self._decide()
         finally:
             self._timer.end_wait(waiting)
-        self.batch_check.end_step()
         if not committed:
-            self.meter.discard()
             why = self.rank.error or self.rank.failed
             self.quorums.record("failed_step", why=why)
             self.quorums.warn_of_discarded_step()
@@ -495,31 +486,19 @@ class TrainingStep:
 
     def _decide(self) -> bool:
         """Return whether to commit the step. All replicas, and all ranks within each, must agree to it."""
-        times = self.meter.ballot()
-        saving = [] if self._checkpoints is None else self._checkpoints.ballot()
-        reduced = self._cast(times + saving)
-        if reduced and saving:
-            reduced, saving = reduced[: -len(saving)], reduced[-len(saving) :]
-        end = 0 if reduced is None else len(reduced) - len(times)
-        outcome = self.rank.count(reduced and reduced[: end - SLOTS])
-        if self._connections.group_votes is None:
-            agreed = outcome + saving
-        else:
-            weights = self._rank_check.ballot()
-            agreed = self._agree(weights + outcome + saving + self.meter.group_words())
-            self._rank_check.compare(agreed[: len(weights)])
-            agreed = agreed[len(weights) :]
+        is_lost = bool(self.rank.error) or self.collectives.failed
+        if is_lost:
+            self.quorums.cut()  # The peers may be blocked in a collective.
+        ballot = FeatureBallot(self._features)
+        reduced, across = (None, ballot.across) if is_lost else self._cast(ballot)
+        outcome = self.rank.count(reduced)
+        agreed = outcome + ballot.within(across)
+        if self._connections.group_votes is not None:
+            agreed = self._agree(agreed)
         committed = self.rank.conclude(agreed[: len(outcome)])
-        if committed and reduced:
-            middle = len(outcome) + len(saving)
-            self.batch_check.compare(reduced[end - SLOTS : end], self._replica_rank())
-            self.meter.commit(times, reduced[end:], agreed[middle:])
-            if self._checkpoints is not None:
-                self._checkpoints.count(agreed[len(outcome) : middle])
+        if committed:
+            ballot.commit(across, agreed[len(outcome) :])
         return committed
-
-    def _replica_rank(self) -> int:
-        return 0 if self.rank.plan is None else self.rank.plan.replica_rank
 
     def _end_reductions(self) -> None:
         """Wait until every rank of this replica group has its averaged gradients, or the step has failed."""
@@ -535,34 +514,28 @@ class TrainingStep:
         self._computing = False
         self._salvager.wait_idle()
 
-    def _cast(self, more: list[int]) -> list[int] | None:
+    def _cast(self, ballot: FeatureBallot) -> tuple[list[int] | None, list[int]]:
         """Send this rank's vote on the step, and return the combined votes of all replicas.
 
-        A vote is a list of integers, and the lists are all-reduced with MAX. Return None if the step had
-        already failed, or if the exchange fails. `more` holds extra integers that travel in the same
-        all-reduce, but do not affect the decision.
+        A vote is a list of integers, and the lists are all-reduced with MAX. The result has two parts: the
+        integers that decide the step, and those of the features. The first is None if the exchange fails.
         """
-        rank = self.rank
-        if rank.error or self.collectives.failed:
-            self.quorums.cut()  # The peers may be blocked in a collective.
-            return None
-        fence = self.quorums.fence()
+        rank, fence = self.rank, self.quorums.fence()
         try:
             digest = self.quorums.digest() if rank.compares(finite=self.collectives.finite) else 0
-            ready, taken = self.quorums.enterable(), self.passes.taken
-            ballot = rank.ballot(ok=fence is None, ready=ready, digest=digest, taken=taken)
-            ballot += self.batch_check.ballot(self._replica_rank()) + more
+            ready = self.quorums.enterable()
+            own = rank.ballot(ok=fence is None, ready=ready, digest=digest, taken=ballot.position)
             self._connections.votes.reduced = self.collectives.num_begun
-            reduced = self._connections.votes.highest(ballot)
+            reduced = self._connections.votes.highest(own + ballot.across)
         except GroupError as error:
             self.quorums.fail(error)
             self.quorums.cut()
-            return None
+            return None, ballot.across
         fence = fence or self.quorums.fence()  # I3: this member may have been replaced during the vote.
         if fence is not None:
             self.quorums.fail(FtkitError(fence))
-            return None
-        return reduced
+            return None, ballot.across
+        return reduced[: len(own)], reduced[len(own) :]
 
     def finish(self, error: BaseException | None = None) -> None:
         """Record that the committed update was applied, or that it failed partway with `error`."""
@@ -577,6 +550,10 @@ class TrainingStep:
             self.quorums.record("commit")
         self._progress.committed(self.rank.version)
         self.quorums.healer.step_ended()
+
+    def resume(self, version: Version, batches_committed: int) -> None:
+        """Continue from the counters of the script's own checkpoint. Call this before the first quorum."""
+        self.rank.version, self.batches_committed = version, batches_committed
 
     def count_batches(self) -> None:
         """Add one batch per replica to `batches_committed`, after a committed step."""
@@ -595,12 +572,8 @@ class TrainingStep:
         self._salvager.close()
         self.quorums.healer.close()
 
-    def close(self, *, finished: bool, ended: bool, saves: bool) -> None:
-        """Wait until the peers know whether the last step was committed, and then leave the job.
-
-        `ended` means that training is complete. With `finished`, this replica also marks the job as finished
-        in etcd. With `saves`, it writes a checkpoint if no other replica continues training.
-        """
+    def close(self) -> None:
+        """Stop stepping, and wait until the peers know whether the last step was committed."""
         if self.committing:
             self.finish()
         self.stop()
@@ -609,9 +582,3 @@ class TrainingStep:
             with suppress(GroupError):
                 self._connections.votes.reduced = ALL  # Peers within a step then notice the exit quickly.
                 self._connections.votes.highest([0], timeout_s=LAST_WORD_S)
-        if saves and self._checkpoints is not None:
-            if not ended:  # The peers must not wait for this replica meanwhile.
-                self.quorums.leave("the script has exited", asked=bool(self.signalled))
-                self.abort(0, f"{self.quorums.settings.replica_id} leaves")
-            self._checkpoints.before_exit(ended=ended)
-        self.quorums.say_goodbye(finished=finished)

@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable
 
 from ftkit.core.rank import Phase
-from ftkit.groups.ballots import ALL
 from ftkit.keeper.hangs import patience_s
 from ftkit.keeper.stacks import own_stacks
 from ftkit.runtime.step.training_step import TrainingStep
@@ -70,7 +69,8 @@ class Watchdog:
             if self._step.signalled and time.monotonic() >= self._step.stays_until:
                 self._step.quorums.leave(self._step.signalled)
             self._end_with_group()
-            self._let_go_on()
+            for feature in self._step.quorums.features:
+                feature.on_tick()
             self._step.quorums.progress.between_steps(not self._is_in_step())
             self._report_waits()
             self._check(self._stalled_suspect)
@@ -98,7 +98,7 @@ class Watchdog:
         waited_s = now - min(waits, default=now)
         quorums.progress.pending(len(waits), blocked=waited_s >= min(BLOCKED_S, self._patience_s / 4))
         # A rendezvous or a heal may be slow although no script is, and rounds have their own retries.
-        if waited_s >= self._patience_s and quorums.blocked_since is None and not self._step.by_rounds:
+        if waited_s >= self._patience_s and quorums.blocked_since is None and not self._step.in_background:
             quorums.waited_long_at = now
 
     def _end_with_group(self) -> None:
@@ -116,20 +116,6 @@ class Watchdog:
             )
             logging.shutdown()
             os._exit(1)
-
-    def _let_go_on(self) -> None:
-        """Leave the job if this replica has finished LocalSGD or DiLoCo training and is holding up its peers.
-
-        A finished replica leaves only when another replica keeps training, or when the quorum ends. If it
-        left earlier, a restarting replica could find the job empty and train again from the beginning.
-        """
-        step, quorums = self._step, self._step.quorums
-        if step.has_ended and (step.rank.error or quorums.connections.votes.is_missed(ALL)):
-            step.has_ended = False
-            why = "local training has ended on this replica"
-            logger.info("%s: %s leaves the quorum", why, quorums.settings.replica_id)
-            quorums.leave(why, asked=False)
-            step.abort(0, f"{why}: {quorums.settings.replica_id}")
 
     def _suspects(self) -> tuple[tuple[str, ...], float]:
         quorum = self._step.rank.quorum

@@ -1,0 +1,108 @@
+"""Define the interface through which features take part in steps and quorums.
+
+The step and the quorum name no feature. They call the methods of each `Feature` in one list, in the list's
+order. `Engine` puts ftkit's own features first. Wrappers, loaders and the script's hooks follow in the order
+of their creation. CONTRIBUTING.md has an example.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from ftkit.core.model import Quorum, Record
+
+
+class Numbers(NamedTuple):
+    """A feature's part of the vote that ends a step. Each list is all-reduced with MAX.
+
+    The ranks that reduce a list together must send lists of the same length.
+    """
+
+    job: Sequence[int] = ()
+    """The integers that are reduced over all ranks of all replica groups."""
+    plane: Sequence[int] = ()
+    """The integers that are reduced with the same rank of the other replica groups."""
+    group: Sequence[int] = ()
+    """The integers that are reduced over the ranks of this replica group, if it has several."""
+    position: int = 0
+    """A number that identifies the step's samples. The step fails unless all members send the same number."""
+
+
+class Feature:
+    """A participant in steps and quorums. A subclass overrides the methods that it needs.
+
+    The methods of each section are listed in the order in which they are called. The methods whose names
+    begin with `on_` run on the training thread, except `on_tick`. In local training, all others run on the
+    round thread, and of the `on_` methods only `on_heal`, `on_commit` and `on_tick` are called.
+    """
+
+    # -- a step ----------------------------------------------------------------------------------------
+
+    def on_heal(self) -> None:
+        """React to a state that this replica has received from its peers or from a checkpoint."""
+
+    def before_step(self) -> None:
+        """Act between two steps, when the state is complete and equal on all members."""
+
+    def on_quorum(self) -> None:
+        """React to a new set of members, whose first step has just begun. Collectives are allowed."""
+
+    def on_vote(self) -> None:
+        """Finish this feature's work in the step. Collectives are allowed, and the step may still fail."""
+
+    def before_ballot(self) -> None:
+        """Act after the step's last all-reduce. The optimizer does not step until this method returns."""
+
+    def ballot(self) -> Numbers | None:
+        """Return this feature's part of the vote, or None if it has no part on any member."""
+        return None
+
+    def committed(self, reduced: Numbers) -> None:
+        """Read the all-reduced result of `ballot`. The step is committed, but not applied yet."""
+
+    def on_commit(self) -> None:
+        """React to a committed step, after all optimizers have applied it."""
+
+    def on_give_up(self) -> None:
+        """Discard the gradients of a step that the script has abandoned. `on_abort` follows."""
+
+    def on_abort(self) -> None:
+        """Undo this feature's part of a step that was not committed."""
+
+    # -- a new quorum, which the salvager's thread may enter in the middle of a step ---------------------
+
+    @property
+    def is_unsaved(self) -> bool:
+        """Whether a quorum must form even with fewer than `min_replicas` members, to save the state."""
+        return False
+
+    def greeting(self) -> Sequence[int]:
+        """Return integers that the members all-reduce with MAX when they have connected."""
+        return ()
+
+    def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
+        """Read the all-reduced result of `greeting`. The members have not healed yet."""
+
+    @property
+    def is_owed(self) -> bool:
+        """Whether `prepare` must run before any other collective."""
+        return False
+
+    def prepare(self, *, may_block: bool) -> bool:
+        """Do work that precedes the quorum's first step. Return True if the rank's status may have changed.
+
+        This method is called before each phase of the rank. `may_block` is False in the middle of a step.
+        """
+        return False
+
+    # -- at any time, and at the exit --------------------------------------------------------------------
+
+    def on_tick(self) -> None:
+        """Check something on the watchdog's thread, about 20 times per second. This must not block."""
+
+    def before_exit(self, *, ended: bool) -> None:
+        """Act before an orderly exit, while the state is intact. `ended` means that training is complete."""
+
+    def before_goodbye(self) -> None:
+        """Send a last report before the keeper is told that this rank exits, for whatever reason."""

@@ -1,0 +1,44 @@
+"""Pack the features' parts of a vote into flat lists, and give each feature its part of the result."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ftkit.runtime.feature import Feature, Numbers
+
+
+class FeatureBallot:
+    """The numbers that all features add to one vote.
+
+    A vote has two rounds. The first is an all-reduce across the replica groups, and the second is an
+    all-reduce within each group.
+    """
+
+    def __init__(self, features: Sequence[Feature]) -> None:
+        self._parts = [(feature, part) for feature in features if (part := feature.ballot()) is not None]
+        self.across: list[int] = []
+        """The integers for the first round."""
+        self.position = 0
+        """The sum of the features' data positions."""
+        for _, part in self._parts:
+            self.across += part.job
+            self.across += part.plane
+            self.position += part.position
+
+    def within(self, across: Sequence[int]) -> list[int]:
+        """Return the integers for the second round, given the result of the first."""
+        found: list[int] = []
+        at = 0
+        for _, part in self._parts:
+            found += across[at : at + len(part.job)]
+            found += part.group
+            at += len(part.job) + len(part.plane)
+        return found
+
+    def commit(self, across: Sequence[int], within: Sequence[int]) -> None:
+        """Give each feature its part of the results of both rounds."""
+        first = second = 0
+        for feature, (job, plane, group, position) in self._parts:
+            plane_at, group_at = first + len(job), second + len(job)
+            of_job, first, second = within[second:group_at], plane_at + len(plane), group_at + len(group)
+            feature.committed(Numbers(of_job, across[plane_at:first], within[group_at:second], position))
