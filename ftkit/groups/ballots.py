@@ -17,12 +17,15 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
+from typing import TypeVar
 
 from ftkit.errors import Aborted, GroupError
-from ftkit.groups.frames import frame_of
 from ftkit.groups.link import StoreLink
 from ftkit.groups.store import join_address, split_address
 from transport import net
+
+A = TypeVar("A")
+T = TypeVar("T")
 
 FAN_OUT = 32
 ALL = 2**32 - 1
@@ -50,6 +53,10 @@ A rank sends this message to its children in the voting tree. The message contai
 """
 _PEEK_BYTES = 4096
 _SLICE_S = 0.02
+_BEAT_S = 0.1
+"""How often a thread that waits in a vote wakes up to show that it is still waiting, in seconds."""
+_STUCK_S = 1.0
+"""A voting thread that has not woken up for this many seconds runs other code, such as a signal handler."""
 _MOST_VALUES = 0xFFFF
 """The maximum number of values in one message, limited by the header's 16-bit count field.
 
@@ -87,10 +94,11 @@ class BallotBox:
         self._children: list[tuple[int, socket.socket]] = []
         self._link: StoreLink | None = None
         self._round = 0
-        self._awaited: tuple[socket.socket, ...] = ()
-        self._since = 0.0
-        self._voter = 0
-        """The ID of the thread that votes."""
+        self._since: float | None = None
+        """The monotonic time at which the running vote began, or None between votes."""
+        self._limit_s = timeout_s
+        self._beat = 0.0
+        """The monotonic time at which the voting thread was last seen inside the vote."""
         self._sending = threading.Lock()
         self._waited_in = 0
         """The sequence number of the last vote for which `say_waiting` sent its notice.
@@ -172,7 +180,7 @@ class BallotBox:
 
     def _keep(self, sock: socket.socket, child: int | None) -> None:
         sock.setblocking(True)
-        net.set_timeouts(sock, recv_s=self.timeout_s, send_s=self.timeout_s)
+        net.set_timeouts(sock, recv_s=_BEAT_S, send_s=_BEAT_S)
         with self._lock:
             if child is None:
                 self._parent = sock
@@ -212,23 +220,9 @@ class BallotBox:
     def waiting_since(self) -> float | None:
         """Return the monotonic time at which the current vote began, if this rank is waiting for a peer.
 
-        The result is None in three cases:
-
-        * No vote is in progress.
-        * A response has already arrived.
-        * The voting thread is running other code, such as a signal handler.
+        The result is None between votes, and while the voting thread is stuck in other code.
         """
-        awaited, since = self._awaited, self._since
-        frame = frame_of(self._voter) if awaited else None
-        if frame is None or frame.f_code.co_filename != __file__:
-            return None
-        poll = select.poll()
-        try:
-            for sock in awaited:
-                poll.register(sock, select.POLLIN)
-            return None if poll.poll(0) else since
-        except (OSError, ValueError):  # A socket was closed just now.
-            return None
+        return self._since if time.monotonic() - self._beat < _STUCK_S else None
 
     def say_waiting(self) -> None:
         """Notify this rank's children in the voting tree that this rank is waiting for their votes.
@@ -236,12 +230,13 @@ class BallotBox:
         The notification is sent at most once per vote. This method is thread safe.
         """
         number = self._round
-        if self._awaited and self._waited_in != number:
-            self._waited_in = number
-            notice = _HEAD.pack(number, 0, _WAITS, self.reduced)
-            with self._sending, suppress(OSError):
-                for _, sock in self._children:
-                    sock.send(notice, socket.MSG_DONTWAIT)
+        if self._since is None or self._waited_in == number or not self._sending.acquire(blocking=False):
+            return  # While the lock is taken, the children are receiving the result.
+        self._waited_in, notice = number, _HEAD.pack(number, 0, _WAITS, self.reduced)
+        with suppress(OSError):
+            for _, sock in self._children:
+                sock.send(notice, socket.MSG_DONTWAIT)
+        self._sending.release()
 
     def is_missed(self, reduced: int) -> bool:
         """Return True if this rank seems to be deadlocked with a neighbor in the voting tree.
@@ -274,82 +269,97 @@ class BallotBox:
         self._check()
         if self.size == 1:
             return values
-        limit = self.timeout_s if timeout_s is None else timeout_s
-        self._since, self._voter = time.monotonic(), threading.get_ident()
+        self._since = self._beat = time.monotonic()
+        self._limit_s = self.timeout_s if timeout_s is None else timeout_s
         try:
-            return self._carry(code, values, merge, limit)
+            return self._carry(code, values, merge)
         except (OSError, GroupError) as error:
-            why = "timed out" if isinstance(error, BlockingIOError | TimeoutError) else str(error)
+            why = "timed out" if isinstance(error, TimeoutError) else str(error)
             self._fail(f"a vote of rank {self.rank} of {self.size} failed: {why}")
             self._check()
             raise AssertionError from error  # Unreachable, because _check has raised.
         finally:
-            self._awaited = ()
+            self._since = None
 
     def _carry(
-        self, code: str, values: Sequence[float], merge: Callable[[float, float], float], limit: float
+        self, code: str, values: Sequence[float], merge: Callable[[float, float], float]
     ) -> Sequence[float]:
         self._round = number = (self._round + 1) & 0xFFFFFFFF
         head = _HEAD.pack(number, len(values), code.encode(), self.reduced)
         body = struct.Struct(f"<{len(values)}{code}")
-        if self._children:
-            ballots = self._gather(head, body, limit)
-            for rank, _ in self._children:
-                values = list(map(merge, values, ballots[rank]))
+        for ballot in self._read_children(head, body.size):
+            values = list(map(merge, values, body.unpack(ballot)))
+        answer = body.pack(*values)
         if self._parent is not None:
-            self._parent.sendall(head + body.pack(*values))
-            self._awaited = (self._parent,)
-            values = self._read(self._parent, head, body, limit)
-        answer = head + body.pack(*values)
+            self._send(self._parent, head + answer)
+            answer = self._read(self._parent, head, body.size)
+            values = body.unpack(answer)
         with self._sending:
             for _, sock in self._children:
-                sock.sendall(answer)
+                self._send(sock, head + answer)
         return values
 
-    def _gather(self, head: bytes, body: struct.Struct, limit: float) -> dict[int, Sequence[float]]:
-        """Read the votes of this rank's children in the voting tree.
+    def _read_children(self, head: bytes, size: int) -> list[bytes]:
+        """Read the messages of this rank's children in the voting tree, and return them in rank order.
 
-        The votes are read in order of arrival, so that a dead child is noticed immediately.
+        The messages are read in order of arrival, so that a dead child is noticed immediately.
         """
+        if len(self._children) < 2:
+            return [self._read(sock, head, size) for _, sock in self._children]
         waiting = {sock.fileno(): (rank, sock) for rank, sock in self._children}
-        if len(waiting) == 1:
-            ((rank, sock),) = waiting.values()
-            self._awaited = (sock,)
-            return {rank: self._read(sock, head, body, limit)}
         poll = select.poll()
         for fd in waiting:
             poll.register(fd, select.POLLIN)
-        ballots: dict[int, Sequence[float]] = {}
-        until = time.monotonic() + limit
+        found: dict[int, bytes] = {}
+        began = time.monotonic()
         while waiting:
-            self._awaited = tuple(sock for _, sock in waiting.values())
-            ready = poll.poll(max(0.0, until - time.monotonic()) * 1000)
-            if not ready:
+            ready = poll.poll(_BEAT_S * 1000)
+            if not ready and self._is_late(began):
                 late = ", ".join(str(rank) for rank, _ in waiting.values())
-                raise GroupError(f"rank {late} did not vote within {limit:g} s")
+                raise GroupError(f"rank {late} did not vote within {self._limit_s:g} s")
             for fd, _ in ready:
                 rank, sock = waiting.pop(fd)
                 poll.unregister(fd)
-                ballots[rank] = self._read(sock, head, body, limit)
-        return ballots
+                found[rank] = self._read(sock, head, size)
+        return [found[rank] for rank, _ in self._children]
 
-    def _read(self, sock: socket.socket, head: bytes, body: struct.Struct, limit: float) -> Sequence[float]:
-        if limit != self.timeout_s:
-            net.set_timeouts(sock, recv_s=limit)
-        data, size = b"", len(head) + body.size
+    def _read(self, sock: socket.socket, head: bytes, size: int) -> bytes:
+        """Read a message whose header must match `head`, and return its body of `size` bytes."""
+        data, size = bytearray(), len(head) + size
         while len(data) < size:
-            data += _receive(sock, size - len(data))
+            part = self._retry(sock.recv, size - len(data))
+            if not part:
+                raise GroupError("a peer closed its connection")
+            data += part
             while data[6:7] == _WAITS and len(data) >= len(head):
-                data = data[len(head) :]
+                del data[: len(head)]
             # Check the header early, because a mismatched message may be shorter than expected.
             if len(data) >= len(head) and data[:_SAME] != head[:_SAME]:
                 raise GroupError(
                     "the replicas are out of sync: they sent messages for different votes, "
                     "or values of different lengths or types"
                 )
-        if limit != self.timeout_s:
-            net.set_timeouts(sock, recv_s=self.timeout_s)
-        return body.unpack_from(data, len(head))
+        return bytes(data[len(head) :])
+
+    def _send(self, sock: socket.socket, data: bytes) -> None:
+        rest = memoryview(data)
+        while rest:
+            rest = rest[self._retry(sock.send, rest) :]
+
+    def _retry(self, call: Callable[[A], T], argument: A) -> T:
+        """Repeat a socket call, which gives up after `_BEAT_S`, until it succeeds or the vote is late."""
+        began = self._beat = time.monotonic()
+        while True:
+            try:
+                return call(argument)
+            except BlockingIOError:
+                if self._is_late(began):
+                    raise TimeoutError from None
+
+    def _is_late(self, began: float) -> bool:
+        """Record that the voting thread is still waiting, and return whether it has waited too long."""
+        self._beat = time.monotonic()
+        return self._beat - began > self._limit_s
 
     # -- shutdown ------------------------------------------------------------------------------------
 
@@ -390,10 +400,3 @@ class BallotBox:
             raise Aborted(self._over) if self._aborted else GroupError(self._over)
         if not self.size:
             raise GroupError("voting is not configured; call configure() first")
-
-
-def _receive(sock: socket.socket, most: int) -> bytes:
-    data = sock.recv(most)
-    if not data:
-        raise GroupError("a peer closed its connection")
-    return data

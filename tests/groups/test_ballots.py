@@ -106,34 +106,33 @@ def test_abort_ends_the_vote_on_all_members(store: RendezvousStore, make: Make) 
         boxes[3].highest([1])
 
 
-def test_a_rank_that_is_stuck_after_the_result_arrived_is_not_reported_as_waiting(
-    store: RendezvousStore, make: Make, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """This happens in a signal handler, which runs after the blocking call returns. The keeper must know."""
-    boxes = make(2)
+def test_a_rank_whose_signal_handler_hangs_in_a_vote_is_not_reported_as_waiting(store, make):
+    """Otherwise `progress_timeout` would never end the replica, and its peers would keep waiting."""
+    boxes, main = make(2, 30), threading.get_ident()
     form(store, boxes, "stuck")
     stuck, go_on = threading.Event(), threading.Event()
-    original = ballots._receive
 
-    def receive_and_hang(sock: socket.socket, nbytes: int) -> bytes:
-        data = original(sock, nbytes)
-        if threading.current_thread() is voter:
-            stuck.set()
-            go_on.wait(10)
-        return data
+    def watch():
+        try:
+            wait_until(lambda: boxes[1].waiting_since() is not None)
+            since = boxes[1].waiting_since()
+            time.sleep(1.5 * ballots._STUCK_S)
+            wait_until(lambda: boxes[1].waiting_since() == since)  # A long wait is still a wait.
+            signal.pthread_kill(main, signal.SIGUSR1)
+            assert stuck.wait(10)
+            wait_until(lambda: boxes[1].waiting_since() is None)
+        finally:
+            go_on.set()
+            boxes[0].highest([5])
 
-    monkeypatch.setattr(ballots, "_receive", receive_and_hang)
-    answers: list[list[int]] = []
-    voter = threading.Thread(target=lambda: answers.append(boxes[1].highest([2])))
-    voter.start()
-    while boxes[1].waiting_since() is None:
-        assert not stuck.is_set()
-    assert boxes[0].highest([5]) == [5]
-    assert stuck.wait(10)
-    assert boxes[1].waiting_since() is None
-    go_on.set()
-    voter.join()
-    assert answers == [[5]]
+    before = signal.signal(signal.SIGUSR1, lambda *_: (stuck.set(), go_on.wait(30)))
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            watched = pool.submit(watch)
+            assert boxes[1].highest([2]) == [5]
+            watched.result()
+    finally:
+        signal.signal(signal.SIGUSR1, before)
 
 
 def test_a_rank_can_detect_that_a_peer_is_waiting_for_its_vote(store: RendezvousStore, make: Make) -> None:
@@ -290,26 +289,3 @@ def test_the_death_of_a_peer_is_known_at_once_although_its_child_lives(
             assert time.monotonic() - begun < limit(2)
         finally:
             os.killpg(peer.pid, signal.SIGKILL)
-
-
-COLLECTS = """
-import gc, sys, threading
-from ftkit.groups.frames import frame_of
-gc.callbacks.append(lambda *_: sys._current_frames())  # needs the same lock as the start of a thread
-kept = []
-for threshold in range(1, 2000):
-    gc.set_threshold(1 + threshold % 7)
-    kept.append(frame_of(threading.get_ident()))
-    assert gc.get_threshold()[0] == 1 + threshold % 7
-assert all(kept) and gc.isenabled()
-gc.disable()
-assert frame_of(threading.get_ident()) and not gc.isenabled()
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("fork_server")
-def test_looking_at_the_voting_thread_survives_a_garbage_collection():
-    """The watchdog does this all the time, and a deadlock there would freeze the whole trainer."""
-    ran = subprocess.run([sys.executable, "-c", COLLECTS], capture_output=True, text=True, timeout=60)
-    assert ran.returncode == 0, ran.stderr

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import signal
 import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -85,53 +82,6 @@ def test_a_collective_that_was_queued_during_a_membership_change_completes() -> 
     works[0].end()
     waiting.join(4.0)
     assert not waiting.is_alive()
-
-
-def test_a_launch_that_blocks_counts_as_waiting_for_peers() -> None:
-    """The watchdog would otherwise take a slow connection for a hang of this replica."""
-    seen: list[int] = []
-    collectives = Collectives(lambda call: seen.append(collectives.num_pending()), lambda error: None)
-    reduce(collectives)
-    assert seen == [1]
-    assert collectives.num_pending() == 0
-
-
-def pending_after_a_while(collectives):
-    """Block the calling thread, and return what the watchdog's thread would see meanwhile."""
-    time.sleep(0.15)
-    with ThreadPoolExecutor(1) as watchdog:
-        return watchdog.submit(collectives.num_pending).result()
-
-
-@pytest.mark.parametrize("kind", ["named arguments", "variable arguments", "unregisters itself"])
-def test_a_signal_handler_that_blocks_a_launch_does_not_count_as_waiting_for_peers(kind):
-    """Otherwise `progress_timeout` would never end the replica, and its peers would keep waiting."""
-    seen = []
-
-    def named(number, frame):
-        if kind == "unregisters itself":
-            signal.signal(number, signal.SIG_IGN)
-        seen.append(pending_after_a_while(collectives))
-
-    def variable(*_):
-        seen.append(pending_after_a_while(collectives))
-
-    def launch(call):
-        signal.raise_signal(signal.SIGUSR1)
-        seen.append(pending_after_a_while(collectives))
-
-    signal.signal(signal.SIGUSR1, variable if kind == "variable arguments" else named)
-    collectives = Collectives(launch, pytest.fail)
-    reduce(collectives)
-    assert seen == [0, 1]
-
-
-def test_a_launch_from_within_a_signal_handler_counts_as_waiting_for_peers():
-    seen = []
-    collectives = Collectives(lambda call: seen.append(pending_after_a_while(collectives)), pytest.fail)
-    signal.signal(signal.SIGUSR1, lambda *_: reduce(collectives))
-    signal.raise_signal(signal.SIGUSR1)
-    assert seen == [1]
 
 
 class Ended:

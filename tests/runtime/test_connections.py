@@ -110,3 +110,18 @@ def test_members_that_cannot_hold_two_groups_change_the_quorum_without_preparing
     for _ in range(2):
         assert all(isinstance(error, GroupError) for error in pair.change())
     assert pair.change() == [None, None]
+
+
+def test_a_launch_that_blocks_in_nccl_counts_as_waiting_for_peers() -> None:
+    """The watchdog would otherwise take a slow first connection for a hang of this replica."""
+    seen = []
+
+    class Connecting(LikeNccl):
+        def allreduce(self, tensor: torch.Tensor) -> Any:
+            seen.append(connections.blocked_since)
+
+    with closing(Connections(Settings.resolve({}), Connecting())) as connections:
+        began = time.monotonic()
+        connections.reduce(torch.ones(1))
+        assert seen[0] >= began
+        assert connections.blocked_since is None

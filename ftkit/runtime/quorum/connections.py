@@ -91,6 +91,7 @@ class Connections:
         self._postponed: Callable[[], None] | None = None
         """The postponed call that creates the NCCL process group once the GPU is idle, or None."""
         self._forming_since: float | None = None
+        self._launching_since: float | None = None
         self._ahead: dict[int, BallotBox] = {}
         """The connections that were opened in advance for the next set of replicas (quorum), by quorum id.
 
@@ -404,13 +405,14 @@ class Connections:
         return self._postponed is not None
 
     @property
-    def forming_since(self) -> float | None:
-        """The monotonic time at which a thread began to wait for a new NCCL group, or None if none waits.
+    def blocked_since(self) -> float | None:
+        """The monotonic time since which a thread has been blocked by the process group, or None.
 
-        The wait ends when the group has formed, even if a signal handler still blocks the thread.
+        A thread blocks while the group forms. That wait ends when the group has formed, even if a signal
+        handler still blocks the thread. With NCCL, a launch can block too, inside a native call (H1).
         """
         forming = self._forming
-        return None if forming is None or forming.has_ended else self._forming_since
+        return self._launching_since if forming is None or forming.has_ended else self._forming_since
 
     def _wait_formed(self) -> None:
         if self._forming is not None:
@@ -432,12 +434,16 @@ class Connections:
         shard the model differently.
         """
         data = self.formed()
-        if self.shares is not None and parts:
-            return RecutWork(data, tensor, self.shares, parts)
-        # the callers of other reductions may need a future
-        if is_bucket and codec is None and is_small(tensor, data):
-            return DirectWork(data, tensor)
-        return data.allreduce(tensor) if codec is None else QuantizedWork(data, tensor, codec, sent)
+        self._launching_since = None if data.takes_host_tensors else time.monotonic()
+        try:
+            if self.shares is not None and parts:
+                return RecutWork(data, tensor, self.shares, parts)
+            # the callers of other reductions may need a future
+            if is_bucket and codec is None and is_small(tensor, data):
+                return DirectWork(data, tensor)
+            return data.allreduce(tensor) if codec is None else QuantizedWork(data, tensor, codec, sent)
+        finally:
+            self._launching_since = None
 
     def formed(self) -> ProcessGroup:
         """Return the process group for gradients once it is ready, or raise the error from its creation.
@@ -453,7 +459,7 @@ class Connections:
                     self._check()
                     self._forming, self._postponed = self.pool.start(self._postponed, "ftkit-form"), None
                 return self.formed()
-        self._forming_since = None if self.data.takes_host_tensors else time.monotonic()
+        self._forming_since = time.monotonic()
         try:
             self._wait_formed()
         finally:

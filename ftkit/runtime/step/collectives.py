@@ -25,7 +25,6 @@ from torch.distributed import Work
 from torch.futures import Future
 
 from ftkit.errors import ConfigError, GroupError
-from ftkit.groups.frames import is_interrupted
 from ftkit.groups.halves import HalvedWork
 from ftkit.groups.quantized import Codec
 from ftkit.groups.recut import Part
@@ -44,9 +43,6 @@ For an average, the function scales the tensor first. It returns None if there a
 Gate = Callable[[Callable[[], bool]], bool]
 
 _LOOK_S = timedelta(seconds=0.02)
-
-_SLOW_LAUNCH_S = 0.1
-"""After how many seconds the watchdog checks whether a signal handler is what delays a launch."""
 
 _SAMPLE = 1024
 """How many elements of a gradient bucket are checked for infinity and NaN.
@@ -213,8 +209,6 @@ class Collectives:
 
         They can still fail, so `drain` waits for them at the end of the step.
         """
-        self._is_launching = False
-        """Whether a thread is starting an all-reduce. That can block while the process group connects."""
         self._generation = 0
         self._handed_out = False
         self._broken_off = False
@@ -442,13 +436,7 @@ class Collectives:
         """
         calls = [c for c in tuple(self._calls) if c.started and not c.done]
         works = [c.work for c in calls if c.work is not None] + list(self._unproven)
-        return self._waits_in_launch() + sum(not work.is_completed() for work in works)
-
-    def _waits_in_launch(self) -> bool:
-        """Return whether a thread is starting an all-reduce, and is not running a signal handler instead."""
-        if self._is_launching and time.monotonic() - self.moved_at > _SLOW_LAUNCH_S:
-            return not is_interrupted(Collectives._start.__code__)
-        return self._is_launching
+        return sum(not work.is_completed() for work in works)
 
     def is_stuck(self, for_s: float) -> bool:
         """Return True if an all-reduce is pending and none has started or finished for `for_s` seconds.
@@ -474,13 +462,10 @@ class Collectives:
         call.started = True
         self.moved_at = time.monotonic()
         generation = self._generation
-        self._is_launching = True
         try:
             call.work = self._launch(call)
         except Exception as error:  # the group was just aborted, or its backend failed
             self._failed(error, generation)
-        finally:
-            self._is_launching = False
 
     def _failed(self, error: Exception, generation: int) -> None:
         with self.lock:

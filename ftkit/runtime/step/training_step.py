@@ -189,7 +189,7 @@ class TrainingStep:
         since = [
             self.quorums.blocked_since,
             self._connections.votes.waiting_since(),
-            self._connections.forming_since,
+            self._connections.blocked_since,
             time.monotonic() if self._salvager.busy else None,
         ]
         pending = [self.collectives.moved_at] * self.collectives.num_pending()
