@@ -187,7 +187,8 @@ class Manager(DeprecatedManagerNames):
         Otherwise a failure between steps also makes the call return the numbers unaveraged.
         """
         own = {n: float(v.detach() if isinstance(v, torch.Tensor) else v) for n, v in metrics.items()}
-        return self._driver.average(own, weight, by_all_ranks=by_all_ranks)
+        with self._driver.channel() as channel:
+            return channel.average(own, weight, by_all_ranks=by_all_ranks)
 
     def set_weight(self, w: float) -> None:
         """Set the weight of this replica's gradients in the averages of the current step.

@@ -164,16 +164,10 @@ class Processes:
         size = len(driver.step_members())
         if size == 1:
             return [payload]
-        lengths = driver.gather(len(payload))
-        if len(lengths) == size:
-            rank = manager.participating_rank()
-            # All other replicas send zeros in place of a payload, so the sum is that payload.
-            parts = [payload if at == rank else bytes(length) for at, length in enumerate(lengths)]
-            data = torch.frombuffer(bytearray(b"".join(parts) + b"\0"), dtype=torch.uint8)
-            if not manager._engine.connections.data.takes_host_tensors:
-                data = data.to(driver.state.gpu())
-            if manager.allreduce(data, average=False).wait():
-                return [part.numpy().tobytes() for part in torch.split(data.cpu()[:-1], lengths)]
+        with driver.channel() as channel:
+            parts = channel.all_gather(payload, binds=True)
+        if parts is not None and len(parts) == size:
+            return parts
         if not manager.errored():
             manager.report_error(FtkitError("a replica was lost before its values were gathered"))
         return [payload] * size  # the step will be repeated; the caller only needs the right shapes

@@ -2,34 +2,39 @@
 
 from __future__ import annotations
 
-import struct
-from typing import Any
+import json
+import logging
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 
 from ftkit.frameworks.prepared import place_of
-from ftkit.manager import Manager
+from ftkit.manager import Manager, driver_of
 
-_FIRST_ROUND_BYTES = 64
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_NO_ANSWER = "the other replicas are not exchanging values now, so the result holds only this replica's"
 
 
 def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tensor:
     """Reduce a tensor over all processes with "sum", "max" or "min". Any other `operation` gives the mean."""
     kind = str(operation).rpartition(".")[2].lower()
-    own = tensor.detach().double().flatten().tolist()
+    own = tensor.detach().double().cpu()
     if kind in ("max", "min"):
-        pick = max if kind == "max" else min
-        found = [pick(values) for values in zip(*_share(manager, own), strict=True)]
+        found = torch.stack(gather(manager, own))
+        reduced = found.amax(0) if kind == "max" else found.amin(0)
     else:
-        factor = place_of(manager)[1] if kind == "sum" else 1
-        numbered = {f"number {i:06d}": value for i, value in enumerate(own)}
-        means = manager.average_metrics(numbered, by_all_ranks=True)
-        found = [mean * factor for mean in means.values()]
+        values = [1.0, *own.flatten().tolist()]
+        with driver_of(manager).channel() as channel:
+            count, *sums = channel.totals(values) or _alone(manager, values)
+        factor = place_of(manager)[1] if kind == "sum" else 1  # The sum may not cover all ranks.
+        reduced = torch.tensor(sums, dtype=torch.double).reshape(own.shape) / count * factor
     dtype = tensor.dtype if tensor.is_floating_point() or kind in ("sum", "max", "min") else torch.float32
-    reduced = torch.tensor(found, dtype=torch.double).reshape(tensor.shape)
     ranks = manager.settings.group_world_size
-    if ranks > 1:  # so far, each rank has only reduced with the same rank of the other groups
+    if ranks > 1:  # within a step, each rank has only reduced with the same rank of the other groups
         operations = {"max": dist.ReduceOp.MAX, "min": dist.ReduceOp.MIN}
         reduced = reduced.to(tensor.device)
         dist.all_reduce(reduced, operations.get(kind, dist.ReduceOp.SUM))
@@ -63,26 +68,17 @@ def decode(payload: bytes, device: torch.device) -> torch.Tensor:
 def exchange(manager: Manager, payload: bytes) -> list[bytes]:
     """All-gather a byte string across the replicas, and return the strings in rank order.
 
-    Replicas that do not answer are left out. A short string takes one round trip, and a long one takes two.
+    Replicas that do not answer are left out.
     """
-    rows = _share_bytes(manager, payload, _FIRST_ROUND_BYTES)
-    longest = max(length for length, _ in rows)
-    if longest > _FIRST_ROUND_BYTES:
-        rows = _share_bytes(manager, payload, longest)
-    return [data[:length] for length, data in rows]
+    with driver_of(manager).channel() as channel:
+        return channel.all_gather(payload) or _alone(manager, [payload])
 
 
-def _share_bytes(manager: Manager, payload: bytes, size: int) -> list[tuple[int, bytes]]:
-    """All-gather the start of each replica's payload.
-
-    Each result holds the payload's full length and its first `size` bytes. The underlying collective can only
-    average float64 values. The bytes are therefore packed into 32-bit integers, which can be recovered
-    exactly by rounding.
-    """
-    words = struct.Struct(f"<{-(-size // 4)}I")
-    own = words.unpack(payload[: words.size].ljust(words.size, b"\0"))
-    rows = _share(manager, [len(payload), *own])
-    return [(round(length), words.pack(*map(round, values))) for length, *values in rows]
+def _alone(manager: Manager, own: T) -> T:
+    """Return this replica's own values in place of an answer. A step that has failed needs no warning."""
+    if not driver_of(manager).in_step:
+        logger.warning(_NO_ANSWER)
+    return own
 
 
 def tell(manager: Manager, value: Any, source: int) -> Any:
@@ -90,13 +86,9 @@ def tell(manager: Manager, value: Any, source: int) -> Any:
 
     All processes must call this function.
     """
-    kinds = (bool, int, float)
-    kind = kinds.index(type(value)) if type(value) in kinds else -1
-    place = place_of(manager)[0]
-    for its_place, its_kind, number in _share(manager, [place, kind, float(value) if kind >= 0 else 0.0]):
-        if round(its_place) == source and round(its_kind) >= 0:
-            return number if round(its_kind) == 2 else kinds[round(its_kind)](round(number))
-    return None
+    sends = place_of(manager)[0] == source and type(value) in (bool, int, float)
+    parts = exchange(manager, json.dumps(value).encode() if sends else b"")
+    return next((json.loads(part) for part in parts if part), None)
 
 
 def average_statistics(manager: Manager, module: torch.nn.Module) -> None:
@@ -112,21 +104,3 @@ def average_statistics(manager: Manager, module: torch.nn.Module) -> None:
     with torch.no_grad():
         for buffer, mean in zip(kept, torch.split(means, [b.numel() for b in kept]), strict=True):
             buffer.copy_(mean.view_as(buffer))
-
-
-def _share(manager: Manager, own: list[float]) -> list[list[float]]:
-    """All-gather a list of numbers across the replicas, and return the lists in rank order.
-
-    The all-gather is implemented by averaging a table with one row per replica. Each replica fills in its own
-    row and sets the other rows to zero. Replicas that did not answer are left out of the result.
-    """
-    rank, number = place_of(manager)
-    marked = [*own, 1.0]
-    columns = {
-        f"{place:06d}.{i:09d}": value if place == rank else 0.0
-        for place in range(number)
-        for i, value in enumerate(marked)
-    }
-    means = list(manager.average_metrics(columns, by_all_ranks=True).values())
-    found = [means[at : at + len(marked)] for at in range(0, len(means), len(marked))]
-    return [[value / answered for value in values] for *values, answered in found if answered]

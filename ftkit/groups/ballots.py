@@ -1,4 +1,4 @@
-"""All-reduce a few numbers over plain sockets, so that the replicas can vote on committing a step.
+"""All-reduce a few numbers or all-gather a few bytes over plain sockets, for example to vote on a step.
 
 The votes do not use a process group, because a collective would wake three threads in each process. Here the
 calling thread sends and receives by itself. This module does not interpret the numbers.
@@ -9,6 +9,7 @@ rank that fails closes all its connections, so every member notices the failure 
 
 from __future__ import annotations
 
+import operator
 import secrets
 import select
 import socket
@@ -17,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from ftkit.errors import Aborted, GroupError
 from ftkit.groups.link import StoreLink
@@ -51,6 +52,12 @@ _WAITS = b"w"
 
 A rank sends this message to its children in the voting tree. The message contains no values.
 """
+_BYTES = "s"
+"""The type code of an all-gather's message, whose body is a length and that many bytes."""
+_LENGTH = struct.Struct("<Q")
+_ENTRY = struct.Struct("<IQ")
+"""The rank and the length that precede each payload in the message of an all-gather."""
+_RECEIVE_BYTES = 1 << 20
 _PEEK_BYTES = 4096
 _SLICE_S = 0.02
 _BEAT_S = 0.1
@@ -195,7 +202,7 @@ class BallotBox:
         Raise GroupError if the vote fails or takes longer than `timeout_s` (by default the timeout given to
         the constructor). Raise Aborted after `abort`.
         """
-        return list(map(int, self._vote("q", values, max, timeout_s)))
+        return list(self._reduce("q", values, max, timeout_s))
 
     def total(self, value: float, *, timeout_s: float | None = None) -> float:
         """Return the sum of all members' values, added in rank order. Raise the same errors as `highest`."""
@@ -209,7 +216,23 @@ class BallotBox:
         found: list[float] = []
         for start in range(0, len(values), _MOST_VALUES):
             part = values[start : start + _MOST_VALUES]
-            found += self._vote("d", part, lambda a, b: a + b, timeout_s)
+            found += self._reduce("d", part, operator.add, timeout_s)
+        return found
+
+    def all_gather(self, payload: bytes, *, timeout_s: float | None = None) -> list[bytes]:
+        """Return all members' payloads in rank order. Raise the same errors as `highest`."""
+
+        def join(parts: list[bytes]) -> bytes:
+            entries = b"".join(memoryview(part)[_LENGTH.size :] for part in parts)
+            return _LENGTH.pack(len(entries)) + entries
+
+        entry = _ENTRY.pack(self.rank, len(payload)) + payload
+        answer = self._vote(_BYTES, 0, _LENGTH.pack(len(entry)) + entry, join, timeout_s)
+        found, at = [b""] * self.size, _LENGTH.size
+        while at < len(answer):
+            rank, length = _ENTRY.unpack_from(answer, at)
+            at += _ENTRY.size + length
+            found[rank] = answer[at - length : at]
         return found
 
     @property
@@ -258,21 +281,43 @@ class BallotBox:
                         return True
         return False
 
-    def _vote(
+    def _reduce(
         self,
         code: str,
         values: Sequence[float],
         merge: Callable[[float, float], float],
         timeout_s: float | None,
-    ) -> Sequence[float]:
+    ) -> Sequence[Any]:
         assert 0 < len(values) <= _MOST_VALUES, "a ballot is empty or has too many values"
+        body = struct.Struct(f"<{len(values)}{code}")
+
+        def combine(parts: list[bytes]) -> bytes:
+            merged = values
+            for part in parts[1:]:
+                merged = list(map(merge, merged, body.unpack(part)))
+            return body.pack(*merged)
+
+        return body.unpack(self._vote(code, len(values), body.pack(*values), combine, timeout_s))
+
+    def _vote(
+        self,
+        code: str,
+        count: int,
+        own: bytes,
+        combine: Callable[[list[bytes]], bytes],
+        timeout_s: float | None,
+    ) -> bytes:
+        """Send `own` up the tree, and return the root's result.
+
+        `combine` receives this rank's body and then those of its children, and merges them into one.
+        """
         self._check()
         if self.size == 1:
-            return values
+            return own
         self._since = self._beat = time.monotonic()
         self._limit_s = self.timeout_s if timeout_s is None else timeout_s
         try:
-            return self._carry(code, values, merge)
+            return self._carry(code, count, own, combine)
         except (OSError, GroupError) as error:
             why = "timed out" if isinstance(error, TimeoutError) else str(error)
             self._fail(f"a vote of rank {self.rank} of {self.size} failed: {why}")
@@ -281,30 +326,25 @@ class BallotBox:
         finally:
             self._since = None
 
-    def _carry(
-        self, code: str, values: Sequence[float], merge: Callable[[float, float], float]
-    ) -> Sequence[float]:
+    def _carry(self, code: str, count: int, own: bytes, combine: Callable[[list[bytes]], bytes]) -> bytes:
         self._round = number = (self._round + 1) & 0xFFFFFFFF
-        head = _HEAD.pack(number, len(values), code.encode(), self.reduced)
-        body = struct.Struct(f"<{len(values)}{code}")
-        for ballot in self._read_children(head, body.size):
-            values = list(map(merge, values, body.unpack(ballot)))
-        answer = body.pack(*values)
+        head = _HEAD.pack(number, count, code.encode(), self.reduced)
+        size = None if code == _BYTES else len(own)
+        answer = combine([own, *self._read_children(head, size)]) if self._children else own
         if self._parent is not None:
             self._send(self._parent, head + answer)
-            answer = self._read(self._parent, head, body.size)
-            values = body.unpack(answer)
+            answer = self._read(self._parent, head, size)
         with self._sending:
             for _, sock in self._children:
                 self._send(sock, head + answer)
-        return values
+        return answer
 
-    def _read_children(self, head: bytes, size: int) -> list[bytes]:
+    def _read_children(self, head: bytes, size: int | None) -> list[bytes]:
         """Read the messages of this rank's children in the voting tree, and return them in rank order.
 
         The messages are read in order of arrival, so that a dead child is noticed immediately.
         """
-        if len(self._children) < 2:
+        if len(self._children) == 1:
             return [self._read(sock, head, size) for _, sock in self._children]
         waiting = {sock.fileno(): (rank, sock) for rank, sock in self._children}
         poll = select.poll()
@@ -323,14 +363,14 @@ class BallotBox:
                 found[rank] = self._read(sock, head, size)
         return [found[rank] for rank, _ in self._children]
 
-    def _read(self, sock: socket.socket, head: bytes, size: int) -> bytes:
-        """Read a message whose header must match `head`, and return its body of `size` bytes."""
-        data, size = bytearray(), len(head) + size
-        while len(data) < size:
-            part = self._retry(sock.recv, size - len(data))
-            if not part:
-                raise GroupError("a peer closed its connection")
-            data += part
+    def _read(self, sock: socket.socket, head: bytes, size: int | None) -> bytes:
+        """Read a message whose header must match `head`, and return its body.
+
+        The body has `size` bytes. If `size` is None, the body begins with its length.
+        """
+        data, end = bytearray(), len(head) + (_LENGTH.size if size is None else size)
+        while len(data) < end:
+            data += self._receive(sock, end - len(data))
             while data[6:7] == _WAITS and len(data) >= len(head):
                 del data[: len(head)]
             # Check the header early, because a mismatched message may be shorter than expected.
@@ -339,7 +379,16 @@ class BallotBox:
                     "the replicas are out of sync: they sent messages for different votes, "
                     "or values of different lengths or types"
                 )
+        end += _LENGTH.unpack_from(data, len(head))[0] if size is None else 0
+        while len(data) < end:
+            data += self._receive(sock, end - len(data))
         return bytes(data[len(head) :])
+
+    def _receive(self, sock: socket.socket, most: int) -> bytes:
+        data = self._retry(sock.recv, min(most, _RECEIVE_BYTES))
+        if not data:
+            raise GroupError("a peer closed its connection")
+        return data
 
     def _send(self, sock: socket.socket, data: bytes) -> None:
         rest = memoryview(data)

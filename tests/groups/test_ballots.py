@@ -64,12 +64,25 @@ def test_all_members_read_the_same_answer(store: RendezvousStore, make: Make, si
     for _ in range(3):
         answers = on_all(size, lambda r: boxes[r].highest([r, -r, 7]))
         assert answers == [[size - 1, 0, 7]] * size
+    payloads = [bytes([r]) * (r % 3 * 70_000) for r in range(size)]
+    assert on_all(size, lambda r: boxes[r].all_gather(payloads[r])) == [payloads] * size
     totals = on_all(size, lambda r: boxes[r].total(0.1 * r))
     assert len(set(totals)) == 1
     assert totals[0] == pytest.approx(0.1 * size * (size - 1) / 2)
     for box in boxes:
         box.close()
     assert store.num_keys() <= 1
+
+
+def test_an_all_gather_waits_for_a_late_member_although_it_exceeds_the_sockets_buffers(store, make):
+    boxes, payloads = make(3, 0.2), [os.urandom(8 << 20) for _ in range(3)]
+    form(store, boxes, "large")
+
+    def gather(rank):
+        time.sleep(0.5 * (rank == 0))
+        return boxes[rank].all_gather(payloads[rank], timeout_s=30) == payloads
+
+    assert all(on_all(3, gather))
 
 
 def test_a_ballot_may_hold_numbers_for_each_of_thousands_of_members(

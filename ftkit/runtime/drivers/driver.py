@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TypeVar
 
 import torch
@@ -24,6 +24,7 @@ from ftkit.runtime.drivers.hooks import Event, Hook, HookFeature
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.quorum.connections import told_by_each
 from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.step.channel import Channel
 from ftkit.runtime.step.collectives import Collective
 from ftkit.runtime.step.training_step import TrainingStep
 
@@ -305,17 +306,17 @@ class StepDriver:
         self.need_step()
         return self._step.ask(lambda votes: told_by_each(votes, number), binds=True) or []
 
-    def average(self, metrics: Mapping[str, float], weight: float, *, by_all_ranks: bool) -> dict[str, float]:
-        """Average `metrics` over the replicas; see `Manager.average_metrics`."""
+    @contextmanager
+    def channel(self) -> Iterator[Channel]:
+        """Yield the channel for sums and all-gathers, after joining the job if necessary."""
         self.refuse_in_local_training()
         self.finish_update()
         if not self.quorum_id:
             self.join()
-        by_all_ranks, before = by_all_ranks or self._quorums.settings.group_world_size == 1, self.quorum_id
-        averages = self._step.average(metrics, weight, by_all_ranks=by_all_ranks)
+        before = self.quorum_id
+        yield Channel(self._step)
         if self.quorum_id != before:  # The checkpoint writer may be among the lost replicas.
             self.saves = self.committed and self.participating_rank() == 0
-        return averages
 
     # -- queries ---------------------------------------------------------------------------------------
 

@@ -145,16 +145,6 @@ class Connections:
         """All-reduce `words` with MAX within this replica group. Raise GroupError if a rank has exited."""
         return words if self.group_votes is None else self.group_votes.highest(words, timeout_s=timeout_s)
 
-    def total_in_group(self, values: list[float]) -> list[float]:
-        """Return the elementwise sum of `values` over this replica group's ranks.
-
-        If the groups use different sharding layouts, return `values` unchanged. The values then already
-        include all ranks.
-        """
-        if self.group_votes is None or self.shares is not None:
-            return values
-        return self.group_votes.totals(values)
-
     def gather(self, word: int) -> list[int]:
         """All-gather a non-negative integer within this group. Raise GroupError if a rank has exited."""
         return [word] if self.group_votes is None else told_by_each(self.group_votes, word)

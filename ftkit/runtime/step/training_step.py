@@ -8,13 +8,10 @@ failures.
 from __future__ import annotations
 
 import logging
-import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import TypeVar
-from zlib import crc32
 
 from torch.distributed import Work
 
@@ -370,7 +367,7 @@ class TrainingStep:
         """
         return self.rank.phase in (Phase.COMPARING, Phase.HEALING) or self.quorums.is_owed
 
-    def _ask_those_left(self, question: Callable[[BallotBox], T]) -> T | None:
+    def ask_survivors(self, question: Callable[[BallotBox], T]) -> T | None:
         """Run a small collective between two steps, for example to average metrics.
 
         If a replica dies, the remaining replicas run the collective again. All ranks of each replica group
@@ -394,9 +391,9 @@ class TrainingStep:
 
     def _agree(self, words: list[int]) -> list[int]:
         """Return the elementwise maximum over the ranks of this group."""
-        return self._in_group(lambda: self._connections.agree(words))
+        return self.in_group(lambda: self._connections.agree(words))
 
-    def _in_group(self, ask: Callable[[], T]) -> T:
+    def in_group(self, ask: Callable[[], T]) -> T:
         """Call `ask`, which runs a collective among the ranks of this replica group.
 
         If another rank of the group has exited, raise an error that stops this rank too.
@@ -424,39 +421,6 @@ class TrainingStep:
             raise FtkitError("the weights of all members are zero in this step")
         if total is not None:
             self._weight = weight / total
-
-    def average(self, metrics: Mapping[str, float], weight: float, *, by_all_ranks: bool) -> dict[str, float]:
-        """Average `metrics` over the replicas.
-
-        Return this replica's own values if the collective fails, or if the replicas pass different names.
-        """
-        names = sorted(metrics)
-        tag = float(crc32("\n".join(names).encode()))
-        # A replica without samples may report NaN.
-        values = [1.0, tag, weight, *(weight * metrics[name] if weight else 0.0 for name in names)]
-        limit = None if self.started else self.quorums.settings.heal_timeout
-        is_between_steps = by_all_ranks and not (self.started or self.committing)
-        ask = self._ask_those_left if is_between_steps else self.ask
-        totals = ask(lambda votes: votes.totals(values, timeout_s=limit))
-        if totals is None:
-            if not self.started:
-                logger.warning(
-                    "could not average the metrics %s, because the other replicas are not averaging them "
-                    "now; the result is this replica's own values",
-                    names,
-                )
-            return dict(metrics)
-        if is_between_steps:
-            totals = self._in_group(partial(self._connections.total_in_group, totals))
-        if totals[1] != tag * totals[0]:
-            logger.warning(
-                "the metrics were not averaged, because the replicas passed different metrics; this "
-                "replica has %s. Pass the same metric names on all replicas",
-                ", ".join(names),
-            )
-            return dict(metrics)
-        sums = dict(zip(names, totals[3:], strict=True))
-        return {name: sums[name] / totals[2] if totals[2] else math.nan for name in metrics}
 
     # -- the vote ----------------------------------------------------------------------------------
 

@@ -1,0 +1,101 @@
+"""Exchange small values, such as metrics, among the replicas, within a step or between two steps."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
+from zlib import crc32
+
+import msgspec
+
+from ftkit.groups.ballots import BallotBox
+from ftkit.runtime.step.training_step import TrainingStep
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class Channel:
+    """Sums and all-gathers over the connections that carry the votes.
+
+    Between steps, a call covers all ranks of all replica groups, and the survivors repeat it if a replica
+    dies. Within a step, it covers the same rank of each group. The salvager may then be using the connections
+    inside the group.
+
+    All replicas must make the same calls in the same order. The result is None if a call gets no answer.
+    """
+
+    def __init__(self, step: TrainingStep) -> None:
+        self._step, self._connections = step, step.quorums.connections
+
+    def _ask(
+        self,
+        across: Callable[[BallotBox, float | None], T],
+        within: Callable[[BallotBox, T], T],
+        *,
+        by_all_ranks: bool = True,
+        binds: bool = False,
+    ) -> T | None:
+        """Run `across` among the replica groups. Between steps, `within` then combines a group's results."""
+        step, group = self._step, self._connections.group_votes
+        limit = None if step.started else step.quorums.settings.heal_timeout
+        if step.started or step.committing or not (by_all_ranks or group is None):
+            return step.ask(lambda votes: across(votes, limit), binds=binds)
+        found = step.ask_survivors(lambda votes: across(votes, limit))
+        # If the groups are sharded differently, `across` has already covered all ranks.
+        if found is None or group is None or self._connections.shares is not None:
+            return found
+        return step.in_group(lambda: within(group, found))
+
+    def totals(self, values: Sequence[float], *, by_all_ranks: bool = True) -> list[float] | None:
+        """Return the element-wise sums. Without `by_all_ranks`, a group's other ranks need not call this."""
+        return self._ask(
+            lambda votes, limit: votes.totals(values, timeout_s=limit),
+            BallotBox.totals,
+            by_all_ranks=by_all_ranks,
+        )
+
+    def all_gather(self, payload: bytes, *, binds: bool = False) -> list[bytes] | None:
+        """Return each rank's payload, ordered by replica and then by rank. The lengths may differ.
+
+        Set `binds` if the step's computation depends on the result; see `TrainingStep.ask`.
+        """
+
+        def within(group: BallotBox, plane: list[bytes]) -> list[bytes]:
+            planes = [
+                msgspec.msgpack.decode(part) for part in group.all_gather(msgspec.msgpack.encode(plane))
+            ]
+            return [part for ranks in zip(*planes, strict=True) for part in ranks]
+
+        return self._ask(lambda votes, limit: votes.all_gather(payload, timeout_s=limit), within, binds=binds)
+
+    def average(self, metrics: Mapping[str, float], weight: float, *, by_all_ranks: bool) -> dict[str, float]:
+        """Average `metrics` over the replicas.
+
+        Return this replica's own values if the collective fails, or if the replicas pass different names.
+        """
+        names = sorted(metrics)
+        tag = float(crc32("\n".join(names).encode()))
+        # A replica without samples may report NaN.
+        values = [1.0, tag, weight, *(weight * metrics[name] if weight else 0.0 for name in names)]
+        totals = self.totals(values, by_all_ranks=by_all_ranks)
+        if totals is None:
+            if not self._step.started:
+                logger.warning(
+                    "could not average the metrics %s, because the other replicas are not averaging them "
+                    "now; the result is this replica's own values",
+                    names,
+                )
+            return dict(metrics)
+        if totals[1] != tag * totals[0]:
+            logger.warning(
+                "the metrics were not averaged, because the replicas passed different metrics; this "
+                "replica has %s. Pass the same metric names on all replicas",
+                ", ".join(names),
+            )
+            return dict(metrics)
+        sums = dict(zip(names, totals[3:], strict=True))
+        return {name: sums[name] / totals[2] if totals[2] else math.nan for name in metrics}
