@@ -23,7 +23,7 @@ import msgspec
 from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
 from ftkit.config import add_arguments as add_settings
 from ftkit.dashboard.guard import DEFAULT_HOST, DEFAULT_PORT, is_loopback, parse_listen
-from ftkit.errors import ConfigError
+from ftkit.errors import ConfigError, EtcdUnavailable
 
 if TYPE_CHECKING:
     from ftkit.dashboard.feed import Feed
@@ -35,7 +35,7 @@ examples:
   ftkit dashboard --listen 0.0.0.0:8275 --allow-host trainer-0.example.org
   ftkit dashboard --json                       print the address as JSON
   curl -s http://127.0.0.1:8275/state.json     what the page shows, as JSON
-  curl -s http://127.0.0.1:8275/metrics        the metrics for Prometheus; /healthz is for probes
+  curl -s http://127.0.0.1:8275/metrics        the metrics for Prometheus; /livez is for probes
 """
 
 
@@ -74,7 +74,12 @@ def run(args: argparse.Namespace) -> int:
     from ftkit.dashboard.feed import Feed  # This import loads grpc, so it is deferred.
 
     with open_etcd(settings) as etcd:
-        etcd.get(settings.prefix)  # Fail now if etcd is unusable. A later outage does not stop the command.
+        try:
+            etcd.get(settings.prefix)
+        except EtcdUnavailable as error:
+            if not args.listen:  # A service, in contrast, must keep running in order to report the outage.
+                raise
+            print(f"ftkit: {error}; the dashboard keeps trying", file=sys.stderr)
         with Feed(etcd, settings.job, settings.policy()) as feed:
             if args.terminal:
                 from ftkit.dashboard.terminal import follow

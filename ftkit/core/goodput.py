@@ -16,6 +16,8 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from ftkit.core.model import Version
+
 CAUSES = {
     "failures": "failures",
     "joins": "joins",
@@ -76,6 +78,25 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     The value is empty if that replica is still running or has crashed.
     """
+    version: Version | None = None
+    """The state that the storing replica had reached. It tells the job's step after all hosts are lost."""
+    replaces: float = 0.0
+    """If the job is trained anew, the `time` of the stored totals that these totals do not continue."""
+
+    def after(self, stored: Totals) -> Totals:
+        """Return the totals to store in place of `stored`, such that no counter falls.
+
+        Replicas split their last few steps among the causes slightly differently. Prometheus would take even
+        the smallest fall for a reset, and count the whole total again.
+        """
+        if self.replaces == stored.time:
+            return self
+        lost = {
+            c: max(self.lost_s.get(c, 0.0), stored.lost_s.get(c, 0.0)) for c in self.lost_s | stored.lost_s
+        }
+        return msgspec.structs.replace(
+            self, productive_s=max(self.productive_s, stored.productive_s), lost_s=lost
+        )
 
     def goodput(self, idle_s: float = 0.0) -> Goodput:
         """Compute the goodput from these totals.
@@ -115,6 +136,7 @@ class Ledger:
         self._seconds = [0.0] * (len(CAUSES) + 1)
         self._recent: deque[float] = deque(maxlen=_RECENT)
         self._highest = self._first = self._last = 0
+        self._replaces = 0.0
         self._streak = 0
         """How many steps in a row this replica has taken part in. A missed step resets the count."""
         self.is_open = False
@@ -132,6 +154,7 @@ class Ledger:
         self.is_open = True
         is_repeat = stored.end == "finished" and self._first <= stored.highest
         if not stored.highest or is_repeat or (self._first == 1 and run != stored.run):
+            self._replaces = stored.time
             return
         self._seconds = [*(stored.lost_s.get(cause, 0.0) for cause in CAUSES), stored.productive_s]
         self._highest = max(self._highest, stored.highest)
@@ -215,6 +238,7 @@ class Ledger:
             quorum_id=quorum_id,
             time=round(time, 3),
             run=run,
+            replaces=self._replaces,
         )
 
 

@@ -36,6 +36,7 @@ class Feed:
 
     def __init__(self, etcd: Etcd, job: str, policy: Policy) -> None:
         self._etcd = etcd
+        self.job = job
         self._board = Board(job, policy)
         self._lock = threading.Lock()
         """The lock for `_board`, the local copy of the job's state.

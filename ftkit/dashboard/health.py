@@ -113,7 +113,7 @@ class Pace:
             return
         position = status.step, max((member.inner_steps or 0 for member in status.members), default=0)
         last, self._position = self._position, position
-        # A lower step is no progress. The step seems to fall when the member that reported it is lost.
+        # A lower step is no progress. The step falls when the job resumes from a checkpoint.
         if last is None or position[0] > last[0] or position[1] > last[1]:
             self.moved_at, self._reported_at = status.time, 0.0
             self._rates.append(status.steps_per_s or 0.0)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from prometheus_client import CollectorRegistry
+from prometheus_client import CollectorRegistry, Gauge
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import choose_encoder
 
@@ -24,15 +24,22 @@ In a larger job, the replicas that have problems are chosen first.
 
 _STATES = ("in epoch", "healing", "waiting", "spare", "starting", "leaving", "suspect", "hung", "gone")
 _PARTS = ("data", "compute", "wait", "recovery")
+_ETCD_UP = "1 if etcd answers. Otherwise the other metrics are old."
 
 Series = Iterable[tuple[tuple[str, ...], float | None]]
 """The data of one Prometheus metric: a `(label values, value)` pair for each time series."""
 
 
-def exposition(snapshot: Snapshot, accept: str) -> tuple[bytes, str]:
-    """Return the metrics and their content type, in the format that an Accept header asks for."""
+def exposition(snapshot: Snapshot | str, accept: str) -> tuple[bytes, str]:
+    """Return the metrics and their content type, in the format that an Accept header asks for.
+
+    If etcd has never answered, pass the job's name as `snapshot`. The only metric then reports the outage.
+    """
     registry = CollectorRegistry()
-    registry.register(_Collector(snapshot))
+    if isinstance(snapshot, str):
+        Gauge("ftkit_etcd_up", _ETCD_UP, ["ftkit_job"], registry=registry).labels(snapshot).set(0)
+    else:
+        registry.register(_Collector(snapshot))
     encode, kind = choose_encoder(accept)
     return encode(registry), kind
 
@@ -83,7 +90,7 @@ class _Collector:
             "lost_replicas", "The number of replicas that failed and have not returned.", board.num_lost
         )
         yield one("stragglers", "The number of replicas that are consistently slow.", board.num_stragglers)
-        yield one("etcd_up", "1 if etcd answers. Otherwise the other metrics are old.", not board.etcd_error)
+        yield one("etcd_up", _ETCD_UP, not board.etcd_error)
         yield one("etcd_database_size_bytes", "The size of etcd's database.", board.etcd_bytes)
         yield one(
             "etcd_database_quota_bytes", "The size at which etcd refuses writes.", board.etcd_quota_bytes

@@ -9,11 +9,13 @@ from typing import TypeVar
 
 import msgspec
 
-from ftkit.core.model import Abort, Departed, Finished, Quorum
+from ftkit.core.goodput import Totals
+from ftkit.core.model import Abort, Departed, Finished, Quorum, Version
 from ftkit.dashboard.job import decode
+from ftkit.dashboard.report import lasting_reports
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.jobs import count_keys, signs_of_life
-from ftkit.etcd.keys import JobKeys, Stats
+from ftkit.etcd.keys import JobKeys, NewestCheckpoint, Stats
 
 T = TypeVar("T")
 
@@ -51,17 +53,17 @@ def overview(etcd: Etcd, job: str) -> Overview:
         return None if isinstance(value, str) else value
 
     live, quorum, finished = count_keys(etcd, keys.members), get(keys.quorum, Quorum), None
-    steps, times, stats = [], [], None
+    reports: list[tuple[Version, float]] = []
+    stats = None
     if quorum is not None and quorum.seats:
         first = quorum.seats[0]
-        steps.append(quorum.newest().step)
-        times.append(quorum.time)
         stats = get(keys.stats_of(first.replica_id), Stats)
         if stats is not None and stats.incarnation == first.incarnation:
-            steps.append(stats.step)
-            times.append(stats.time)
-        elif (gone := get(keys.departed_of(first.replica_id), Departed)) and gone.proves(first.incarnation):
-            steps.append(gone.version.step)
+            reports = [(quorum.newest(), quorum.time), (Version(stats.epoch, stats.step), stats.time)]
+        else:
+            reports = lasting_reports(quorum, get(keys.spent, Totals), get(keys.checkpoint, NewestCheckpoint))
+            if (gone := get(keys.departed_of(first.replica_id), Departed)) and gone.proves(first.incarnation):
+                reports.append((gone.version, 0.0))
     if not any(live or count_keys(etcd, prefix) for prefix in signs_of_life(keys)):
         finished = get(keys.finished, Finished)
         state = "stopped" if finished is None else "finished"
@@ -69,11 +71,12 @@ def overview(etcd: Etcd, job: str) -> Overview:
         state = "waiting"
     else:
         state = "stalled" if stats is not None and stats.stalled_s else "training"
+    step, time = max(reports)[0].step if reports else None, max((at for _, at in reports), default=0.0)
     return Overview(
         job=job,
         state=state,
         replicas=live,
         quorum=None if quorum is None else quorum.id,
-        step=max(steps, default=None) if finished is None else finished.version.step,
-        time=(max(times, default=0.0) if finished is None else finished.time) or None,
+        step=step if finished is None else finished.version.step,
+        time=(time if finished is None else finished.time) or None,
     )

@@ -18,13 +18,13 @@ from __future__ import annotations
 
 import msgspec
 
-from ftkit.core.goodput import Goodput
+from ftkit.core.goodput import Goodput, Totals
 from ftkit.core.heal_plan import Plan, plan
 from ftkit.core.model import Policy, Quorum, Seat, Version
 from ftkit.core.quorum import Propose, View, decide, is_live, standing_ticket
 from ftkit.core.stragglers import Straggler
 from ftkit.dashboard.job import Job
-from ftkit.etcd.keys import Stats
+from ftkit.etcd.keys import NewestCheckpoint, Stats
 from ftkit.groups.store import host_of
 
 
@@ -152,14 +152,30 @@ class Report(Summary, frozen=True, kw_only=True):
 class Dater:
     """A tracker of how long join requests have been pending and how long members have been missing.
 
-    The tracker remembers when it first saw each request and each absence. Reuse one tracker for successive
-    reports.
+    The tracker remembers when it first saw each request and each absence. It also remembers the job's newest
+    step. Reuse one tracker for successive reports.
     """
 
     def __init__(self) -> None:
         self._tickets: dict[tuple[str, str, int], float] = {}
         self._gone: dict[str, float] = {}
         self._first = True
+        self._newest: tuple[Quorum, tuple[Version, float]] | None = None
+
+    def newest(self, job: Job) -> tuple[Version | None, float]:
+        """Return the newest state that the job has reached, and the time of that report.
+
+        A member's report disappears with its lease, so an earlier report counts too. It is forgotten if etcd
+        no longer holds the same quorum or a later one, because the job has then been deleted or wiped.
+        """
+        before, self._newest, quorum = self._newest, None, job.quorum
+        if quorum is None or not quorum.seats:
+            return None, 0.0
+        known = _reports(job, quorum)
+        if before is not None and (quorum.id > before[0].id or quorum == before[0]):
+            known.append(before[1])
+        self._newest = quorum, max(known)
+        return self._newest[1]
 
     def view(self, job: Job, policy: Policy, now: float) -> View:
         """Convert the job's etcd keys into the input of `decide`, the function that forms quorums.
@@ -194,9 +210,10 @@ def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | 
         sizes = ("min_replicas", "max_replicas", "expected_replicas")
         agreed = (*sizes, "start_timeout", "outage_grace", "takeover_after")
         policy = msgspec.structs.replace(policy, **{name: getattr(job.config, name) for name in agreed})
-    view = (dater or Dater()).view(job, policy, now)
+    dater = dater or Dater()
+    view = dater.view(job, policy, now)
     state, reason = _state(job, view, policy, now)
-    version, reported_at = _newest(job)
+    version, reported_at = dater.newest(job)
     step = None if version is None else version.step
     members = _members(job, view, policy, step)
     rate = _rate(state, members)
@@ -329,23 +346,36 @@ def _why_over(job: Job, quorum: Quorum | None, view: View) -> str:
     return f"{', '.join(out)} stopped training in quorum {quorum.id}" if out else ""
 
 
-def _newest(job: Job) -> tuple[Version | None, float]:
-    """Return the latest (quorum id, step) that the job has reached, and the time of that report.
+def lasting_reports(
+    quorum: Quorum, spent: Totals | None, checkpoint: NewestCheckpoint | None
+) -> list[tuple[Version, float]]:
+    """Return the states that the job has reached according to keys without a lease, each with its time.
 
-    The value comes from the members' periodic metrics, or from the record of a member's exit. One member's
-    report is enough, because all members are at the same step.
+    These keys are all that remains when the members' hosts are lost.
     """
-    quorum = job.quorum
-    if quorum is None or not quorum.seats:
-        return None, 0.0
     known = [(quorum.newest(), quorum.time)]
+    if spent is not None and spent.version is not None and spent.version.epoch <= quorum.id:
+        known.append((spent.version, spent.time))
+    # An older checkpoint may hold steps that the job has since gone back from.
+    if checkpoint is not None and checkpoint.step is not None and checkpoint.time > quorum.time:
+        known.append((Version(quorum.id, checkpoint.step), checkpoint.time))
+    return known
+
+
+def _reports(job: Job, quorum: Quorum) -> list[tuple[Version, float]]:
+    """Return the states that the job has reached according to etcd, each with the time of its report.
+
+    The members report in their periodic metrics, and in the record of their exit. One member's report is
+    enough, because all members are at the same step.
+    """
+    known = lasting_reports(quorum, job.spent, job.checkpoint)
     for seat in quorum.seats:
         gone, stats = job.departed.get(seat.replica_id), job.stats.get(seat.replica_id)
         if gone is not None and gone.proves(seat.incarnation):
             known.append((gone.version, 0.0))
         if stats is not None and stats.incarnation == seat.incarnation:
             known.append((Version(stats.epoch, stats.step), stats.time))
-    return max(known)
+    return known
 
 
 def _members(job: Job, view: View, policy: Policy, step: int | None) -> tuple[Member, ...]:

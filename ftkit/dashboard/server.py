@@ -1,8 +1,9 @@
 """Serve the dashboard's page and data over HTTP.
 
 `/` is the page, `/state.json` is the job's current state, which the page polls every second, and `/events`
-streams the same state. `/metrics` is for Prometheus, and `/healthz` is for probes. The server answers only
-GET and HEAD, handles one request per connection and keeps no client state.
+streams the same state. `/metrics` is for Prometheus, `/livez` is for probes, and `/healthz` tells whether
+etcd answers. The server answers only GET and HEAD, handles one request per connection and keeps no client
+state.
 
 The page's script inserts data only as text, never as markup. A Content Security Policy enforces this, blocks
 all other scripts, and restricts requests to the dashboard itself.
@@ -124,9 +125,11 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self._send_metrics()
         elif path == "/healthz":
             self._send_health()
+        elif path == "/livez":  # A restart would not bring etcd back, and would silence the alert about it.
+            self._send(b"ok\n", "text/plain; charset=utf-8")
         else:
             self.send_error(
-                HTTPStatus.NOT_FOUND, "the routes are /, /state.json, /events, /metrics and /healthz"
+                HTTPStatus.NOT_FOUND, "the routes are /, /state.json, /events, /metrics, /healthz and /livez"
             )
 
     do_HEAD = do_GET  # noqa: N815
@@ -157,13 +160,11 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             text = "/metrics needs prometheus-client: pip install ftkit[dashboard]"
             self.send_error(HTTPStatus.NOT_IMPLEMENTED, text)
             return
-        if (snapshot := self.server.feed.snapshot()) is None:
-            self.send_error(HTTPStatus.SERVICE_UNAVAILABLE, _NOT_READ)
-        else:
-            self._send(*exposition(snapshot, self.headers.get("Accept", "")))
+        feed = self.server.feed
+        self._send(*exposition(feed.snapshot() or feed.job, self.headers.get("Accept", "")))
 
     def _send_health(self) -> None:
-        """Answer a health probe with 200 if the dashboard can read etcd, even if the job is unhealthy."""
+        """Answer with 200 if the dashboard can read etcd, even if the job is unhealthy."""
         snapshot = self.server.feed.snapshot()
         error = _NOT_READ if snapshot is None else snapshot.etcd_error
         job = (

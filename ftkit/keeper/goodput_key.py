@@ -86,7 +86,9 @@ class GoodputKey:
         try:
             stored, revision = self._get()
             if stored.quorum_id <= totals.quorum_id:
-                self._etcd.txn([Unchanged(self._key, revision)], [Put(self._key, encode(totals))])
+                self._etcd.txn(
+                    [Unchanged(self._key, revision)], [Put(self._key, encode(totals.after(stored)))]
+                )
         except EtcdError as error:
             self._submitted = None
             logger.debug("the job's goodput was not stored: %s", error)

@@ -485,7 +485,11 @@ class Keeper:
                 self._goodput.write(totals)
 
     def _totals(self) -> Totals | None:
-        return None if self._times.latest is None else self._times.latest.totals
+        totals = None if self._times.latest is None else self._times.latest.totals
+        progress = self._read_progress(0)
+        if totals is None or progress is None:
+            return totals
+        return msgspec.structs.replace(totals, version=progress.version)
 
     def _last_totals(self) -> Totals | None:
         """Return the counters of productive and lost time to write to etcd at exit, or None."""

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from ftkit.cli.main import main
+from ftkit.core.goodput import Totals
 from ftkit.core.model import Abort, Departed, Finished, JobConfig, Quorum, Record, Seat, Version
 from ftkit.etcd.channel import Channel
 from ftkit.etcd.client import Etcd, EtcdSettings, Put
@@ -44,6 +45,7 @@ def test_jobs_are_listed_with_their_state_at_a_cost_independent_of_their_size(ow
         write_job(etcd, "a", size=300)
         write_job(etcd, "a-b", live=0, finished=Finished(version=Version(3, 50), time=300.0))
         write_job(etcd, "a0", live=0, **{"departed/t0": dead})
+        write_job(etcd, "a1", live=0, spent=Totals(version=Version(3, 46)))
         write_job(etcd, "b-lost", live=1)
         write_job(etcd, "c", abort=Abort(epoch=3))
         write_job(etcd, "d", **{"stats/t0": stalled})
@@ -64,12 +66,13 @@ def test_jobs_are_listed_with_their_state_at_a_cost_independent_of_their_size(ow
         ("a", "training", 300, 44),
         ("a-b", "finished", 0, 50),
         ("a0", "stopped", 0, 47),
+        ("a1", "stopped", 0, 46),
         ("b-lost", "waiting", 1, 44),
         ("c", "waiting", 2, 44),
         ("d", "stalled", 2, 44),
         ("e\x1b[2J", "stopped", 0, None),
     ]
-    assert len(keys_read) <= 7 * 5
+    assert len(keys_read) <= 8 * 5
     assert main(["jobs", "--etcd", own_etcd.url]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[1].split()[:5] == ["a", "training", "300", "3", "44"]

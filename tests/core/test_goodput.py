@@ -100,6 +100,20 @@ def test_the_stored_totals_continue_unless_the_job_is_trained_anew(end, first, r
     assert seconds(running(first=first, stored=replace(STORED, end=end), run=run, now=1030.0)) == expected
 
 
+def test_no_stored_counter_falls_when_another_replica_takes_over():
+    """Prometheus takes any fall for a reset, and then counts the whole total again."""
+    stored = replace(STORED, productive_s=84.201, lost_s={"joins": 2, "pauses": 1})
+    later = Totals(productive_s=84.2, lost_s={"joins": 3}, time=1001.0).after(stored)
+    assert (later.productive_s, later.lost_s) == (84.201, {"joins": 3, "pauses": 1})
+
+
+def test_only_the_totals_of_the_earlier_training_are_replaced():
+    anew = running(stored=STORED, run="b")
+    first = anew.totals(1, "b", 2000.0).after(STORED)
+    assert first.productive_s == 20
+    assert anew.totals(1, "b", 2001.0).after(replace(first, productive_s=20.001)).productive_s == 20.001
+
+
 def test_the_description_names_the_largest_loss_first():
     totals = Totals(productive_s=6000, lost_s={"failures": 20, "quorum": 1900, "joins": 0.001})
     assert describe(totals.goodput(idle_s=80)) == (

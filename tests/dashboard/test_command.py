@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from ftkit.etcd.embedded import EtcdServer
+from tests.conftest import wait_until
 from tests.timing import limit
 
 
@@ -69,6 +70,23 @@ def test_the_dashboard_exits_promptly_during_an_etcd_outage(tmp_path: Path, own_
             assert run.wait(20) == 0
             assert time.monotonic() - began < limit(3.0)
             assert run.stderr.read() == ""  # type: ignore[union-attr]
+        finally:
+            run.kill()
+
+
+@pytest.mark.slow
+def test_a_dashboard_that_starts_during_an_outage_reports_it(tmp_path: Path, own_etcd: EtcdServer) -> None:
+    """If a probe failed or the process exited, the alert about etcd could not fire."""
+    own_etcd.stop()
+    with begin(tmp_path, "--json", "--listen", "127.0.0.1:0", "--etcd", own_etcd.url, "--job", "j") as run:
+        try:
+            url = json.loads(run.stdout.readline())["url"]  # type: ignore[union-attr]
+            with urllib.request.urlopen(f"{url}livez", timeout=20) as answer:
+                assert answer.status == 200
+            with urllib.request.urlopen(f"{url}metrics", timeout=20) as answer:
+                assert b'ftkit_etcd_up{ftkit_job="j"} 0.0' in answer.read()
+            own_etcd.start()
+            wait_until(lambda: was_read(url), 60)
         finally:
             run.kill()
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from ftkit.core.goodput import Totals
 from ftkit.core.model import (
     Abort,
     Control,
@@ -22,7 +23,7 @@ from ftkit.core.model import (
 from ftkit.dashboard.job import Job, parse
 from ftkit.dashboard.report import Dater, Report, report
 from ftkit.dashboard.text import duration, render, size, table
-from ftkit.etcd.keys import Stats
+from ftkit.etcd.keys import NewestCheckpoint, Stats
 
 
 def member(i: int, incarnation: str = "i") -> Record:
@@ -114,6 +115,27 @@ def test_metrics_that_predate_the_quorum_do_not_lower_the_step() -> None:
     old = {"epoch": 5, "step": 44, "phase": "waiting", "time": 4899.0}
     shown = describe(job([member(0), member(1)], QUORUM, stats={"t0": old})).members[0]
     assert (shown.step, shown.phase) == (50, "")
+
+
+def test_the_step_does_not_fall_when_all_hosts_are_lost() -> None:
+    """The members' metrics expire with their leases, and a lost host leaves no record of its exit."""
+    dater, spent = Dater(), Totals(version=Version(7, 220), time=4940.0)
+    running = job([member(0), member(1)], QUORUM, stats={"t1": {"step": 224, "epoch": 7}}, spent=spent)
+    assert describe(running, dater=dater).step == 224
+    assert describe(job([], QUORUM, spent=spent), dater=dater).step == 224
+    assert describe(job([], QUORUM, spent=spent)).step == 220
+    saved = NewestCheckpoint(step=222, time=4945.0)
+    assert describe(job([], QUORUM, spent=spent, checkpoint=saved)).step == 222
+
+
+def test_the_step_falls_when_the_job_has_gone_back_or_was_deleted() -> None:
+    dater, spent = Dater(), Totals(version=Version(7, 220), time=4940.0)
+    saved = NewestCheckpoint(step=222, time=4945.0)
+    assert describe(job([], QUORUM, spent=spent), dater=dater).step == 220
+    resumed = Quorum(id=9, seats=(seat(0, 7, 100),), time=4990.0)
+    found = job([member(0)], resumed, stats={"t0": {"step": 101, "epoch": 9}}, spent=spent, checkpoint=saved)
+    assert describe(found, dater=dater).step == 101
+    assert describe(job([member(0)], Quorum(id=1, seats=(seat(0, 0, 0),))), dater=dater).step == 0
 
 
 def test_a_joining_replica_does_not_change_the_training_state() -> None:

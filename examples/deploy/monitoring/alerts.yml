@@ -24,6 +24,14 @@ groups:
           summary: "Job {{ $labels.ftkit_job }} trains with only {{ $value }} replicas."
           description: "The dashboard lists the lost replicas. Check why your scheduler has not restarted them."
 
+      - alert: FtkitCheckpointFailing
+        expr: ftkit_checkpoint_failing == 1 and ftkit_etcd_up == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last checkpoint of job {{ $labels.ftkit_job }} has failed."
+          description: "Training continues, but its progress is not saved. `ftkit status` shows the error."
+
       - alert: FtkitCheckpointTooOld
         expr: |
           time() - (ftkit_checkpoint_timestamp_seconds > 0) > 7200

@@ -48,6 +48,19 @@ tests:
               summary: Job short trains with only 3 replicas.
               description: The dashboard lists the lost replicas. Check why your scheduler has not restarted them.
 
+  - name: a failed checkpoint alerts until another one succeeds
+    interval: 1m
+    input_series:
+      - {series: 'ftkit_checkpoint_failing{ftkit_job="full"}', values: "0 1+0x5"}
+      - {series: 'ftkit_checkpoint_failing{ftkit_job="repaired"}', values: "0 1 1 0+0x3"}
+      - {series: 'ftkit_etcd_up{ftkit_job="full"}', values: "1+0x6"}
+      - {series: 'ftkit_etcd_up{ftkit_job="repaired"}', values: "1+0x6"}
+    promql_expr_test:
+      - expr: count by (alertname, ftkit_job) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="FtkitCheckpointFailing", ftkit_job="full"}', value: 1}
+
   - name: an old or missing checkpoint alerts only while the job runs
     interval: 1m
     input_series:
