@@ -110,17 +110,18 @@ class Catalog:
     is needed.
     """
 
-    def __init__(self, storage: Storage) -> None:
+    def __init__(self, storage: Storage, only: str | None = None) -> None:
+        """List the directory of `storage`. With `only`, ignore all checkpoints but the one of that name."""
         self._storage = storage
+        self._only = only
         self._files: dict[str, dict[str, int]] = {}
         self._found: dict[str, Checkpoint | None] = {}
 
     @cached_property
     def folders(self) -> list[str]:
         """Return the names of all checkpoint folders, complete or not, highest step first."""
-        names = [
-            name for name, size in self._storage.list().items() if size is None and FOLDER.fullmatch(name)
-        ]
+        found = self._storage.list() if self._only is None else {self._only: None}
+        names = [name for name, size in found.items() if size is None and FOLDER.fullmatch(name)]
         return sorted(names, key=lambda name: (step_of(name), name), reverse=True)
 
     def files(self, folder: str) -> dict[str, int]:

@@ -95,7 +95,8 @@ def refuse_to_choose(newest: Checkpoint, foreign: list[Checkpoint], url: str) ->
     """Return the error for a job that starts in a directory with the checkpoints of several trainings."""
     return CheckpointDirInUse(
         f"{url} holds the checkpoints of more than one training: {newest.name} does not descend from "
-        f"{_names(foreign)}. Move the checkpoints that the job should not continue to another directory"
+        f"{_names(foreign)}. Pass the folder of the checkpoint that the job should continue from as "
+        "resume_from, together with a new checkpoint_dir"
     )
 
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from ftkit.checkpoint.catalog import Catalog, Checkpoint
 from ftkit.checkpoint.lineage import Lineage
 from ftkit.checkpoint.manifest import step_of
 
+KEEP_EVERY: Final = "keep_every"
+"""The key under which a manifest's `info` holds the setting `checkpoint_keep_every`."""
 
-def expendable(catalog: Catalog, keep: int, lineage: Lineage | None) -> dict[str, list[str]]:
+
+def expendable(catalog: Catalog, keep: int, keep_every: int, lineage: Lineage | None) -> dict[str, list[str]]:
     """Return the files that may be deleted in order to keep only the newest `keep` good checkpoints.
 
     The result maps each folder to a list of file names. With a `lineage`, it names only what that lineage
@@ -23,7 +28,8 @@ def expendable(catalog: Catalog, keep: int, lineage: Lineage | None) -> dict[str
     newest = next((one.step for one in owned if not one.problem), None)
     if newest is None:
         return {}
-    old = [one.name for one in reversed(_surplus(owned, keep) if keep else []) if one.step <= newest]
+    surplus, milestones = _surplus(owned, keep) if keep else [], _milestones(owned, keep_every)
+    old = [one.name for one in reversed(surplus) if one.step <= newest and one.name not in milestones]
     abandoned = [
         name
         for name in catalog.folders
@@ -44,3 +50,18 @@ def _surplus(checkpoints: list[Checkpoint], keep: int) -> list[Checkpoint]:
     end = good[keep - 1] + 1 if keep <= len(good) else len(checkpoints)
     non_finite = [one for one in checkpoints[:end] if one.non_finite]
     return [*non_finite[max(1, keep - len(good)) :], *checkpoints[end:]]
+
+
+def _milestones(checkpoints: list[Checkpoint], keep_every: int) -> set[str]:
+    """Return the name of the first good checkpoint at or after each multiple of `keep_every` steps.
+
+    The value that a checkpoint has recorded applies too, so a restart without the setting deletes no
+    milestone.
+    """
+    names, before = set(), 0
+    for one in sorted((one for one in checkpoints if one.is_good), key=lambda one: one.step):
+        for every in (keep_every, one.info.get(KEEP_EVERY)):
+            if isinstance(every, int) and every > 0 and one.step // every > before // every:
+                names.add(one.name)
+        before = one.step
+    return names

@@ -82,6 +82,8 @@ class Storage:
         self.is_local = issubclass(kind, LocalFileSystem)
         if self.is_local:  # The script may change its working directory later.
             self._url = kind._strip_protocol(self._url)
+        self.location = os.path.realpath(self._url) if self.is_local else self.url.rstrip("/")
+        """The directory's name in a form that is the same for different ways to write it."""
         self.threads = 4 if self.is_local else 12
         """The number of reads that are worth running at the same time."""
 

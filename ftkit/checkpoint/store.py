@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from ftkit.checkpoint.archive import copy_checkpoint
 from ftkit.checkpoint.catalog import Catalog, Checkpoint
 from ftkit.checkpoint.finite import describe, judge
 from ftkit.checkpoint.lineage import LINEAGE, Lineage, refuse_to_save
@@ -24,6 +25,7 @@ from ftkit.checkpoint.manifest import (
     COMMITTED,
     COMMITTING,
     DAMAGED,
+    FOLDER,
     INDEX,
     MANIFEST,
     OWNER,
@@ -97,6 +99,10 @@ class CheckpointStore:
         self._storage = Storage(url)
         self.url = self._storage.url
         """The URL without credentials, for messages."""
+        self.location = self._storage.location
+        """The URL in a form for comparisons."""
+        self._only: str | None = None
+        self._is_read_only = False
         self._receipts: dict[str, Receipt] = {}
         """A cache of the last result of the method `receipts`, keyed by file path.
 
@@ -105,9 +111,27 @@ class CheckpointStore:
         self._owned: tuple[Lineage | None, set[str]] = None, set()
         """The last lineage that was passed to `commit`, and the checkpoints that it is known to own."""
 
+    @staticmethod
+    def for_reading(url: str) -> CheckpointStore:
+        """Return a store in which `resume` changes nothing.
+
+        `url` is a checkpoint directory, or the folder of one checkpoint. In the second case, the store shows
+        only that checkpoint.
+        """
+        parent, slash, name = url.rstrip("/").rpartition("/")
+        is_folder = FOLDER.fullmatch(name) is not None
+        store = CheckpointStore((parent + slash or ".") if is_folder else url)
+        store._only, store._is_read_only = name if is_folder else None, True
+        return store
+
     def checkpoints(self) -> list[Checkpoint]:
         """Return all checkpoints, newest first, including those that are damaged."""
-        return Catalog(self._storage).checkpoints
+        return Catalog(self._storage, self._only).checkpoints
+
+    def has_been_used(self) -> bool:
+        """Return whether the directory has a checkpoint, or a folder that was once a checkpoint."""
+        catalog = Catalog(self._storage, self._only)
+        return any(map(catalog.find, catalog.folders)) or bool(catalog.lost())
 
     # -- writing -----------------------------------------------------------------------------------------
 
@@ -255,7 +279,12 @@ class CheckpointStore:
     # -- deleting ----------------------------------------------------------------------------------------
 
     def prune(
-        self, keep: int, *, lineage: Lineage | None = None, allowed: Callable[[], bool] = lambda: True
+        self,
+        keep: int,
+        *,
+        keep_every: int = 0,
+        lineage: Lineage | None = None,
+        allowed: Callable[[], bool] = lambda: True,
     ) -> None:
         """Delete old checkpoints, and the files of checkpoints that were never completed.
 
@@ -263,9 +292,12 @@ class CheckpointStore:
         checkpoints remain. A file is not deleted while a remaining checkpoint refers to it. Files that ftkit
         did not write are never deleted. With a `lineage`, neither are checkpoints that it does not own.
 
+        Milestones remain too. A milestone is the first good checkpoint at or after a multiple of `keep_every`
+        steps.
+
         `allowed` is called before each deletion. If it returns False, nothing more is deleted.
         """
-        self._delete(expendable(Catalog(self._storage), keep, lineage), allowed)
+        self._delete(expendable(Catalog(self._storage), keep, keep_every, lineage), allowed)
 
     def discard(self, name: str) -> None:
         """Delete the files of an unfinished checkpoint that has been given up. Storage errors are ignored."""
@@ -306,7 +338,11 @@ class CheckpointStore:
         return self.reader(checkpoint).state(into, rank, ranks)
 
     def resume(
-        self, load: Callable[[Checkpoint], _T], *, agree: Callable[[bool], bool] = lambda failed: failed
+        self,
+        load: Callable[[Checkpoint], _T],
+        *,
+        agree: Callable[[bool], bool] = lambda failed: failed,
+        until: float = math.inf,
     ) -> tuple[Checkpoint, _T] | None:
         """Load the newest usable checkpoint by calling `load` with it.
 
@@ -316,18 +352,21 @@ class CheckpointStore:
         `agree` makes all ranks choose the same checkpoint. It is called after each try, with True if the try
         failed on this rank. It must return True if the try failed on any rank.
 
+        Checkpoints that were completed after the time `until` are ignored.
+
         Raises:
             NoUsableCheckpoint: there are checkpoints, but all are damaged or have lost their manifest.
             CheckpointMismatch: `load` raised `StateMismatch`.
             CheckpointTooNew: a later release of ftkit has written to the directory.
         """
-        catalog = Catalog(self._storage)
+        catalog = Catalog(self._storage, self._only)
         catalog.refuse_newer_format()
         problems = []
         for name in catalog.lost():
             problems.append(f"{name}: {MANIFEST} is missing")
             logger.warning("the checkpoint %s in %s is damaged: %s is missing", name, self.url, MANIFEST)
-        candidates = sorted(catalog.checkpoints, key=lambda one: bool(one.non_finite))
+        complete = [one for one in catalog.checkpoints if one.time <= until]
+        candidates = sorted(complete, key=lambda one: bool(one.non_finite))
         for checkpoint in candidates:
             problem = ""
             try:
@@ -341,13 +380,14 @@ class CheckpointStore:
                     f"{error}. Use another checkpoint_dir for a new training"
                 ) from error
             failed = agree(bool(problem))
-            with suppress(StorageError):
-                if problem and checkpoint.error is None:
-                    self._mark_damaged(checkpoint, problem)
-                elif not failed and checkpoint.was_damaged:  # The checkpoint has been repaired.
-                    self._storage.delete(f"{checkpoint.name}/{DAMAGED}")
+            if not self._is_read_only:
+                with suppress(StorageError):
+                    if problem and checkpoint.error is None:
+                        self._mark_damaged(checkpoint, problem)
+                    elif not failed and checkpoint.was_damaged:  # The checkpoint has been repaired.
+                        self._storage.delete(f"{checkpoint.name}/{DAMAGED}")
             if not failed:
-                self._warn_if_non_finite(checkpoint, catalog.checkpoints[0])
+                self._warn_if_non_finite(checkpoint, complete[0])
                 return checkpoint, result
             problem = problem or "another rank of this replica group could not read its part"
             problems.append(f"{checkpoint.name}: {problem}")
@@ -379,6 +419,21 @@ class CheckpointStore:
         elif newest.non_finite:
             text = "the checkpoint %s in %s has %s, so training goes back to the finite checkpoint of step %d"
             logger.warning(text, newest.name, self.url, describe(newest.non_finite), loaded.step)
+
+    def copy(self, checkpoint: Checkpoint, target: CheckpointStore) -> None:
+        """Copy a checkpoint into another directory, together with the shards that it shares with others.
+
+        Raises:
+            CheckpointError: the checkpoint is damaged, or `target` already has its files.
+        """
+        manifest, catalog = self.reader(checkpoint).manifest, Catalog(target._storage)
+        if catalog.find(checkpoint.name) or any(
+            path.startswith(f"{checkpoint.name}/")
+            for one in catalog.checkpoints
+            for path in (one.manifest.shards if one.manifest else ())
+        ):
+            raise CheckpointError(f"{target.url} already contains {checkpoint.name}")
+        copy_checkpoint(self._storage, checkpoint.name, manifest, target._storage)
 
     # -- the job that uses the directory -----------------------------------------------------------------
 

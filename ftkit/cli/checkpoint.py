@@ -1,4 +1,4 @@
-"""List, verify or export the checkpoints in a directory.
+"""List, verify, export or copy the checkpoints in a directory.
 
 These commands only read the directory, so they are safe while a job is writing to it. They need no etcd.
 """
@@ -25,8 +25,9 @@ examples:
   ftkit checkpoint verify s3://bucket/run-7                     read them and compare all checksums
   ftkit checkpoint export s3://bucket/run-7 model.safetensors   write the newest model as one file
   ftkit checkpoint export run-7 ema.safetensors --model ema --step 500
+  ftkit checkpoint copy run-7 s3://archive/run-7 --step 500     copy one step with all that it needs
 
-exit code: 0 on success, 1 if the store is unreachable, or if `verify` or `export` finds damage or no
+exit code: 0 on success, 1 if the store is unreachable, or if any action but `list` finds damage or no
 checkpoint. `verify` also exits with 1 if a checkpoint is not finite.
 """
 
@@ -37,11 +38,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     actions.add_parser("list", help="show the checkpoints, newest first")
     actions.add_parser("verify", help="read the checkpoints and compare all checksums")
     export = actions.add_parser("export", help="write the model as one ordinary safetensors file")
+    copy = actions.add_parser("copy", help="copy one checkpoint, with the files that it shares with others")
     for action in actions.choices.values():
         text = "the job's checkpoint_dir, or the folder of one checkpoint in it"
         action.add_argument("directory", metavar="DIR", help=text)
         action.add_argument("--step", type=int, metavar="N", help="use only the checkpoint of this step")
         action.add_argument("--json", action="store_true", help="print JSON, for programs")
+    copy.add_argument("target", metavar="TARGET", help="the directory or URL that receives the folder")
     export.add_argument("output", metavar="FILE", help="the local file to write, such as model.safetensors")
     export.add_argument("--model", metavar="NAME", help="the model to export, if the state has several")
     text = "keep `module.` and `_orig_mod.`, which DDP and torch.compile add to the keys"
@@ -50,21 +53,29 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Run the chosen action."""
-    from ftkit.checkpoint.manifest import FOLDER
     from ftkit.checkpoint.store import CheckpointStore
 
     store = CheckpointStore(args.directory)
-    found = store.checkpoints()
-    parent, slash, name = args.directory.rstrip("/").rpartition("/")
-    if not found and FOLDER.fullmatch(name):
-        store = CheckpointStore(parent + slash or ".")
-        found = [one for one in store.checkpoints() if one.name == name]
+    if not (found := store.checkpoints()):
+        store = CheckpointStore.for_reading(args.directory)
+        found = store.checkpoints()
     found = [one for one in found if args.step in (None, one.step)]
     nothing = f"{store.url} contains no checkpoint" + ("" if args.step is None else f" of step {args.step}")
     if not found and args.action != "list":
         raise CheckpointError(nothing)
     if args.action == "export":
         return _export(store, found, args)
+    if args.action == "copy":
+        checkpoint, target = min(found, key=lambda one: not one.is_good), CheckpointStore(args.target)
+        store.copy(checkpoint, target)
+        folder = f"{target.url.rstrip('/')}/{checkpoint.name}"
+        result = {"folder": folder, "step": checkpoint.step}
+        print(
+            json.dumps(result)
+            if args.json
+            else f"copied the checkpoint of step {checkpoint.step} to {folder}"
+        )
+        return 0
     is_verify = args.action == "verify"
     rows = [_row(one, _verify(store, one) if is_verify else one.problem) for one in found]
     if args.json:

@@ -58,6 +58,8 @@ class SettingArguments(TypedDict, total=False):
     checkpoint_interval: float | str | None
     """A number of seconds, or a duration such as "10m"."""
     checkpoint_keep: int | None
+    checkpoint_keep_every: int | None
+    resume_from: str | PathLike[str] | None
     drain_stragglers: bool | None
     log_format: str | None
     otel: bool | None

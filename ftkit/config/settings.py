@@ -261,6 +261,16 @@ class Settings(DeprecatedSettingsNames):
         "write a checkpoint when the last one is this old; 0: never", values.seconds(), 600.0
     )
     checkpoint_keep: int = _setting("number of checkpoints to keep; 0: all", values.whole(0), 3)
+    checkpoint_keep_every: int = _setting(
+        "also keep the first checkpoint at or after each multiple of this many steps; 0: none",
+        values.whole(0),
+        0,
+    )
+    resume_from: str | None = _setting(
+        "folder of a checkpoint, or another job's `checkpoint_dir`, to start from while `checkpoint_dir` has "
+        "no checkpoint; it is only read",
+        values.read_location,
+    )
     drain_stragglers: bool = _setting(
         "drain a consistently slow replica if the job is faster without it, never below `min_replicas`",
         values.read_bool,

@@ -107,6 +107,13 @@ def read_file(raw: object) -> str:
 def read_location(raw: object) -> str:
     """Parse a URL or a directory path. A path is made absolute, and the directory need not exist."""
     text = read_text(os.fspath(raw) if isinstance(raw, os.PathLike) else raw)
+    if not os.path.isdir(text):  # An existing directory may have any name.
+        if variable := re.search(r"\$[{(]?[A-Za-z_]\w*[})]?", text.rpartition("@")[2]):
+            raise ValueError(f"contains the variable {variable[0]}, which nothing has expanded")
+        if "://" not in text and re.search(r"(^|/)[a-z][a-z0-9]+:/", text):
+            raise ValueError(
+                "looks like a URL that has lost a slash in pathlib.Path; pass the URL as a string"
+            )
     return text if "://" in text else os.path.abspath(os.path.expanduser(text))
 
 

@@ -17,10 +17,13 @@ def settings_of_training(settings: Mapping[str, Any], number: int) -> dict[str, 
 
     `number` counts the calls, starting at 1. The first call uses `checkpoint_dir` itself. Later calls use its
     subdirectory `training-<number>`, so that they do not load the checkpoint of an earlier call.
+    `resume_from` applies only to the first call.
 
     If `checkpoint_dir` is set by an environment variable, the arguments are returned unchanged. In that case
     the `Manager` chooses the same subdirectory by itself.
     """
+    if number > 1:
+        settings = {name: value for name, value in settings.items() if name != "resume_from"}
     directory = settings.get("checkpoint_dir")
     if number == 1 or not directory or is_set("checkpoint_dir"):
         return dict(settings)

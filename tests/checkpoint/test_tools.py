@@ -1,6 +1,7 @@
 """`ftkit checkpoint` lists, verifies and exports checkpoints without changing them."""
 
 import json
+import os
 from collections import OrderedDict
 
 import pytest
@@ -8,8 +9,10 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
+from ftkit.checkpoint.store import CheckpointStore
 from ftkit.cli.main import main
-from tests.checkpoint.helpers import flip, save, shards, weights
+from tests.checkpoint.helpers import flip, resume, save, shards, weights
+from tests.transport.conftest import same
 
 
 @pytest.fixture
@@ -102,3 +105,14 @@ def test_an_export_names_the_values_that_are_not_tensors(store, run):
     save(store, {"model": state}, 1)
     assert "left out _extra_state" in run("export", ".", "out")[1]
     assert_loads("out", tied_model(1))
+
+
+def test_a_copy_of_one_step_needs_no_other_folder_and_a_damaged_one_is_not_copied(store, tmp_path, run):
+    first, second, _ = (save(store, {"base": weights(0), "top": weights(n)}, n, writers=2) for n in (1, 2, 3))
+    assert any(path.startswith(first.name) for path in second.manifest.shards)
+    assert run("copy", ".", "archive", "--step", "2")[0] == 0
+    assert "already contains" in run("copy", second.name, "archive")[1]
+    flip(shards(tmp_path / first.name)[0], -1)
+    assert run("copy", ".", "archive")[0] == 1
+    assert os.listdir("archive") == [second.name]
+    same(resume(CheckpointStore("archive")), (2, {"base": weights(0), "top": weights(2)}))

@@ -16,6 +16,7 @@ from ftkit.checkpoint.manifest import dump
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch, ConfigError, NoUsableCheckpoint, StorageError
 from ftkit.runtime.checkpoints.staging import Staging
+from tests.checkpoint.helpers import flip
 
 Hook = Callable[[ftkit.Manager, torch.nn.Module], object]
 
@@ -339,7 +340,7 @@ def test_a_job_that_found_nothing_keeps_the_first_files_of_a_copy(tmp_path: Path
 
 def test_checkpoints_without_a_lineage_are_resumed_and_deleted_in_turn(tmp_path: Path) -> None:
     """Earlier releases recorded no lineage."""
-    train(tmp_path, 3, after=lambda manager, _: manager.save_checkpoint(), checkpoint_keep=0)
+    train(tmp_path, 3, after=save_each_step, checkpoint_keep=0)
     for one in CheckpointStore(tmp_path).checkpoints():
         del one.info["lineage"]
         (tmp_path / one.name / "manifest.json").write_bytes(dump(one.manifest))
@@ -365,3 +366,76 @@ def test_a_job_that_has_reached_nan_keeps_its_finite_checkpoints_and_resumes_fro
         )
         assert stored(tmp_path) == kept
     assert "goes back to the finite checkpoint of step 3" in caplog.text
+
+
+def save_each_step(manager: ftkit.Manager, _: object) -> None:
+    manager.save_checkpoint()
+
+
+def files(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize(("pattern", "start"), [("old/step-000000002-*", 2), ("old", 3)])
+def test_resume_from_is_only_read_and_applies_until_the_job_has_a_checkpoint(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, pattern: str, start: int
+) -> None:
+    """The newest checkpoint of the source is damaged, which a job would mark in its own directory."""
+    train(tmp_path / "old", 4, after=save_each_step, checkpoint_keep=0)
+    for shard in tmp_path.glob("old/step-000000004-*/*.safetensors"):
+        flip(shard, -1)
+    before, source = files(tmp_path / "old"), next(tmp_path.glob(pattern))
+    for steps, resumed in ((5, start), (6, 5)):
+        caplog.clear()
+        found = train(tmp_path / "new", steps, resume_from=source, job="branch")
+        torch.testing.assert_close(found, plain_torch(steps), rtol=0, atol=0)
+        assert f"resumed at step {resumed} " in caplog.text
+    assert (stored(tmp_path / "new"), files(tmp_path / "old")) == ([6, 5], before)
+
+
+def test_a_resume_from_that_cannot_apply_is_refused(tmp_path: Path) -> None:
+    train(tmp_path / "old", 1)
+    (folder,) = tmp_path.glob("old/step-*")
+    with pytest.raises(NoUsableCheckpoint, match=r"resume_from=.*typo has no checkpoint"):
+        train(tmp_path / "new", 2, resume_from=tmp_path / "typo")
+    with pytest.raises(ConfigError, match="also set a new checkpoint_dir"):
+        train(tmp_path / "old", 2, resume_from=folder)
+    with pytest.raises(ConfigError, match="resume_from is set, but checkpoint_dir is not"):
+        train(None, 2, resume_from=folder)
+    with pytest.raises(ConfigError, match="is the folder of a single checkpoint"):
+        train(folder, 2)
+
+
+def test_a_copied_directory_resumes_under_another_job_name(tmp_path: Path) -> None:
+    train(tmp_path / "old", 2)
+    shutil.copytree(tmp_path / "old", tmp_path / "copy")
+    train(tmp_path / "copy", 3, job="branch")
+    assert stored(tmp_path / "copy") == [3, 2]
+
+
+def test_milestones_are_kept_even_after_a_restart_without_the_setting(tmp_path: Path) -> None:
+    def save(manager: ftkit.Manager, _: object) -> None:
+        if manager.current_step() != 6:
+            manager.save_checkpoint()
+
+    train(tmp_path, 8, after=save, checkpoint_keep=1, checkpoint_keep_every=3)
+    assert stored(tmp_path) == [8, 7, 3]
+    train(tmp_path, 10, after=save, checkpoint_keep=1)
+    assert stored(tmp_path) == [10, 7, 3]
+
+
+@pytest.mark.parametrize(
+    ("path", "problem"),
+    [
+        (Path("s3://bucket/run"), "lost a slash"),
+        (Path("gs://bucket/run").absolute(), "lost a slash"),
+        ("$SCRATCH/run", r"variable \$SCRATCH"),
+        ("memory://runs/$(JOB_NAME)", r"variable \$\(JOB_NAME\)"),
+    ],
+)
+def test_a_mangled_directory_is_refused_instead_of_being_created(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: Path | str, problem: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ConfigError, match=problem):
+        train(path, 1)

@@ -66,6 +66,8 @@ class Directory:
     store: CheckpointStore
     claim: Claim
     membership: Membership
+    resume_from: str | None = None
+    """The setting `resume_from`, if it applies to this training."""
     origin: Origin = field(default_factory=Origin)
 
     def lineage(self) -> Lineage:
@@ -182,7 +184,12 @@ class Attempt:
         if self.committed is None:
             return False
         try:
-            self._store.prune(settings.checkpoint_keep, lineage=lineage, allowed=self._is_allowed)
+            self._store.prune(
+                settings.checkpoint_keep,
+                keep_every=settings.checkpoint_keep_every,
+                lineage=lineage,
+                allowed=self._is_allowed,
+            )
         except CheckpointError as error:
             logger.warning("could not delete old checkpoints: %s", error)
         return True

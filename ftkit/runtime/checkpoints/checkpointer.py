@@ -49,26 +49,31 @@ def create_checkpointer(quorums: Quorums, registry: StateRegistry, training: int
     settings = quorums.settings
     url = settings.checkpoint_dir
     if url is None:
-        defaults = {field.name: field.default for field in FIELDS if field.name.startswith("checkpoint_")}
+        defaults = {
+            one.name: one.default for one in FIELDS if one.name.startswith(("checkpoint_", "resume_"))
+        }
         for name in (name for name, default in defaults.items() if getattr(settings, name) != default):
             raise ConfigError(f"{name} is set, but checkpoint_dir is not, so no checkpoint would be written")
         return None
     if training and is_set("checkpoint_dir"):
         url = f"{url.rstrip('/')}/training-{training + 1}"
-    return Checkpointer(CheckpointStore(url), quorums, registry)
+    resume_from = None if training and is_set("resume_from") else settings.resume_from
+    return Checkpointer(CheckpointStore(url), quorums, registry, resume_from)
 
 
 class Checkpointer(Feature):
     """The object that decides when one rank saves a checkpoint, and when it resumes from one."""
 
-    def __init__(self, store: CheckpointStore, quorums: Quorums, registry: StateRegistry) -> None:
+    def __init__(
+        self, store: CheckpointStore, quorums: Quorums, registry: StateRegistry, resume_from: str | None
+    ) -> None:
         settings = self._settings = quorums.settings
         self._quorums = quorums
         self._rank = quorums.rank
         self._registry = registry
         self._claim = Claim(store, settings.job)
         self._membership = Membership(quorums)
-        directory = Directory(settings, store, self._claim, self._membership)
+        directory = Directory(settings, store, self._claim, self._membership, resume_from)
         self._origin = directory.origin
         self.schedule = Schedule(settings.checkpoint_every, settings.checkpoint_interval, time.monotonic())
         self.contents = Contents(registry, settings.job)

@@ -14,13 +14,15 @@ from typing import Protocol
 
 import torch
 
-from ftkit.checkpoint.store import Checkpoint
+from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.core.model import BROKEN, Version
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch
 from ftkit.keeper.admission import first_difference
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.state.registry import StateRegistry
 
+DIRECTORY = "directory"
+"""The key under which a manifest's `info` names the directory that the checkpoint was written to."""
 INNER = "ftkit inner state"
 """The key under which a checkpoint of LocalSGD or DiLoCo stores the script's own state.
 
@@ -136,14 +138,22 @@ class Contents:
         is_final = checkpoint.info.get("reason") == Reason.FINAL.value
         return is_final or (self.loop.relies_on_old_step and not checkpoint.info.get("continues"))
 
-    def check(self, checkpoint: Checkpoint, url: str) -> None:
-        """Raise an error if a checkpoint belongs to another job or model."""
-        job, layout = checkpoint.info.get("job", self._job), tuple(checkpoint.info.get("layout", ()))
-        if job != self._job:
+    def check_job(self, checkpoint: Checkpoint, store: CheckpointStore) -> None:
+        """Raise an error if a job with another name has written a checkpoint into this very directory.
+
+        Two jobs have then probably been given the same directory by mistake. A copy may have any name.
+        """
+        job = checkpoint.info.get("job", self._job)
+        if job != self._job and checkpoint.info.get(DIRECTORY, store.location) == store.location:
             raise CheckpointDirInUse(
-                f"{url} holds the checkpoints of the job {job!r}, but this job is {self._job!r}. To resume "
-                f"that job, set the job name to {job!r}. Otherwise use another checkpoint_dir"
+                f"{store.url} holds the checkpoints of the job {job!r}, but this job is {self._job!r}. To "
+                f"resume that job, set the job name to {job!r}. Otherwise use another checkpoint_dir, and "
+                "pass this one as resume_from if the new job should start from it"
             )
+
+    def check(self, checkpoint: Checkpoint, url: str) -> None:
+        """Raise an error if a checkpoint belongs to another model."""
+        layout = tuple(checkpoint.info.get("layout", ()))
         if layout and self.layout and layout != self.layout:
             difference = first_difference(self.layout, layout, where="the checkpoint")
             if difference is not None:

@@ -10,17 +10,19 @@ quorum ids from before the checkpoint (invariant I9).
 from __future__ import annotations
 
 import logging
+import math
 import time
 from contextlib import suppress
 
-from ftkit.checkpoint.lineage import Lineage, refuse_to_choose
-from ftkit.checkpoint.store import Checkpoint
+from ftkit.checkpoint.storage import redact
+from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.core.checkpoints import is_newer
 from ftkit.core.model import BROKEN, Version
-from ftkit.errors import Aborted, ConfigError, FtkitError, GroupError, StorageError
+from ftkit.errors import Aborted, ConfigError, FtkitError, GroupError, NoUsableCheckpoint, StorageError
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.contents import Contents, mismatch, version_of
 from ftkit.runtime.checkpoints.saver import Saver
+from ftkit.runtime.checkpoints.source import choose, open_source
 from ftkit.runtime.quorum.quorums import Quorums
 from transport import StateMismatch, UnsupportedState
 from transport.state.tree import flatten
@@ -47,6 +49,7 @@ class Resumer:
         self._directory = directory
         self._store = directory.store
         self._settings = directory.settings
+        self._source = open_source(directory.store, directory.resume_from)
         self._quorums = quorums
         self._contents = contents
         self._saver = saver
@@ -58,7 +61,7 @@ class Resumer:
         The reason is that the checkpoint may already hold the script's last step. The value is the same on
         all ranks of the replica group.
         """
-        quorums.copy_ahead.has_checkpoint = lambda: self._newest() > BROKEN
+        quorums.copy_ahead.has_checkpoint = lambda: self._source is not None or self._newest() > BROKEN
         self._compared = BROKEN
         """The version that the in-memory state had when this rank last checked for a newer checkpoint.
 
@@ -83,24 +86,12 @@ class Resumer:
 
         def look() -> None:
             with suppress(FtkitError):  # A storage failure must not stop a running job.
-                newest = self._choose(self._store.checkpoints())
+                newest = choose(self._store)
                 if newest is not None and not newest.problem:
                     found.append(version_of(newest))
 
         self._quorums.connections.pool.start(look, "ftkit-checkpoint-look").wait(LOOK_S)
         return max(found)
-
-    def _choose(self, checkpoints: list[Checkpoint]) -> Checkpoint | None:
-        """Return the checkpoint that the job would continue from. It is damaged only if all of them are.
-
-        Raises:
-            CheckpointDirInUse: the checkpoints belong to several trainings.
-        """
-        readable = [one for one in checkpoints if one.manifest is not None]
-        newest = min(readable, key=lambda one: (bool(one.problem), bool(one.non_finite)), default=None)
-        if newest is not None and (foreign := Lineage.after(newest, run=-1).foreign(readable)):
-            raise refuse_to_choose(newest, foreign, self._store.url)
-        return newest
 
     def resume(self, version: Version, *, leads: bool) -> None:
         """Lock the checkpoint directory for this job, and load the newest checkpoint.
@@ -115,9 +106,12 @@ class Resumer:
         claim, rank, limit_s = self._directory.claim, self._quorums.rank, self._settings.heal_timeout
         claim.token = self._everyone(claim.propose(), limit_s)
         claim.wait_until_free()
-        chosen = self._choose(self._store.checkpoints())
+        own = choose(self._store)
+        if own is not None:
+            self._contents.check_job(own, self._store)
+        store, chosen = self._pick(own)
         if chosen is not None:
-            self._contents.check(chosen, self._store.url)
+            self._contents.check(chosen, store.url)
         if leads:
             try:
                 claim.renew()
@@ -126,10 +120,11 @@ class Resumer:
                 logger.error("could not write to the checkpoint_dir: %s", error)
         good = None if chosen is None or chosen.problem else chosen
         is_ahead = version.step > (0 if good is None else good.step)
-        checkpoint = None if self._agree(is_ahead) else self._load_newest()
+        checkpoint = None if self._agree(is_ahead) else self._load_newest(store)
+        is_own = store is self._store
         # A script that has loaded a later state by itself is taken to continue the directory's training.
-        self._directory.origin.set(checkpoint or chosen, claim.token)
-        self._saver.report(checkpoint or good, publishes=leads)
+        self._directory.origin.set((checkpoint or chosen) if is_own else None, claim.token)
+        self._saver.report((checkpoint or good) if is_own else None, publishes=leads)
         is_used = chosen is not None or checkpoint is not None
         if is_used:
             rank.resume(rank.version)
@@ -139,14 +134,27 @@ class Resumer:
         if self._everyone(is_used, limit_s):
             raise Aborted("the replicas have resumed from a checkpoint")
 
-    def _load_newest(self) -> Checkpoint | None:
-        began, rank = time.monotonic(), self._quorums.rank
+    def _pick(self, own: Checkpoint | None) -> tuple[CheckpointStore, Checkpoint | None]:
+        """Return the store to load from and its best checkpoint. `own` is the best in `checkpoint_dir`."""
+        if self._source is None or self._store.has_been_used():
+            return self._store, own
+        if not self._source.has_been_used():
+            raise NoUsableCheckpoint(
+                f"resume_from={redact(self._settings.resume_from or '')} has no checkpoint"
+            )
+        return self._source, choose(self._source)
+
+    def _load_newest(self, store: CheckpointStore) -> Checkpoint | None:
+        began, rank, until = time.monotonic(), self._quorums.rank, math.inf
+        if store is self._source:  # Another job may be writing there, and all ranks must read the same step.
+            newest_us = max((math.ceil(one.time * 1e6) for one in store.checkpoints()), default=0)
+            until = (1 - self._quorums.connections.agree([-newest_us])[0]) / 1e6
         with self._contents.collect() as live:
             try:
                 flatten(live)
             except UnsupportedState as error:
                 raise ConfigError(f"the training state cannot be written to a checkpoint: {error}") from None
-            found = self._store.resume(lambda checkpoint: self._read(checkpoint, live), agree=self._agree)
+            found = store.resume(lambda one: self._read(store, one, live), agree=self._agree, until=until)
             if found is None and self._agree(self._quorums.copy_ahead.needs_checkpoint):
                 rank.begin_heal()  # I5
                 raise Aborted("the checkpoint that had to replace this spare's partial copy has disappeared")
@@ -159,30 +167,29 @@ class Resumer:
             try:
                 self._contents.load(state, is_rebuild=is_rebuild)
             except FtkitError as error:
-                raise mismatch(checkpoint, self._store.url, error.__cause__ or error) from error
+                raise mismatch(checkpoint, store.url, error.__cause__ or error) from error
         self.loaded, self._saver.saved = checkpoint, version_of(checkpoint)
         rank.resume(version_of(checkpoint))
         seconds = time.monotonic() - began
         self._quorums.progress.healed(0, rank.version)
         self._quorums.record("resumed", bytes=checkpoint.nbytes, seconds=seconds)
         text = "resumed at step %d from the checkpoint %s in %s (%.1f MB in %.2f s)"
+        text += ", not from resume_from" if self._source not in (None, store) else ""
         text += _ADVICE if self._contents.local is None else ""
-        logger.warning(
-            text, checkpoint.step, checkpoint.name, self._store.url, checkpoint.nbytes / 1e6, seconds
-        )
+        logger.warning(text, checkpoint.step, checkpoint.name, store.url, checkpoint.nbytes / 1e6, seconds)
         return checkpoint
 
-    def _read(self, checkpoint: Checkpoint, live: object) -> object:
+    def _read(self, store: CheckpointStore, checkpoint: Checkpoint, live: object) -> object:
         """Read a checkpoint and return its state.
 
         `live` is the script's current state. If the checkpoint has the same structure, the data is read
         directly into the tensors of `live`. Otherwise new tensors are allocated.
         """
-        self._contents.check(checkpoint, self._store.url)
+        self._contents.check(checkpoint, store.url)
         rank, ranks = self._settings.group_rank, self._settings.group_world_size
         self._quorums.rank.begin_heal()
         try:
-            return self._store.read(checkpoint, live, rank=rank, ranks=ranks)
+            return store.read(checkpoint, live, rank=rank, ranks=ranks)
         except StateMismatch as error:
             if checkpoint.ranks != ranks:  # Only live tensors tell which slices this rank needs.
                 raise
@@ -191,7 +198,7 @@ class Resumer:
                 "and passed to `load_state_dict`: %s",
                 error,
             )
-            return self._store.read(checkpoint, None, rank=rank, ranks=ranks)
+            return store.read(checkpoint, None, rank=rank, ranks=ranks)
 
     def _agree(self, flag: bool) -> bool:
         """Return whether `flag` is true on any rank of this group."""

@@ -15,6 +15,7 @@ from contextlib import suppress
 
 from ftkit.checkpoint.finite import describe
 from ftkit.checkpoint.lineage import Lineage
+from ftkit.checkpoint.retention import KEEP_EVERY
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import Checkpoint, checkpoint_name
 from ftkit.core.checkpoints import Schedule
@@ -22,7 +23,7 @@ from ftkit.core.model import BROKEN, Quorum, Seat, Version
 from ftkit.errors import CheckpointError, GroupError, StorageError
 from ftkit.keeper.messages import CheckpointReport
 from ftkit.runtime.checkpoints.attempt import Assignment, Attempt, Directory, Outcome
-from ftkit.runtime.checkpoints.contents import INNER, Contents, Reason
+from ftkit.runtime.checkpoints.contents import DIRECTORY, INNER, Contents, Reason
 from ftkit.runtime.checkpoints.staging import Staging
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
@@ -108,7 +109,11 @@ class Saver:
             version=version,
             quorum=quorum,
             writers=tuple(writers),
-            info=self._contents.describe(reason),
+            info={
+                **self._contents.describe(reason),
+                DIRECTORY: self._directory.store.location,
+                KEEP_EVERY: settings.checkpoint_keep_every,
+            },
             is_last=reason in (Reason.FINAL, Reason.EXIT) and len(writers) == len(quorum.seats),
             is_urgent=reason is Reason.EXIT,
         )
