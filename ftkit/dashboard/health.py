@@ -24,7 +24,7 @@ IDLE_S, IDLE_STEPS = 5.0, 5
 The pause must last at least `IDLE_S` seconds. It must also last as long as `IDLE_STEPS` normal steps.
 """
 
-HEALTHS = ("healthy", "degraded", "stalled", "waiting", "finished", "stopped")
+HEALTHS = ("healthy", "degraded", "non-finite", "stalled", "waiting", "finished", "stopped")
 """The possible values of a job's health. `degraded` means training with fewer replicas than expected."""
 TRAINING = ("in epoch", "leaving")
 """The values of `Member.state` in which a replica takes part in training steps."""
@@ -133,6 +133,8 @@ def judge(
         return "stalled" if status.state == "stalled" else "waiting", status.reason
     if idle_s:
         return "stalled", f"no step has been committed for at least {duration(idle_s)}"
+    if status.checkpoint is not None and status.checkpoint.non_finite:
+        return "non-finite", "the newest checkpoint has NaN or infinite values; restart the job to go back"
     if num_training < expected:
         return "degraded", f"only {num_training} of {expected} expected replica groups are training"
     return "healthy", ""

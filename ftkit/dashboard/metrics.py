@@ -110,6 +110,7 @@ class _Collector:
             yield self._one("checkpoint_timestamp_seconds", about, newest.time or 0.0)
             yield self._one("checkpoint_step", "The step of the newest checkpoint.", newest.step)
             yield self._one("checkpoint_failing", "1 if the last checkpoint has failed.", bool(newest.error))
+            yield self._one("checkpoint_non_finite", "1 if the saved state is not finite.", newest.non_finite)
 
     def _replicas(self) -> Iterator[Metric]:
         # A restarted replica has two rows until it has replaced itself in the quorum. The live row is later.

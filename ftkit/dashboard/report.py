@@ -106,6 +106,8 @@ class CheckpointSummary(msgspec.Struct, frozen=True, kw_only=True):
     age_s: float | None = None
     error: str = ""
     """Why the last attempt to write a checkpoint has failed, or an empty string."""
+    non_finite: bool = False
+    """Whether the checkpoint has NaN or infinite values which show that training has failed."""
 
 
 class Summary(msgspec.Struct, frozen=True, kw_only=True):
@@ -253,8 +255,9 @@ def _checkpoint(job: Job, members: tuple[Member, ...], wall: float) -> Checkpoin
     error = next((f"{m.replica_id}: {m.checkpoint_error}" for m in members if m.checkpoint_error), "")
     if newest is None or newest.step is None:
         return CheckpointSummary(error=error)
+    age_s = max(0.0, wall - newest.time)
     return CheckpointSummary(
-        step=newest.step, time=newest.time, age_s=max(0.0, wall - newest.time), error=error
+        step=newest.step, time=newest.time, age_s=age_s, error=error, non_finite=newest.non_finite
     )
 
 

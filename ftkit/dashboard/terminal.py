@@ -20,6 +20,7 @@ _STATES = {
     "healthy": "bold green",
     "finished": "bold blue",
     "degraded": "bold yellow",
+    "non-finite": "bold red",
     "stalled": "bold red",
     "stopped": "bold red",
     "waiting": "bold yellow",

@@ -112,6 +112,7 @@ def render(report: Report) -> str:
 def newest_checkpoint(checkpoint: CheckpointSummary, now: float, *, local: bool) -> str:
     """Describe the newest checkpoint, and the error if the last attempt to write one has failed."""
     found = f"{'round' if local else 'step'} {checkpoint.step}, {ago(now, checkpoint.time)}"
+    found += "; its state is not finite (NaN or infinity)" if checkpoint.non_finite else ""
     failure = checkpoint.error and f"; the last attempt has failed on {clip(checkpoint.error)}"
     return f"newest checkpoint: {'none yet' if checkpoint.step is None else found}{failure}"
 

@@ -15,6 +15,7 @@ from ftkit.core.stragglers import Straggler
 from ftkit.dashboard.feed import Feed
 from ftkit.dashboard.metrics import NUM_REPLICAS, exposition
 from ftkit.dashboard.server import Server
+from ftkit.dashboard.text import newest_checkpoint
 from ftkit.etcd.client import Etcd, EtcdSettings, Put
 from ftkit.etcd.keys import NewestCheckpoint, Stats, encode
 from ftkit.etcd.space import Space
@@ -74,6 +75,15 @@ def test_the_metrics_have_the_jobs_values_and_keep_names_as_they_are():
         (("ftkit_replica_step_duration_seconds", "wait", "t0"), 0.15),
         (("ftkit_replica_straggler_cost_ratio", NASTY), 0.2),
     }
+
+
+def test_a_job_whose_newest_checkpoint_is_not_finite_is_not_healthy():
+    scene = Scene()
+    scene.list(busy_job("t0", "t1") | {"checkpoint": NewestCheckpoint(step=50, time=4990.0, non_finite=True)})
+    snapshot = scene.board.snapshot(1000.0, 5000.0)
+    found = series(exposition(snapshot, "")[0])
+    assert found[("ftkit_checkpoint_non_finite",)] == found[("ftkit_job_health", "non-finite")] == 1
+    assert "not finite" in newest_checkpoint(snapshot.checkpoint, 5000.0, local=False)
 
 
 def test_the_documentation_lists_exactly_the_metrics_and_the_examples_use_only_those():

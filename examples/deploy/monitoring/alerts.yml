@@ -53,6 +53,13 @@ groups:
           summary: "Job {{ $labels.ftkit_job }} has not written its first checkpoint within 2 hours."
           description: "If all replicas fail, all work is lost. `ftkit status` shows whether a checkpoint has failed."
 
+      - alert: FtkitStateNotFinite
+        expr: ftkit_checkpoint_non_finite == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The newest checkpoint of job {{ $labels.ftkit_job }} has NaN or infinite values."
+          description: "Remove the cause and restart the job. It resumes from the newest finite checkpoint."
+
       - alert: FtkitEtcdFillingUp
         expr: ftkit_etcd_database_size_bytes / ftkit_etcd_database_quota_bytes >= 0.5
         for: 5m

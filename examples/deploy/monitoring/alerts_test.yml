@@ -82,6 +82,20 @@ tests:
           - {labels: '{alertname="FtkitCheckpointTooOld", ftkit_job="old"}', value: 1}
           - {labels: '{alertname="FtkitNoCheckpoint", ftkit_job="none"}', value: 1}
 
+  - name: a non-finite state alerts at once
+    interval: 1m
+    input_series:
+      - {series: 'ftkit_checkpoint_non_finite{ftkit_job="fine"}', values: "0+0x10"}
+      - {series: 'ftkit_checkpoint_non_finite{ftkit_job="nan"}', values: "0+0x5 1+0x5"}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 1m
+        exp_samples: []
+      - expr: count by (alertname, ftkit_job) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="FtkitStateNotFinite", ftkit_job="nan"}', value: 1}
+
   - name: etcd alerts at half of its quota, and a dashboard alerts when it is down
     interval: 1m
     input_series:
