@@ -293,6 +293,12 @@ def test_only_the_benchmarks_of_other_methods_call_torchs_pickling_functions():
     assert all(path.is_relative_to(ROOT / "ftkit/lab/bench") for path in wrong), wrong
 
 
+def test_no_shipped_module_calls_the_collectives_of_torch_that_pickle():
+    calls = re.compile(r"\b(\w+_object_list|all_gather_object|(dist|distributed)\.gather_object)\(")
+    wrong = [path for path in sources("ftkit", "transport") if calls.search(path.read_text(encoding="utf-8"))]
+    assert not wrong
+
+
 def test_core_and_keeper_start_without_torch():
     """A keeper must start quickly and stay small; importing torch takes seconds and 200 MB."""
     names = sorted(module_name(path) for path in sources("ftkit/core", "ftkit/etcd", "ftkit/keeper"))
