@@ -17,7 +17,7 @@ from functools import partial
 from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.model import BROKEN, Quorum, newest_quorums
-from ftkit.core.rank import FINISHED, Phase, Rank
+from ftkit.core.rank import FINISHED, Phase
 from ftkit.errors import (
     Aborted,
     AlreadyFinished,
@@ -40,6 +40,7 @@ from ftkit.runtime.feature import Feature
 from ftkit.runtime.quorum.connections import Connections, first_line
 from ftkit.runtime.quorum.copy_ahead import CopyAhead
 from ftkit.runtime.quorum.healing import Healer
+from ftkit.runtime.quorum.locked_rank import LockedRank
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.telemetry import Timeline
 
@@ -96,7 +97,7 @@ class Quorums:
         timeline: Timeline,
     ) -> None:
         self.settings = settings
-        self.rank = Rank(
+        self.rank = LockedRank(
             settings.replica_id,
             min_replicas=settings.min_replicas,
             max_retries=settings.max_retries,
@@ -121,11 +122,6 @@ class Quorums:
 
         Both the training thread and the recovery thread (`Salvager`) advance it. Only one may do so at a
         time.
-        """
-        self._lock = threading.Lock()
-        """The lock for short updates of `rank`.
-
-        Other threads also change `rank`, for example to report a failure.
         """
         self.offers: dict[int, ev.Offer] = {}
         """The sets of replicas (quorums) that the sidecar process has announced most recently, by quorum id.
@@ -196,7 +192,7 @@ class Quorums:
         A `quorum_id` of 0 means the current quorum.
         """
         waited = not own and time.monotonic() - self.waited_long_at < JUST_NOW_S
-        with self._lock:
+        with self.rank.lock:
             news = self.rank.fail(
                 first_line(error), quorum_id=quorum_id, own=own, left_out=left_out, waited=waited
             )
@@ -229,9 +225,10 @@ class Quorums:
 
         `asked` means that an operator or a signal told the group to leave before its training had ended.
         """
-        if self.rank.leaving:
-            return
-        self.rank.leave(why, time.monotonic())
+        with self.rank.lock:
+            if self.rank.leaving:
+                return
+            self.rank.leave(why, time.monotonic())
         self._keeper.send(ev.Leaving(asked))
         self.mailbox.wake()
         if self.rank.joins and self.fail(Aborted(f"{self.settings.replica_id} leaves")):
@@ -270,7 +267,7 @@ class Quorums:
         With `follows=True`, this rank must still be in a quorum, which the new one will replace. With
         `follows=False`, this rank must not be in a quorum.
         """
-        with self._lock:
+        with self.rank.lock:
             if follows == (self.rank.quorum is None) or not self.rank.offer(offer.quorum):
                 return False
             self.offers = newest_quorums({**self.offers, offer.quorum.id: offer})
@@ -342,7 +339,7 @@ class Quorums:
             words = self.connections.agree(rank.group_status(leaving_clock, can_salvage=can_salvage))
         except GroupError as error:
             self.end_with_group(error)
-        with self._lock:
+        with self.rank.lock:
             before = rank.quorum
             rank.apply_group_status(words, now)
         if before is not None and rank.quorum is None:
@@ -481,8 +478,7 @@ class Quorums:
             more = [number for _, part in parts for number in part]
             greetings = self.connections.votes.highest([*more, *rank.greeting()], timeout_s=timeout)
             self.connections.close_previous()
-            with self._lock:
-                rank.met(greetings[len(more) :])
+            rank.met(greetings[len(more) :])
             self.quorum, self._unmet = quorum, {}
             for feature, part in parts:
                 feature.met(quorum, self.offers[quorum.id].records, greetings[: len(part)])
@@ -511,8 +507,7 @@ class Quorums:
         self.progress.mark(StepPhase.HEALING)
         with self._waiting():
             numbers = self.healer.compare(rank)
-            with self._lock:
-                plan = rank.compared(numbers)
+            plan = rank.compared(numbers)
             if plan.drifted:
                 names, others = ", ".join(plan.drifted), ", ".join(plan.sources)
                 tensors = self.healer.differing() or "unknown"
@@ -539,8 +534,7 @@ class Quorums:
             except JobMismatch as error:
                 self.say_goodbye(how=f"gave up: {first_line(error)}")
                 raise
-            with self._lock:
-                rank.healed()
+            rank.healed()
             if healed is not None:
                 kept, seconds, names = healed.bytes_kept, healed.elapsed_s, ", ".join(plan.sources)
                 num = healed.bytes_done - kept
