@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 import torch
 
+from ftkit.runtime.activity import loading
 from ftkit.runtime.activity import timer as timer_module
 from ftkit.runtime.activity.loading import time_loaders
 from ftkit.runtime.activity.timer import StepTimer, Use
@@ -80,3 +81,14 @@ def test_a_wait_continues_after_a_checkpoint_has_stalled_the_vote(timer):
     timer.work(2)
     timer.end_wait(waiting)
     assert timer.split() == {"checkpoint": 3, "wait": 2}
+
+
+def test_torchs_loader_is_restored_when_the_last_measurement_ends(monkeypatch):
+    monkeypatch.setattr(loading, "_timers", {})  # Earlier tests may have left managers open.
+    monkeypatch.setattr(loading, "_wrapped", [])
+    iterator = torch.utils.data.dataloader._BaseDataLoaderIter
+    original = iterator.__next__
+    with ExitStack() as opened:
+        time_loaders(StepTimer(), opened)
+        assert iterator.__next__ is not original
+    assert iterator.__next__ is original

@@ -18,32 +18,39 @@ from ftkit.runtime.activity.timer import StepTimer, Use
 
 _timers: dict[int, StepTimer] = {}
 """The timer of each training thread, by thread id."""
+_ITERATOR: Any = dataloader._BaseDataLoaderIter
+_wrapped: list[tuple[object, object]] = []
+"""ftkit's wrapper and the method that it has replaced, while the wrapper is installed."""
+_lock = threading.Lock()
 
 
 def time_loaders(timer: StepTimer, opened: ExitStack) -> None:
     """Start measuring how long the calling thread waits for `DataLoader` batches.
 
-    The time is added to `timer`. The measurement ends when the exit stack `opened` is closed.
+    The time is added to `timer`. The measurement ends when the exit stack `opened` is closed. torch's method
+    is restored when the last measurement ends, unless another library has wrapped it too.
     """
-    _wrap()
     thread = threading.get_ident()
-    _timers[thread] = timer
+    with _lock:
+        _timers[thread] = timer
+        if not _wrapped:
+            _wrap()
 
     @opened.callback
     def forget() -> None:
-        if _timers.get(thread) is timer:  # The thread may have started to train with another manager.
-            del _timers[thread]
+        with _lock:
+            if _timers.get(thread) is timer:  # The thread may have started to train with another manager.
+                del _timers[thread]
+            if not _timers and _wrapped and _ITERATOR.__next__ is _wrapped[0][0]:
+                _ITERATOR.__next__ = _wrapped.pop()[1]
 
 
-@functools.cache
 def _wrap() -> None:
     """Replace `__next__` of torch's `DataLoader` iterators with a wrapper that measures the call.
 
-    Only the first call of this function has an effect. On a thread without a timer, the wrapper just calls
-    the original method.
+    On a thread without a timer, the wrapper just calls the original method.
     """
-    iterator: Any = dataloader._BaseDataLoaderIter
-    fetch = iterator.__next__
+    fetch = _ITERATOR.__next__
 
     @functools.wraps(fetch)
     def timed(self: object) -> object:
@@ -56,4 +63,5 @@ def _wrap() -> None:
         finally:
             timer.switch(before)
 
-    iterator.__next__ = timed
+    _ITERATOR.__next__ = timed
+    _wrapped.append((timed, fetch))
