@@ -193,10 +193,6 @@ def shut_down(sock: socket.socket) -> None:
         socket.socket.shutdown(sock, socket.SHUT_RDWR)
 
 
-cut = shut_down
-"""The earlier name of `shut_down`, which `ftkit.groups` still uses."""
-
-
 def frame(body: bytes) -> bytes:
     """Prepare a message for sending, by putting its length in front of it.
 

@@ -437,7 +437,7 @@ class BallotBox:
         if link is not None:
             link.cut()
         for sock in self._all():
-            net.cut(sock)
+            net.shut_down(sock)
 
     def _fail(self, why: str) -> None:
         with self._lock:

@@ -96,7 +96,7 @@ class StoreLink:
         """Interrupt all current and future waits on this connection. Any thread may call this method."""
         self._is_cut = True
         if self._connection is not None:
-            net.cut(self._connection.sock)
+            net.shut_down(self._connection.sock)
 
     def close(self) -> None:
         """Close the connection. Only the thread that waits on the link may call this method."""
