@@ -16,10 +16,10 @@ from ftkit.algorithms.torch_inside import (
     member_tables,
     refuse_fsdp1,
     shard_groups,
-    steps_in_backward,
 )
 from ftkit.errors import ConfigError
 from ftkit.runtime.state.registry import reshard
+from ftkit.runtime.state.torch_inside import steps_in_backward
 
 
 class Inventory:

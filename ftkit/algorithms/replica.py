@@ -29,12 +29,10 @@ from ftkit.algorithms.pipeline import follow_schedules
 from ftkit.algorithms.sparse import average_sparse
 from ftkit.algorithms.sync_batchnorm import SyncBatchNorms
 from ftkit.algorithms.torch_inside import (
-    OUTSIDE,
     ModuleHook,
     ScheduleStep,
     accumulates_all_gradients,
     at_end_of_backward,
-    backward_id,
     hook_gradients,
     outside_compiler,
     watch_backward,
@@ -43,6 +41,7 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Codec
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.state.host_copy import HostCopy, to_device
+from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id
 from ftkit.runtime.step.collectives import Collective
 
 logger = logging.getLogger(__name__)

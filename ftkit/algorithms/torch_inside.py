@@ -16,16 +16,10 @@ from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel.distributed import _find_tensors
 
 from ftkit.errors import ConfigError
+from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-OUTSIDE = -1
-"""The id that `backward_id` returns outside of autograd, for example in a pipeline schedule."""
-
-
-backward_id: Callable[[], int] = torch._C._current_graph_task_id
-"""Returns the id of the running backward pass, or `OUTSIDE` if there is none."""
 
 
 def at_end_of_backward(fn: Callable[[], None]) -> None:
@@ -131,11 +125,6 @@ def member_tables(module: torch.nn.Module) -> list[Mapping[str, object]]:
 def ignored_names(module: torch.nn.Module) -> set[str]:
     """Return the names of the parameters and buffers that DDP must ignore, without any leading dot."""
     return {name.removeprefix(".") for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ())}
-
-
-def steps_in_backward(parameter: torch.Tensor) -> bool:
-    """Return True if torch's `_apply_optimizer_in_backward` has attached an optimizer to the parameter."""
-    return hasattr(parameter, "_in_backward_optimizers")
 
 
 def keeps_running_statistics(module: torch.nn.Module) -> bool:

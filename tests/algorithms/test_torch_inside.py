@@ -13,14 +13,13 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 from ftkit.algorithms.torch_inside import (
-    OUTSIDE,
     accumulates_all_gradients,
     at_end_of_backward,
-    backward_id,
     member_tables,
     shard_groups,
     versions,
 )
+from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id
 
 ALGORITHMS = Path(__file__).resolve().parents[2] / "ftkit" / "algorithms"
 

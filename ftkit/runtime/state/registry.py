@@ -26,6 +26,7 @@ from ftkit.runtime.state.structure.describe import Declared, Description
 from ftkit.runtime.state.structure.layout import layout_of
 from ftkit.runtime.state.structure.restore import Restoration
 from ftkit.runtime.state.structure.specs import is_plain
+from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, steps_in_backward
 from ftkit.runtime.state.unchanged.checksums import Checksums
 from transport.errors import UnsupportedState
 from transport.state.boxes import Box
@@ -143,7 +144,7 @@ class StateRegistry:
             reshard(module)
             if not self._in_models.issuperset(module.parameters()):
                 self.declare_model(module, f"state.{name}")
-        if any(hasattr(parameter, "_in_backward_optimizers") for parameter in self._in_models):
+        if any(map(steps_in_backward, self._in_models)):
             raise ConfigError(_IN_BACKWARD)
         for optimizer in self.objects.optimizers():
             if self._in_optimizers.isdisjoint(parameters_of(optimizer)):
@@ -419,7 +420,7 @@ class StateRegistry:
 
 def refuse_step_in_backward(*_: object) -> None:
     """Raise an error if an optimizer steps within a backward pass; usable as a step pre-hook."""
-    if torch._C._current_graph_task_id() != -1:
+    if backward_id() != OUTSIDE:
         raise ConfigError(_IN_BACKWARD)
 
 
