@@ -527,6 +527,6 @@ def save_final_checkpoint(manager: Manager) -> None:
     manager._engine.save_final_checkpoint()
 
 
-def train_locally(manager: Manager, dealer: object) -> Peers:
+def train_locally(manager: Manager, allocator: object) -> Peers:
     """Switch a manager to LocalSGD or DiLoCo, and return the interface for their background thread."""
-    return manager._engine.train_locally(dealer)
+    return manager._engine.train_locally(allocator)

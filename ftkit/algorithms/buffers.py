@@ -213,7 +213,7 @@ class Buffers(Feature):
         self._driver.need_step()
         self._enter_step()
         known = self._known
-        if self._manager.errored() is not None or (self.broadcasts and self._driver.cuts_differ()):
+        if self._manager.errored() is not None or (self.broadcasts and self._driver.shardings_differ()):
             return
         if not known.is_active and not self._guess():  # a module has registered its first buffer
             return
@@ -277,7 +277,9 @@ class Buffers(Feature):
             self._flags, self._has_guessed = [], False
 
     def _communicates(self) -> bool:
-        return self.broadcasts and len(self._driver.step_members()) > 1 and not self._driver.cuts_differ()
+        return (
+            self.broadcasts and len(self._driver.step_members()) > 1 and not self._driver.shardings_differ()
+        )
 
     def _guess(self) -> bool:
         """Return True if this replica may start a comparison of buffers without asking its peers first.

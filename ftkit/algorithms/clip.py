@@ -53,7 +53,7 @@ def clip_grad_norm_(
     nothing = torch.zeros(1, device=parameters[0].device if parameters else None)
     total = _group_norm(grads, norm_type, pipeline, nothing)
     # Between the `step()` calls of two optimizers, a collective would begin the next step.
-    if not passes.updates.is_between_steps or driver.cuts_differ():
+    if not passes.updates.is_between_steps or driver.shardings_differ():
         total = _agree(manager, total)
     if error_if_nonfinite and not total.isfinite():
         raise RuntimeError(

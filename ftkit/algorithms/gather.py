@@ -61,8 +61,8 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
         FtkitError: the replicas pass different dtypes, or rows of different shapes.
     """
     driver = driver_of(manager)
-    counts = driver.share() > 0 and not driver.passes.stands_in
-    if driver.cuts_differ():
+    counts = driver.fraction() > 0 and not driver.passes.stands_in
+    if driver.shardings_differ():
         raise ConfigError("all_gather needs replica groups that all have the same number of ranks")
     found = Gathered(x, slice(0, len(x))) if counts else Gathered(x[:0], slice(0, 0))
     if mesh is not None:
@@ -79,7 +79,7 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
         by_script = driver.passes.by_script
         manager.allreduce(grads).wait()
         driver.passes.reset_averaged(by_script)  # the parameters' gradients have yet to be averaged
-        grads.div_(driver.share())  # averaging the parameters' gradients applies this weight again
+        grads.div_(driver.fraction())  # averaging the parameters' gradients applies this weight again
 
     if len(told) > 1:
         lengths, place = [number >> _KIND_BITS for number in told], manager.participating_rank()

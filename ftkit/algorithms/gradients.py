@@ -233,7 +233,7 @@ class Bucket:
         self.views, self._flat = [], torch.empty(0)
 
 
-def cut_buckets(
+def make_buckets(
     parameters: list[torch.Tensor],
     *,
     dtype: torch.dtype | None = None,
@@ -248,7 +248,7 @@ def cut_buckets(
     With `has_flag`, the last bucket has one extra element for a flag that any replica can set.
     """
     dtypes = [_sum_dtype(p, dtype) for p in parameters]
-    cut = plan_buckets(
+    planned = plan_buckets(
         [
             (p if by_whole else local(p.detach())).numel() * kind.itemsize
             for p, kind in zip(parameters, dtypes, strict=True)
@@ -260,10 +260,10 @@ def cut_buckets(
         Bucket(
             [parameters[i] for i in indices],
             dtypes[indices[0]],
-            is_first=indices is cut[0],
-            has_flag=has_flag and indices is cut[-1],
+            is_first=indices is planned[0],
+            has_flag=has_flag and indices is planned[-1],
         )
-        for indices in cut
+        for indices in planned
     ]
 
 
@@ -306,7 +306,7 @@ def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torc
     """
     given = [parameters] if isinstance(parameters, torch.Tensor) else parameters
     driver, trained = driver_of(manager), list(dict.fromkeys(p for p in given if p.requires_grad))
-    buckets, own = cut_buckets(trained, has_flag=True), [p.grad for p in trained]
+    buckets, own = make_buckets(trained, has_flag=True), [p.grad for p in trained]
     if buckets:
         buckets[-1].flag = any(grad is not None and grad.is_sparse for grad in own)
     is_flagged = hand_out(manager, buckets, send(manager, buckets))

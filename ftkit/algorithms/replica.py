@@ -23,7 +23,7 @@ from ftkit.algorithms.buckets import FIRST_BUCKET_BYTES
 from ftkit.algorithms.buffers import Buffers
 from ftkit.algorithms.ddp_options import DDPOptions, dtype_of_hook
 from ftkit.algorithms.forward_writes import ForwardWrites
-from ftkit.algorithms.gradients import Bucket, cut_buckets, hand_out
+from ftkit.algorithms.gradients import Bucket, hand_out, make_buckets
 from ftkit.algorithms.inventory import Inventory
 from ftkit.algorithms.pipeline import follow_schedules
 from ftkit.algorithms.sparse import average_sparse
@@ -119,7 +119,7 @@ class Replica:
 
         The replicas compare these descriptions, to make sure that they all use the same options.
         """
-        self._cut: dict[tuple[bool, bool], list[Bucket]] = {}
+        self._planned: dict[tuple[bool, bool], list[Bucket]] = {}
         """A cache of the model's gradient buckets.
 
         The key is a pair of booleans: whether the replica groups shard the model differently, and whether the
@@ -127,7 +127,7 @@ class Replica:
         """
         self._checked = self._is_removed = False
         self._pass: _Pass | None = None
-        self.came: int | None = None
+        self.last_backward: int | None = None
         self.syncs_gradients, self._has_told = True, False
         self._owes_in = 0
         """The training step whose gradients still need to be averaged, or 0 if there is no such step.
@@ -205,7 +205,7 @@ class Replica:
         if self._codec is not None:
             raise ConfigError("register_comm_hook cannot be combined with should_quantize")
         self._reduce_dtype = dtype_of_hook(state, hook) or self._reduce_dtype
-        self._cut.clear()
+        self._planned.clear()
 
     @contextmanager
     def forward_pass(self) -> Iterator[None]:
@@ -256,7 +256,7 @@ class Replica:
         passes.watch()
 
         def begun() -> None:
-            self.came = number = backward_id()
+            self.last_backward = number = backward_id()
             self._held_back = not self._fsdp_averages()
             passes.begin_backward(accumulates=self._held_back or not self.syncs_gradients)
             if not self._by_wrapper or passes.by_hand or passes.more_follow:
@@ -330,7 +330,7 @@ class Replica:
         if trained != self._trained:
             self._trained = trained
             self._names = {parameter: name for parameter, name in averaged.items() if parameter.requires_grad}
-            self._cut.clear()
+            self._planned.clear()
 
     @property
     def _buckets(self) -> list[Bucket]:
@@ -338,17 +338,17 @@ class Replica:
 
         They are not planned until the first backward pass. By then, the parameters are on their final device.
         """
-        differ = self._driver.cuts_differ()
+        differ = self._driver.shardings_differ()
         key = differ, self.buffers.uses_bucket_flag and not differ
-        if key not in self._cut:
+        if key not in self._planned:
             if differ:
                 order = [parameter for parameter in self._model.registered if parameter in self._names]
             else:
                 order = [parameter for parameter in self._names if parameter not in self._model.sparse]
-            self._cut[key] = cut_buckets(
+            self._planned[key] = make_buckets(
                 order, dtype=self._reduce_dtype, cap=self._bucket_bytes, by_whole=differ, has_flag=key[1]
             )
-        return self._cut[key]
+        return self._planned[key]
 
     def _before_forward(self, *, accumulates: bool) -> None:
         if not self._checked:
@@ -470,7 +470,11 @@ class Replica:
         self._owes_in, self._held_back = passes.step, False
         if not self.syncs_gradients or passes.more_follow or self._in_schedule or number == OUTSIDE:
             return
-        if self._by_wrapper and running is None and (self.came == number or self._expects_in == passes.step):
+        if (
+            self._by_wrapper
+            and running is None
+            and (self.last_backward == number or self._expects_in == passes.step)
+        ):
             running = self._begin(number, parameter)  # the loss does not depend on the output's own gradient
         if self._by_wrapper:
             if running is None:
@@ -555,7 +559,7 @@ class Replica:
         if bucket.has_flag:
             bucket.flag = self.buffers.wants_review()
         buffer = bucket.fill(divisor)
-        differ = self._driver.cuts_differ()
+        differ = self._driver.shardings_differ()
         parts = dict(zip(bucket.parameters, bucket.views, strict=True)) if differ else None
         call = self._driver.reduce_bucket(
             buffer, bucket.refill, last, divided_by=divisor, codec=self._codec, parts=parts
@@ -573,7 +577,7 @@ class Replica:
         if running.buckets and running.buckets[-1].has_flag:
             self.buffers.note_flag(is_flagged)
         sparse = [p for p in self._model.sparse if p.requires_grad]
-        if sparse and not self._driver.cuts_differ():
+        if sparse and not self._driver.shardings_differ():
             average_sparse(self._manager, sparse)
         if missing and users is not None:  # as in torch's DDP, only then does the CPU wait for the counts
             self._drop_unused(missing, users)

@@ -58,8 +58,8 @@ def average_sparse(manager: Manager, parameters: Sequence[torch.Tensor]) -> None
     if all_rows is None:
         return
     values = [_values(*each) for each in zip(parameters, grads, all_rows, strict=True)]
-    share = driver_of(manager).share()
-    works = [manager.allreduce(part.mul_(share), average=False) for part in values if part.numel()]
+    fraction = driver_of(manager).fraction()
+    works = [manager.allreduce(part.mul_(fraction), average=False) for part in values if part.numel()]
     if all(work.wait() for work in works):
         for parameter, rows, part in zip(parameters, all_rows, values, strict=True):
             parameter.grad = part if rows is None else _sparse_like(parameter, rows, part)

@@ -61,7 +61,7 @@ class SyncBatchNorms:
         shape = (1, channels, *[1] * (x.dim() - 2))
         wide = x.to(torch.promote_types(x.dtype, torch.float32))
         own = _moments(wide)
-        is_filler = driver.in_step and (driver.passes.stands_in or not driver.share())
+        is_filler = driver.in_step and (driver.passes.stands_in or not driver.fraction())
         total = self._sum(own * 0 if is_filler else own)
         if total is None:
             total = own
@@ -113,9 +113,9 @@ class SyncBatchNorms:
         weights are those of the gradient average. The division is needed because averaging the parameters'
         gradients later applies this replica's weight again.
         """
-        share = self._driver.share()
-        total = grad * share
-        return total / share if self._manager.allreduce(total, average=False).wait() and share else grad
+        fraction = self._driver.fraction()
+        total = grad * fraction
+        return total / fraction if self._manager.allreduce(total, average=False).wait() and fraction else grad
 
 
 class _Forward:

@@ -36,9 +36,9 @@ class DeprecatedManagerNames:
     """The deprecated attributes of `Manager`."""
 
     break_off_backward = _Forward()
-    cuts_differ = _Forward()
+    cuts_differ = _Forward("shardings_differ")
     data_has_ended = _Forward()
-    dealer = _Forward()
+    dealer = _Forward("allocator")
     declare_data = _Forward()
     declare_model = _Forward()
     declare_optimizer = _Forward()
@@ -53,7 +53,7 @@ class DeprecatedManagerNames:
     on_give_up = _Forward()
     passes = _Forward()
     reduce_bucket = _Forward()
-    share = _Forward()
+    share = _Forward("fraction")
     step_members = _Forward()
     train_locally = _Forward(of_engine=True)
 

@@ -35,8 +35,8 @@ PAUSE_S, PAUSE_FACTOR = 0.5, 3.0
 The step must take `PAUSE_S` seconds longer than a usual step, and also `PAUSE_FACTOR` times as long. Its
 extra time then counts as lost.
 """
-NUM_WORDS = len(CAUSES) + 2
-"""The number of integers in which `Ledger.words` encodes the goodput totals for an all-reduce."""
+NUM_FIELDS = len(CAUSES) + 2
+"""The number of integers in which `Ledger.numbers` encodes the goodput totals for an all-reduce."""
 
 _RECENT = 9
 """The usual duration of a step is the median over this many recent steps."""
@@ -206,7 +206,7 @@ class Ledger:
             self._highest = step
         return 0.0 if disruption is None else excess_s
 
-    def words(self, rank: int) -> list[int]:
+    def numbers(self, rank: int) -> list[int]:
         """Encode this replica's totals of productive and lost time as integers for a MAX all-reduce.
 
         The all-reduce should select the totals of the replica with the most consecutive steps, because that
@@ -214,7 +214,7 @@ class Ledger:
         that grows with the number of consecutive steps. The lowest `rank` wins a tie.
         """
         if not self.is_open:
-            return [0] * NUM_WORDS
+            return [0] * NUM_FIELDS
         streak = min(self._streak, _LONGEST_STREAK)
         priority = ((streak + 1 << _RANK_BITS) - 1 - rank) << _VALUE_BITS
         return [priority | int(s * 1e3) & _VALUE for s in self._seconds] + [priority | self._highest & _VALUE]
@@ -222,7 +222,7 @@ class Ledger:
     def adopt(self, own: Sequence[int], reduced: Sequence[int]) -> None:
         """Replace this replica's totals with `reduced`, the result of the all-reduce.
 
-        `own` is this replica's input to the all-reduce, as returned by `words`.
+        `own` is this replica's input to the all-reduce, as returned by `numbers`.
         """
         if reduced[0] != own[0]:
             *millis, self._highest = [word & _VALUE for word in reduced]

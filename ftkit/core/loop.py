@@ -27,7 +27,7 @@ class Loop:
 
         A replica that joins the job begins at index 0.
         """
-        self.astray = False
+        self.is_out_of_step = False
         """Whether the peers are at a different optimizer step of the loop iteration than this rank.
 
         If so, this rank commits nothing until the next iteration.
@@ -57,7 +57,7 @@ class Loop:
         iteration.
         """
         self.place, self._has_begun = following, False
-        self.astray = self.astray and following > 0
+        self.is_out_of_step = self.is_out_of_step and following > 0
 
     def greeting(self) -> list[int]:
         """Return this rank's position in the training loop as two integers.
@@ -75,19 +75,19 @@ class Loop:
         an iteration commits nothing more in that iteration.
         """
         last, first = greetings
-        self.astray = last != -first and (self.place > 0 or self._has_begun)
+        self.is_out_of_step = last != -first and (self.place > 0 or self._has_begun)
 
     def group_status(self) -> list[int]:
         """Encode this rank's position in the training loop as integers, to share it within its group.
 
         The caller combines the integers with a MAX all-reduce, and passes the result to `apply_group_status`.
         """
-        return [int(self.astray), int(self._has_begun)]
+        return [int(self.is_out_of_step), int(self._has_begun)]
 
-    def apply_group_status(self, words: Sequence[int]) -> None:
+    def apply_group_status(self, numbers: Sequence[int]) -> None:
         """Adopt the combined loop status of the replica group, so that all its ranks run the same steps.
 
         Ranks that ran different steps would deadlock in the group's own collectives, such as those of FSDP.
         """
-        astray, has_begun = words
-        self.astray, self.is_ahead = bool(astray), has_begun > self._has_begun
+        is_out_of_step, has_begun = numbers
+        self.is_out_of_step, self.is_ahead = bool(is_out_of_step), has_begun > self._has_begun

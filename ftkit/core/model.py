@@ -152,7 +152,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """For each rank of the group, the address from which peers can download its training state."""
     fingerprint: str = ""
     """A hash of the names, shapes and dtypes of the model's parameters; empty if unknown."""
-    cut: str = ""
+    sharding: str = msgspec.field(default="", name="cut")
     """A hash of how the replica group shards the model across its ranks.
 
     Comparing these hashes shows whether two groups shard the model in the same way. The value is empty if the

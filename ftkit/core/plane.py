@@ -32,7 +32,7 @@ class Plane(msgspec.Struct, frozen=True, kw_only=True):
     """The index of this rank's group in `groups`."""
 
     @property
-    def speaks(self) -> bool:
+    def represents(self) -> bool:
         """Whether this rank acts on behalf of its whole replica group.
 
         Some operations need only one rank from each group. If several ranks of a group take part in the same
@@ -45,7 +45,7 @@ def plane_of(quorum: Quorum, records: Mapping[str, Record], replica_id: str, gro
     """Return the set of ranks (plane) with which the given rank all-reduces across replica groups."""
     ids = [seat.replica_id for seat in quorum.seats]
     own = ids.index(replica_id)
-    if len({records[name].cut for name in ids}) == 1:
+    if len({records[name].sharding for name in ids}) == 1:
         return Plane(name=str(group_rank), rank=own, size=len(ids))
     ends = list(accumulate(len(records[name].transports) for name in ids))
     groups = tuple(map(range, [0, *ends], ends))

@@ -289,18 +289,18 @@ class Rank:
             lost = not self.resumes or (self.quorum is None and bool(self.leaving))
         left = self._left if self.phase is Phase.MEETING else max(self._left, number)
         version = self.version
-        words = [over, bool(self.leaving), lost, left, number, -number, -version.epoch, -version.step]
+        numbers = [over, bool(self.leaving), lost, left, number, -number, -version.epoch, -version.step]
         since = [self.trains_since is None, self.trains_since or 0]
-        return [*words, *since, int(self.drift.found), int(self.has_waited), *self.loop.group_status()]
+        return [*numbers, *since, int(self.drift.found), int(self.has_waited), *self.loop.group_status()]
 
-    def apply_group_status(self, words: Sequence[int], now: float) -> None:
+    def apply_group_status(self, numbers: Sequence[int], now: float) -> None:
         """Update this rank with the combined status of all ranks in its replica group.
 
-        `words` is the all-reduced result of `group_status`. The ranks of a group must act together. If a step
-        or a quorum has failed for one rank, it therefore fails for all of them.
+        `numbers` is the all-reduced result of `group_status`. The ranks of a group must act together. If a
+        step or a quorum has failed for one rank, it therefore fails for all of them.
         """
         over, leaving, lost, left, newest, oldest, quorum_id, step, is_new, since, differ, waited, *loop = (
-            words
+            numbers
         )
         self.drift.found = bool(differ)
         self.has_waited = self.has_waited or bool(waited)
@@ -605,7 +605,7 @@ class Rank:
         assert self.phase is Phase.READY, self.phase
         self.rests = False
         self.loop.begin()
-        self.phase = Phase.READY if self.loop.astray else Phase.COMPUTING
+        self.phase = Phase.READY if self.loop.is_out_of_step else Phase.COMPUTING
 
     def give_step_up(self) -> None:
         """Record that the current step is discarded, and will not be finished in a new quorum."""

@@ -121,7 +121,7 @@ class Summary(NamedTuple):
     mean: float
     data: float
     """The part of `mean` that was spent on loading data."""
-    share: float
+    fraction: float
     """The replica's share of the samples of a step."""
 
     @property
@@ -217,31 +217,31 @@ class OwnTimes:
         self._data_s += data_s
         self._step_s += step_s
 
-    def words(self, rank: int, size: int, *, share: float, veto: bool) -> list[int]:
+    def numbers(self, rank: int, size: int, *, fraction: float, veto: bool) -> list[int]:
         """Encode this replica's recent step timings as integers for a MAX all-reduce.
 
         `rank` is this replica's rank, and `size` is the number of replicas. Pass the result of the all-reduce
         to `read_window`.
         """
         width, own = len(Summary._fields), sorted(self._own)
-        words, num = [0] * (_HEAD + width * min(size, SLOTS)), len(own)
+        numbers, num = [0] * (_HEAD + width * min(size, SLOTS)), len(own)
         if num < WINDOW:
-            words[2] = 1
-            return words
-        words[0], words[1] = int(self._step_s / num * 1e6), int(veto)
+            numbers[2] = 1
+            return numbers
+        numbers[0], numbers[1] = int(self._step_s / num * 1e6), int(veto)
         at = _HEAD + width * (rank % SLOTS)
-        words[at : at + width] = (
+        numbers[at : at + width] = (
             int(own[num // 8] * 1e6),
             int(own[num * 5 // 8] * 1e6),
             int(sum(own) / num * 1e6) << _RANK_BITS | rank,
             int(self._data_s / num * 1e6),
-            int(share * 1e6),
+            int(fraction * 1e6),
         )
-        return words
+        return numbers
 
 
 def read_window(reduced: Sequence[int], seats: Sequence[Seat]) -> Window | None:
-    """Decode the step timings of all replicas from the all-reduced result of `OwnTimes.words`.
+    """Decode the step timings of all replicas from the all-reduced result of `OwnTimes.numbers`.
 
     The result is None if a replica has measured too few steps.
     """
@@ -252,9 +252,9 @@ def read_window(reduced: Sequence[int], seats: Sequence[Seat]) -> Window | None:
         return _QUIET  # Only steps this short are slowed noticeably by the code below.
     summaries: dict[Member, Summary] = {}
     for at in range(_HEAD, len(reduced), width):
-        low, high, word, data, share = reduced[at : at + width]
+        low, high, word, data, fraction = reduced[at : at + width]
         mean, rank = divmod(word, 1 << _RANK_BITS)
-        summaries[seats[rank][:2]] = Summary(low / 1e6, high / 1e6, mean / 1e6, data / 1e6, share / 1e6)
+        summaries[seats[rank][:2]] = Summary(low / 1e6, high / 1e6, mean / 1e6, data / 1e6, fraction / 1e6)
     middle = max(0, len(summaries) - 2) // 2
     typical = Summary(*(sorted(values)[middle] for values in zip(*summaries.values(), strict=True)))
     means = sorted(summary.mean for summary in summaries.values())
@@ -419,7 +419,7 @@ class DrainPolicy:
         if window.veto or self._num_windows < DRAIN_WINDOWS or self._seconds < DRAIN_S:
             return []
         self._drained.update(name for name, _ in candidates)
-        self._break_even_s = window.step_s * (1 - sum(window.summaries[m].share for m in candidates))
+        self._break_even_s = window.step_s * (1 - sum(window.summaries[m].fraction for m in candidates))
         self._leavers, self._trial = candidates, []
         self.restart()
         return candidates
@@ -439,7 +439,7 @@ def _worth_draining(window: Window, spare: int) -> list[Member]:
         # Each step waits for its slowest replica, which tends to be slower than any replica's mean.
         rest_s = max(max(s.mean, s.high) for member, s in summaries.items() if member not in gone)
         step_s = rest_s + max(0.0, window.step_s - summaries[slow[0]].mean)
-        gain = (1 - sum(summaries[member].share for member in gone)) * window.step_s / max(step_s, 1e-6)
+        gain = (1 - sum(summaries[member].fraction for member in gone)) * window.step_s / max(step_s, 1e-6)
         if gain >= best_gain:
             best, best_gain = num, gain
     return sorted(slow[:best])

@@ -231,8 +231,8 @@ class Cursor(Feature):
             batch_size=self._at_once,
             least=self._least,
             size=self._global_batch_size or self.takes * len(self._begun_by),
-            shares=len(self._begun_by) * self._ranks,
-            share=self._begun_by.index(self._manager.replica_id) * self._ranks + self._group_rank,
+            num_slots=len(self._begun_by) * self._ranks,
+            slot=self._begun_by.index(self._manager.replica_id) * self._ranks + self._group_rank,
             ranks=self._ranks,
             total=self.stream.total,
         )
@@ -312,7 +312,7 @@ class Cursor(Feature):
             self._skipped += tuple(span for part in parts for span in part.mine)
         else:  # the other ranks of the group have parts of their own
             for draw in {part.draw: None for part in parts} or self.draws[-1:]:
-                self._skipped += draw.of_replica(draw.share // draw.ranks)
+                self._skipped += draw.of_replica(draw.slot // draw.ranks)
         self._lose("this replica has skipped a batch")
 
     def _without_pass(self) -> list[Part]:
@@ -436,7 +436,7 @@ class Cursor(Feature):
         if not self._habit:
             self._warn_of_equal_samples()
         self.takes, self._least = self._own, None
-        if self._driver.cuts_differ():  # replica groups may have different numbers of ranks
+        if self._driver.shardings_differ():  # replica groups may have different numbers of ranks
             self.takes = self._driver.highest(self._own) or self._own
             self._least = self._driver.highest(least_of(self._at_once)) or None
         if habit := self._driver.highest(self._habit):

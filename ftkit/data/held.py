@@ -2,8 +2,8 @@
 
 Under LocalSGD and DiLoCo, the replicas do not communicate in each step. Each replica therefore reserves
 ("holds") enough samples to last until well after the next round, and draws only from those. In each round,
-all replicas exchange progress reports and compute the same new assignment (`Deal`). The samples of a replica
-that has left are assigned to other replicas. This module has no side effects.
+all replicas exchange progress reports and compute the same new assignment (`Allocation`). The samples of a
+replica that has left are assigned to other replicas. This module has no side effects.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ftkit.data.stream import Span, StreamPosition, cut_spans, num_positions
+from ftkit.data.stream import Span, StreamPosition, num_positions, slice_spans
 
 
 class Report(NamedTuple):
@@ -37,7 +37,7 @@ class Report(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Deal:
+class Allocation:
     """A table of which samples are reserved for which replica.
 
     `held` maps each replica id to ranges of samples. The replica trains on the ranges in that order.
@@ -50,7 +50,7 @@ class Deal:
     """
     held: Mapping[str, tuple[Span, ...]] = field(default_factory=dict)
 
-    def next(self, reports: Mapping[str, Report], total: int | None) -> Deal:
+    def next(self, reports: Mapping[str, Report], total: int | None) -> Allocation:
         """Compute which samples each replica has after a synchronization.
 
         Finished samples are removed, and each replica is topped up to the number that it wants. A replica
@@ -60,7 +60,7 @@ class Deal:
         """
         gone = [span for name, spans in self.held.items() if name not in reports for span in spans]
         place = self.place.without(gone)
-        held = {name: cut_spans(self.held.get(name, ()), r.done) for name, r in reports.items()}
+        held = {name: slice_spans(self.held.get(name, ()), r.done) for name, r in reports.items()}
         missing = {name: max(0, r.wants - num_positions(held[name])) for name, r in reports.items()}
         left, wanted = place.left(total), sum(missing.values())
         batch = max(report.batch for report in reports.values())
@@ -76,7 +76,7 @@ class Deal:
             if number:
                 spans, place = place.take(number, total)
                 held[name] += spans
-        return Deal(place, held)
+        return Allocation(place, held)
 
     def trained(self) -> StreamPosition:
         """Return how far the job has got through the data.

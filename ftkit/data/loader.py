@@ -15,8 +15,8 @@ from typing import Any
 from torch.distributed.device_mesh import DeviceMesh
 from torch.utils.data import IterableDataset, default_collate
 
+from ftkit.data.allocator import SampleAllocator
 from ftkit.data.cursor import Cursor
-from ftkit.data.dealer import Dealer
 from ftkit.data.prefetch import MapDataset, Prefetcher
 from ftkit.data.stream import Draw, Part, Stream
 from ftkit.errors import ConfigError, FtkitError
@@ -208,8 +208,8 @@ class DataLoader:
         """The micro-batch that the script received last."""
         self._stream = Stream(len(dataset), shuffle=shuffle, seed=seed, epochs=epochs)
         place = {"batch_size": batch_size, "group_rank": group_rank, "group_world_size": group_world_size}
-        self._cursor: Cursor | Dealer
-        if not isinstance(self._driver.dealer, Dealer):
+        self._cursor: Cursor | SampleAllocator
+        if not isinstance(self._driver.allocator, SampleAllocator):
             self._cursor = Cursor(
                 manager,
                 self._stream,
@@ -220,7 +220,7 @@ class DataLoader:
                 **place,
             )
         elif accumulate is None and global_batch_size is None:  # local training assigns samples ahead
-            self._cursor = self._driver.dealer.open(self._stream, **place)
+            self._cursor = self._driver.allocator.open(self._stream, **place)
         else:
             raise ConfigError(
                 "local training does not support accumulate and global_batch_size, because the replicas "

@@ -134,7 +134,7 @@ class Prefetcher:
         if not ordered or ordered[0] is None or ordered[0].loaded != part.loaded:
             stale, self._orders.upcoming = len(ordered), part
         if self._running is None:
-            self._generator.manual_seed(mixed(self._stream.seed, part.loaded[0][0], part.draw.share))
+            self._generator.manual_seed(mixed(self._stream.seed, part.loaded[0][0], part.draw.slot))
             self._running = iter(self._loader)
         for _ in range(stale):
             self._drop_one(self._running)

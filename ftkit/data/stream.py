@@ -39,10 +39,10 @@ def num_positions(spans: Iterable[Span]) -> int:
     return sum(stop - start for start, stop in spans)
 
 
-def cut_spans(spans: Iterable[Span], first: int, last: int | None = None) -> tuple[Span, ...]:
+def slice_spans(spans: Iterable[Span], first: int, last: int | None = None) -> tuple[Span, ...]:
     """Slice a list of ranges as if it were one flat list of numbers.
 
-    For example, `cut_spans([(0, 3), (10, 13)], 2, 4)` selects 2 and 10, and returns `((2, 3), (10, 11))`.
+    For example, `slice_spans([(0, 3), (10, 13)], 2, 4)` selects 2 and 10, and returns `((2, 3), (10, 11))`.
     `last=None` slices to the end.
     """
     found, offset = [], 0
@@ -68,17 +68,17 @@ def without_spans(spans: Iterable[Span], removed: Iterable[Span]) -> tuple[Span,
     return tuple(left)
 
 
-def _share(spans: tuple[Span, ...], shares: int, i: int, least: int = 1) -> tuple[Span, ...]:
-    """Split the positions in `spans` evenly into `shares` parts, and return part `i`.
+def _part_of(spans: tuple[Span, ...], num_slots: int, i: int, least: int = 1) -> tuple[Span, ...]:
+    """Split the positions in `spans` evenly into `num_slots` parts, and return part `i`.
 
     Each part has at least `least` positions or is empty.
     """
-    shares = max(1, min(shares, num_positions(spans) // least))
-    if i >= shares:
+    num_slots = max(1, min(num_slots, num_positions(spans) // least))
+    if i >= num_slots:
         return ()
-    each, rest = divmod(num_positions(spans), shares)
+    each, rest = divmod(num_positions(spans), num_slots)
     first = i * each + min(i, rest)
-    return cut_spans(spans, first, first + each + (i < rest))
+    return slice_spans(spans, first, first + each + (i < rest))
 
 
 def least_of(batch_size: int) -> int:
@@ -126,8 +126,8 @@ class StreamPosition:
         Samples in `holes` are taken before new samples. Near the end of the data, there may be fewer than
         `count`.
         """
-        from_holes = cut_spans(self.holes, 0, count)
-        holes = cut_spans(self.holes, count)
+        from_holes = slice_spans(self.holes, 0, count)
+        holes = slice_spans(self.holes, count)
         stop = self.position + count - num_positions(from_holes)
         if total is not None:
             stop = max(self.position, min(stop, total))
@@ -168,8 +168,8 @@ class Draw:
 
     - `size` is 48, the number of samples for the whole job.
     - `batch_size` is 8, the number of samples that one rank loads at once.
-    - `shares` is 6, the number of ranks that divide the samples.
-    - `share` is this rank's index, from 0 to 5.
+    - `num_slots` is 6, the number of ranks that divide the samples.
+    - `slot` is this rank's index, from 0 to 5.
     - `ranks` is 2, the number of ranks per group. It is 1 if a group does not divide its samples.
     """
 
@@ -178,8 +178,8 @@ class Draw:
     """The job's position in the data once this batch has been taken."""
     size: int
     batch_size: int
-    shares: int
-    share: int
+    num_slots: int
+    slot: int
     ranks: int = 1
     total: int | None = None
     """The length of the stream, or None if it is endless."""
@@ -193,7 +193,7 @@ class Draw:
         *,
         batch_size: int,
         size: int | None = None,
-        shares: int,
+        num_slots: int,
         least: int | None = None,
         **more: Any,
     ) -> Draw:
@@ -202,9 +202,9 @@ class Draw:
         `size` is the number of samples for all ranks together. By default, each rank takes `batch_size`
         samples.
         """
-        more["size"] = batch_size * shares if size is None else size
+        more["size"] = batch_size * num_slots if size is None else size
         more["least"] = least_of(batch_size) if least is None else least
-        before = cls(batch=(), after=place, batch_size=batch_size, shares=shares, **more)
+        before = cls(batch=(), after=place, batch_size=batch_size, num_slots=num_slots, **more)
         drawn = before.following()
         assert drawn is not None, "the stream has not ended"
         return drawn
@@ -223,17 +223,17 @@ class Draw:
 
         At the end of the data, there may be too few samples for all ranks. The result can then be empty.
         """
-        replica, rank = divmod(self.share, self.ranks)
-        return _share(self.of_replica(replica), self.ranks, rank, self.least)
+        replica, rank = divmod(self.slot, self.ranks)
+        return _part_of(self.of_replica(replica), self.ranks, rank, self.least)
 
     def of_replica(self, replica: int) -> tuple[Span, ...]:
         """Return the ranges of samples in this global batch that go to the ranks of one replica group."""
-        return _share(self.batch, self.shares // self.ranks, replica, self.least)
+        return _part_of(self.batch, self.num_slots // self.ranks, replica, self.least)
 
     @property
     def weight(self) -> int:
         """How many samples the ranks of this replica group take together."""
-        return num_positions(self.of_replica(self.share // self.ranks))
+        return num_positions(self.of_replica(self.slot // self.ranks))
 
     @property
     def num_mine(self) -> int:
@@ -268,7 +268,7 @@ class Draw:
         All ranks use the same number, even if some have fewer samples. Otherwise their collective calls would
         not match.
         """
-        most = -(-num_positions(self.batch) // self.shares)
+        most = -(-num_positions(self.batch) // self.num_slots)
         return -(-most // self.batch_size)
 
     def parts(self) -> list[Part]:
@@ -293,7 +293,7 @@ class Part:
 
         The result is empty if the rank has too few samples to fill all of its micro-batches.
         """
-        return _share(self.draw.mine, self.draw.num_parts, self.number, self.draw.least)
+        return _part_of(self.draw.mine, self.draw.num_parts, self.number, self.draw.least)
 
     @property
     def loaded(self) -> tuple[Span, ...]:
@@ -302,7 +302,7 @@ class Part:
         If `mine` is empty, filler samples of zero weight are loaded, so that the rank still runs a forward
         and a backward pass.
         """
-        return self.mine or cut_spans(self.draw.batch, 0, self.draw.least)
+        return self.mine or slice_spans(self.draw.batch, 0, self.draw.least)
 
     @property
     def loss_scale(self) -> float:

@@ -418,7 +418,7 @@ class Batches(LoaderProxy):
         """
         highest, own = self._driver.highest, self._manager.settings.group_world_size
         self._ranks = {}
-        if self._driver.cuts_differ():
+        if self._driver.shardings_differ():
             me = self._manager.replica_id
             ranks = {member: highest(own * (member == me)) or own for member in self._driver.step_members()}
             self._ranks = ranks if len(set(ranks.values())) > 1 else {}

@@ -112,21 +112,21 @@ class BallotBox:
 
         It prevents a second notice for the same vote.
         """
-        self.words: list[bytes] = []
-        """The bytes that each member passed to `configure` as `word`, in rank order."""
+        self.payloads: list[bytes] = []
+        """The bytes that each member passed to `configure` as `payload`, in rank order."""
         self._over: str | None = None
         self._aborted = False
 
     # -- rendezvous ----------------------------------------------------------------------------------
 
     def configure(
-        self, store: str, prefix: str, rank: int, size: int, *, timeout_s: float, word: bytes | None = None
+        self, store: str, prefix: str, rank: int, size: int, *, timeout_s: float, payload: bytes | None = None
     ) -> None:
         """Connect this rank to the other voting ranks, `size` in total.
 
         The ranks find each other through the rendezvous store at `store` (host:port). They use keys under
-        `prefix`, which must not have been used before. `word` is optional data to send to all ranks. Either
-        every rank passes it, or none does.
+        `prefix`, which must not have been used before. `payload` is optional data to send to all ranks.
+        Either every rank passes it, or none does.
 
         Raise GroupError within `timeout_s` on failure. Raise Aborted at once if `abort` is called meanwhile.
         """
@@ -136,7 +136,7 @@ class BallotBox:
             link = self._link = StoreLink(store)
             try:
                 self._check()  # From here on, an abort interrupts every wait on the link.
-                self._meet(link, prefix, time.monotonic() + timeout_s, word)
+                self._meet(link, prefix, time.monotonic() + timeout_s, payload)
             except (OSError, GroupError) as error:
                 self._fail(f"rank {rank} of {size} could not connect to its peers for voting: {error}")
                 self._close_all()
@@ -145,11 +145,11 @@ class BallotBox:
                 link.close()
         self._check()
 
-    def _meet(self, link: StoreLink, prefix: str, deadline: float, word: bytes | None) -> None:
+    def _meet(self, link: StoreLink, prefix: str, deadline: float, payload: bytes | None) -> None:
         link.join(prefix, self.rank, self.size, deadline)
-        if word is not None:
-            link.set(f"words/{self.rank}", word)
-            self.words = [link.get(f"words/{rank}") for rank in range(self.size)]
+        if payload is not None:
+            link.set(f"words/{self.rank}", payload)
+            self.payloads = [link.get(f"words/{rank}") for rank in range(self.size)]
         first = self.rank * FAN_OUT + 1
         expected = set(range(first, min(first + FAN_OUT, self.size)))
         if expected:
@@ -417,7 +417,7 @@ class BallotBox:
         with self._lock:
             self._aborted = True
             self._over = self._over or why or "voting was aborted"
-        self._cut()
+        self._shut_down()
 
     def close(self) -> None:
         """Interrupt any running vote, and close the sockets."""
@@ -432,17 +432,17 @@ class BallotBox:
         for sock in self._all():
             sock.close()
 
-    def _cut(self) -> None:
+    def _shut_down(self) -> None:
         link = self._link
         if link is not None:
-            link.cut()
+            link.shut_down()
         for sock in self._all():
             net.shut_down(sock)
 
     def _fail(self, why: str) -> None:
         with self._lock:
             self._over = self._over or why
-        self._cut()
+        self._shut_down()
 
     def _check(self) -> None:
         if self._over is not None:

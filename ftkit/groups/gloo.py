@@ -83,7 +83,7 @@ class _Device:
         # If the listener is missing, the descriptor number now belongs to another epoll instance.
         return [d for d in found if d != self._listener] if self._listener in found else []
 
-    def cut(self) -> bool:
+    def shut_down(self) -> bool:
         """Shut down all connections. Return True once gloo can no longer read from any of them.
 
         Normally gloo notices the shutdown and closes each connection. A connection can also get stuck. gloo
@@ -96,14 +96,14 @@ class _Device:
         To detect this, the method watches the number of unread bytes. The connection is stuck if that number
         stays the same while gloo's thread uses `_TRIED_S` of CPU time.
         """
-        left = [(d, unread) for d in self.connections() if (unread := sockets.cut(d)) is not None]
+        left = [(d, unread) for d in self.connections() if (unread := sockets.shut_down(d)) is not None]
         worked_s = sockets.ran_s(self._loop) if left else 0.0
         if left != self._left:
             self._left, self._left_at_s = left, worked_s
         return not left or worked_s > self._left_at_s + _TRIED_S
 
     def hush(self) -> None:
-        """Stop gloo's thread from endlessly polling the stuck connections. Call this only after `cut`."""
+        """Stop gloo's thread from endlessly polling the stuck connections. Call this after `shut_down`."""
         for descriptor, _ in self._left:
             sockets.hush(self._poller, descriptor)
 
@@ -238,7 +238,9 @@ class _GlooSession(Session):
         self._devices = devices
 
     def sever(self) -> bool:
-        severed = [device.cut() for device in self._devices]  # Every device is cut, whatever the results.
+        severed = [
+            device.shut_down() for device in self._devices
+        ]  # Every device is cut, whatever the results.
         return all(severed)
 
     def at_rest(self) -> bool:
@@ -314,7 +316,7 @@ class ProcessGroupGloo(ProcessGroup):
             attempt.meet()
             devices = []
             attempt.part_fds = lambda: _fds(devices)
-            attempt.cut_parts = lambda: _cut_unfinished(devices, attempt.size)
+            attempt.shut_down_parts = lambda: _shut_down_unfinished(devices, attempt.size)
             host = self._hostname() or attempt.link.local_host
             devices.extend(_make_device(host, name) for name in self._agree_on_interfaces(attempt))
             attempt.check()
@@ -344,7 +346,7 @@ def _fds(devices: list[_Device]) -> list[int]:
     return [fd for device in devices for fd in device.fds()]
 
 
-def _cut_unfinished(devices: list[_Device], size: int) -> None:
+def _shut_down_unfinished(devices: list[_Device], size: int) -> None:
     for device in devices:
-        device.cut()
+        device.shut_down()
         device.hang_up_on_ourselves(size)

@@ -1,6 +1,6 @@
 """Connect a member to a rendezvous store, with waits that another thread can interrupt.
 
-The store's host may be dead, frozen or partitioned, so every wait has a deadline, and `StoreLink.cut`
+The store's host may be dead, frozen or partitioned, so every wait has a deadline, and `StoreLink.shut_down`
 interrupts a wait immediately. This module implements the client side of the store's protocol and does not use
 torch.
 """
@@ -33,7 +33,7 @@ class StoreLink:
         By default, the rank also listens for its peers on this address.
         """
         self._connection: net.Connection | None = None
-        self._is_cut = False
+        self._is_shut_down = False
         self._deadline = 0.0
         self._values: dict[str, bytes] = {}
 
@@ -92,9 +92,9 @@ class StoreLink:
                 self._send("done")
         self.close()
 
-    def cut(self) -> None:
+    def shut_down(self) -> None:
         """Interrupt all current and future waits on this connection. Any thread may call this method."""
-        self._is_cut = True
+        self._is_shut_down = True
         if self._connection is not None:
             net.shut_down(self._connection.sock)
 
@@ -104,7 +104,7 @@ class StoreLink:
             self._connection.close()
 
     def _check(self) -> None:
-        if self._is_cut:
+        if self._is_shut_down:
             raise GroupError(f"the connection to the store at {self.address} was aborted")
 
     def _send(self, *message: Any) -> None:

@@ -197,7 +197,7 @@ class ProcessGroupNCCL(ProcessGroup):
             # times out, and the next quorum forms in parallel.
             torch_nccl.initialize(backend, self._device)
             communicator.handle = torch_nccl.formed(backend)
-            attempt.cut_parts = communicator.begin_abort
+            attempt.shut_down_parts = communicator.begin_abort
             session = _NcclSession(communicator, store, attempt, self.timeout_s)
             attempt.check()
             if not is_ahead:

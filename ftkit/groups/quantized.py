@@ -53,8 +53,8 @@ class Codec:
 
     def _parts(self, data: torch.Tensor, count: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Split the bytes of a quantized tensor into its per-block scales and its integer values."""
-        cut = count // self.block * 4
-        return data[:cut].view(torch.float32), data[cut:]
+        boundary = count // self.block * 4
+        return data[:boundary].view(torch.float32), data[boundary:]
 
     def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
         """Quantize float32 `values` into the byte tensor `out`.

@@ -35,7 +35,7 @@ meant.
 """
 
 
-class Shares:
+class ShardTable:
     """A table of which slice of each model tensor each rank holds.
 
     The table covers all ranks that take part in one reduction.
@@ -71,7 +71,7 @@ class Shares:
                 "the replica groups do not hold the same model: their shards add up to different tensor sizes"
             )
 
-    def speaks(self, number: int) -> bool:
+    def represents(self, number: int) -> bool:
         """Return True if this rank must contribute its slice of tensor `number` to the sum.
 
         Several ranks of a replica group may hold the same slice. Only the first of them sends it, so that it
@@ -109,7 +109,7 @@ class RecutWork(HalvedWork):
     """
 
     def __init__(
-        self, group: ProcessGroup, tensor: torch.Tensor, shares: Shares, parts: Sequence[Part]
+        self, group: ProcessGroup, tensor: torch.Tensor, shard_table: ShardTable, parts: Sequence[Part]
     ) -> None:
         """Start the sum by sending the shards to the ranks that will add them.
 
@@ -118,10 +118,10 @@ class RecutWork(HalvedWork):
         shard.
         """
         super().__init__(group, tensor)
-        self._shares = shares
+        self._shares = shard_table
         self._numbers = tuple(number for number, _ in parts)
         self._views = [view for _, view in parts]
-        groups = shares.plane.groups
+        groups = shard_table.plane.groups
         self._adders = groups[self._numbers[0] % len(groups)]  # The groups take turns, to balance the work.
         self._inner = self._exchange(forth=True)
 

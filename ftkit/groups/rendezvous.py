@@ -56,11 +56,11 @@ class Attempt:
         self.phase = f"the store at {self.link.address} does not answer; its host is dead, frozen or cut off"
         self.given_up: str | None = None
         self.error: Exception | None = None
-        self.cut_parts: Callable[[], None] = _nothing
+        self.shut_down_parts: Callable[[], None] = _nothing
         self.part_fds: Callable[[], list[int]] = list
         """A function that lists the file descriptors that this attempt has opened so far.
 
-        A forked child process uses the list to close them. The related function `cut_parts` shuts the
+        A forked child process uses the list to close them. The related function `shut_down_parts` shuts the
         connections down on an abort. `_build` sets both functions.
         """
         self.settled = threading.Event()
@@ -79,9 +79,9 @@ class Attempt:
         """
         if self.given_up is None:
             self.given_up = why
-        if not self._cut_for(_GIVE_UP_GRACE_S, 0.001):
+        if not self._shut_down_for(_GIVE_UP_GRACE_S, 0.001):
             # gloo reconnects if it is interrupted while connecting, so keep shutting its sockets down.
-            threading.Thread(target=self._cut_for, args=(math.inf, 0.02), daemon=True).start()
+            threading.Thread(target=self._shut_down_for, args=(math.inf, 0.02), daemon=True).start()
         self.settled.set()
 
     def check(self) -> None:
@@ -104,11 +104,11 @@ class Attempt:
             self.error = None
         return session
 
-    def _cut_for(self, time_s: float, pause_s: float) -> bool:
+    def _shut_down_for(self, time_s: float, pause_s: float) -> bool:
         until = time.monotonic() + time_s
         while True:
-            self.link.cut()
-            self.cut_parts()
+            self.link.shut_down()
+            self.shut_down_parts()
             if self._done.wait(pause_s):
                 return True
             if time.monotonic() > until:
@@ -123,7 +123,7 @@ class Attempt:
 
         The destructors of torch's objects would wait for threads that exist only in the parent.
         """
-        leak((self, self.cut_parts, self.part_fds))
+        leak((self, self.shut_down_parts, self.part_fds))
 
     def left_s(self) -> float:
         """Return the seconds until the deadline, and at least one millisecond."""
@@ -235,7 +235,7 @@ class Attempt:
                 del session
         finally:
             # These closures refer to this attempt and to the device, so a cycle would keep both alive.
-            self.cut_parts, self.part_fds = _nothing, list
+            self.shut_down_parts, self.part_fds = _nothing, list
 
 
 def _nothing() -> None:

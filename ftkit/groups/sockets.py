@@ -133,7 +133,7 @@ def is_listening(descriptor: Descriptor) -> bool:
         return bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
 
 
-def cut(descriptor: Descriptor) -> int | None:
+def shut_down(descriptor: Descriptor) -> int | None:
     """Shut down a connection in both directions, and return the number of received but unread bytes.
 
     Return None if the connection does not exist.

@@ -293,7 +293,7 @@ class Keeper:
         first, settings = self._group.hellos[0], self._settings
         config = own_config(
             settings.policy(),
-            group_world_size=0 if self._group.cut() else settings.group_world_size,
+            group_world_size=0 if self._group.sharding() else settings.group_world_size,
             digest_every=settings.digest_every,
             checkpoints=settings.checkpoint_dir is not None,
             token=settings.token,

@@ -70,7 +70,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
 
     If the model differs from the job's, these lines let the error message name the tensor.
     """
-    cut: str = ""
+    sharding: str = ""
     """A hash of which slices of the model this rank holds.
 
     It is "" if all replica groups must shard the model in the same way.

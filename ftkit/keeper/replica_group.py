@@ -62,12 +62,12 @@ class ReplicaGroup:
         """Return the ranks that have not sent `Hello`."""
         return [r for r in range(self.size) if r not in self.hellos]
 
-    def cut(self) -> str:
+    def sharding(self) -> str:
         """Return a hash of how the model is sharded over this group's ranks.
 
         The result is "" if all replica groups must shard the model in the same way.
         """
-        parts = [self.hellos[rank].cut for rank in range(self.size)]
+        parts = [self.hellos[rank].sharding for rank in range(self.size)]
         return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:32] if all(parts) else ""
 
     def ready(self) -> ev.Ready:
@@ -85,7 +85,7 @@ class ReplicaGroup:
             rendezvous=first.rendezvous,
             transports=tuple(self.hellos[r].transport for r in range(self.size)),
             fingerprint=first.fingerprint,
-            cut=self.cut(),
+            sharding=self.sharding(),
             user_data=first.user_data,
             training=first.run.training,
         )

@@ -29,12 +29,17 @@ def choose_sources(view: View, own: Record, rank: int) -> Sources:
 
     def order(seat: Seat) -> tuple[bool, bool, int]:
         is_new = seat.version < newest  # it has joined with this quorum, and may offer nothing yet
-        return view.members[seat.replica_id].cut != own.cut, is_new, hash((own.replica_id, seat.replica_id))
+        return (
+            view.members[seat.replica_id].sharding != own.sharding,
+            is_new,
+            hash((own.replica_id, seat.replica_id)),
+        )
 
     seats = [s for s in view.quorum.seats if is_live(view, s) and s.replica_id != own.replica_id]
     seats = [s for s in seats if view.members[s.replica_id].training == own.training]
     records = (view.members[seat.replica_id] for seat in heapq.nsmallest(MAX_SOURCES, seats, key=order))
     sources = (
-        Source(r.replica_id, r.transports[rank % len(r.transports)], r.cut == own.cut) for r in records
+        Source(r.replica_id, r.transports[rank % len(r.transports)], r.sharding == own.sharding)
+        for r in records
     )
     return Sources(view.quorum.id, tuple(sources))

@@ -22,7 +22,7 @@ from torch import nn
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.optimizer import Scheduler, step_schedule
 from ftkit.algorithms.torch_inside import ModuleHook
-from ftkit.data.dealer import Dealer
+from ftkit.data.allocator import SampleAllocator
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Quantize, codec_of
 from ftkit.local.fragments import Schedule, fragments_of
@@ -129,9 +129,9 @@ class DiLoCo:
         for module in modules:
             self._driver.declare_model(module, sent=sent)
         self._modules = nn.ModuleList(modules)
-        self._dealer = Dealer(manager.replica_id, len(fragments), self._wait_for_round)
-        self._round = FragmentRound(self._global, self._schedule, self._dealer, bucket=bucket, codec=codec)
-        self._peers = train_locally(manager, self._dealer)
+        self._allocator = SampleAllocator(manager.replica_id, len(fragments), self._wait_for_round)
+        self._round = FragmentRound(self._global, self._schedule, self._allocator, bucket=bucket, codec=codec)
+        self._peers = train_locally(manager, self._allocator)
         self._timer, self._meter = self._driver.passes.timer, self._peers.meter
         self._meter.train_locally(holds_up=fragment_sync_delay is not None)
         self._timed = [module for module in modules if not isinstance(module, torch.jit.ScriptModule)]
@@ -237,7 +237,7 @@ class DiLoCo:
     def _after_step(self, *_: object) -> None:
         self.local_step += 1
         self._round.since += 1
-        self._dealer.end_step()
+        self._allocator.end_step()
         self._peers.note_inner_step()
         self._meter.end_inner_step()
         self._follow_schedule()
@@ -256,7 +256,7 @@ class DiLoCo:
         The unit is samples if the script uses ftkit's DataLoader, and optimizer steps otherwise.
         """
         made = self.local_step - (self._resumed_at or 0)
-        return self._dealer.num_drawn if self._dealer.in_use else made
+        return self._allocator.num_drawn if self._allocator.in_use else made
 
     @property
     def _interval(self) -> int:
@@ -317,7 +317,7 @@ class DiLoCo:
             elif rounds.in_quorum:
                 if self._schedule.delay is None and not blocked:
                     self._round.scheduled, self._round.asked_for = self._round.since >= self._due, False
-                    self._round.stream = self._dealer.words()
+                    self._round.stream = self._allocator.fingerprint()
                     rounds.gather()
                 else:
                     self._offer()
@@ -343,8 +343,8 @@ class DiLoCo:
             part.asked_for = self._syncing > 0
         self._taken = self._done
         part.weight = self._taken - self._sent[part.fragment]
-        part.stream = self._dealer.words()
-        self._dealer.mark(part.fragment, self._interval)
+        part.stream = self._allocator.fingerprint()
+        self._allocator.mark(part.fragment, self._interval)
         self._waits = part.scheduled and delay is not None
         self._merge_at = self._round.since + (delay or 0) if self._waits else 0
         self._global.take_buffers(part.fragment)
@@ -364,7 +364,7 @@ class DiLoCo:
         if place.asked_for and self._syncing:
             self._syncing -= 1
         self._sent[fragment] = self._taken
-        self._dealer.merge(place.dealt)
+        self._allocator.merge(place.allocated)
         if not place.sound:  # non-finite values in one fragment would soon spread to all fragments
             logger.warning(
                 "this replica's parameters were not finite (NaN or infinity); it loaded the global "
@@ -407,7 +407,7 @@ class DiLoCo:
             self._global.adopt()
         self._rounds.taken()
         self._sent = [self._done] * len(self._sent)
-        self._dealer.adopt(self.last_round.dealt)
+        self._allocator.adopt(self.last_round.allocated)
 
     def _follow_schedule(self) -> None:
         """Advance the learning rate schedulers to the job-wide count of inner steps.

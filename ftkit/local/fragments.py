@@ -100,7 +100,7 @@ def _current(slot: tuple[nn.Module, str, torch.Size], first: torch.Tensor) -> to
     return first.new_zeros(shape)
 
 
-def cut(sizes: Sequence[int], num: int) -> list[list[int]]:
+def partition(sizes: Sequence[int], num: int) -> list[list[int]]:
     """Partition tensors with the given sizes into `num` parts of similar size, and return their indices.
 
     Tensors are assigned from largest to smallest, each to the emptiest part. The largest part is then at most
@@ -147,7 +147,7 @@ def fragments_of(
     _refuse_unequal(modules, list(wanted), homes)
     if len(modules) == 1:
         members = found[0]
-        parts = cut([p.numel() for _, p in members], num_fragments)
+        parts = partition([p.numel() for _, p in members], num_fragments)
         found = [[members[i] for i in part] for part in parts]
     slots: dict[torch.Tensor, tuple[nn.Module, str, torch.Size]] = {}
     for owner in nn.ModuleList(modules).modules():

@@ -118,7 +118,7 @@ class Handover(Generic[Place]):
         self._request: Request | None = None
         # Both threads change these fields while holding the condition's lock.
         self._changed = threading.Condition()
-        self._news: deque[tuple[float, Callable[[], None]]] = deque()
+        self._events: deque[tuple[float, Callable[[], None]]] = deque()
         """The queue of events from the background thread.
 
         Each entry is a step number and a callback. The training thread runs the callback at the end of that
@@ -162,20 +162,20 @@ class Handover(Generic[Place]):
         """
         with self._changed:
             self._changed.wait_for(lambda: self._made < self._pause_at)
-            while self._news and self._news[0][0] <= self._made:
+            while self._events and self._events[0][0] <= self._made:
                 self._process_event()
         self._remind()
 
     def wait(self) -> None:
         """Wait for the next event and process it. All ranks of the group call this at the same point."""
         with self._changed:
-            self._changed.wait_for(lambda: self._news)
+            self._changed.wait_for(lambda: self._events)
             self._process_event()
         self._remind()
 
     def _process_event(self) -> None:
-        self._news[0][1]()
-        self._news.popleft()  # pop last, since the round thread takes requests once the queue is empty
+        self._events[0][1]()
+        self._events.popleft()  # pop last, since the round thread takes requests once the queue is empty
         self._plan_look()
 
     def _remind(self) -> None:
@@ -274,7 +274,7 @@ class Handover(Generic[Place]):
 
         There must be a request, and the training thread must have handled all earlier events.
         """
-        return not self._news and self._request is not None
+        return not self._events and self._request is not None
 
     def take_request(self) -> Request:
         """Remove and return the training thread's pending request to synchronize."""
@@ -282,7 +282,7 @@ class Handover(Generic[Place]):
         assert request is not None, "a request is pending"
         return request
 
-    def tell(self, news: Callable[..., None], *args: object, at_once: bool = False, **more: object) -> None:
+    def tell(self, event: Callable[..., None], *args: object, at_once: bool = False, **more: object) -> None:
         """Have the training thread call `news(*args, **more)` at the end of an optimizer step.
 
         The ranks of the group first agree on the step, so that all of them make the call at the same point.
@@ -292,7 +292,7 @@ class Handover(Generic[Place]):
         """
         at = 0 if at_once or self._agree is None else self._agree(self._propose_step())
         with self._changed:
-            self._news.append((at, partial(news, *args, **more)))
+            self._events.append((at, partial(event, *args, **more)))
             self._pause_at = math.inf
             self._plan_look()
             self._changed.notify_all()
@@ -310,4 +310,4 @@ class Handover(Generic[Place]):
                     return at
 
     def _plan_look(self) -> None:
-        self._look_at = min(self._pause_at, self._news[0][0] if self._news else math.inf)
+        self._look_at = min(self._pause_at, self._events[0][0] if self._events else math.inf)

@@ -279,16 +279,16 @@ class GlobalParameters:
         return bool(torch.isfinite(own[: self.trained(fragment).numel()].sum()))
 
     @torch.no_grad()
-    def contribute(self, fragment: int, share: float) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return this replica's update (pseudo-gradient) twice: multiplied by `share`, and unscaled.
+    def contribute(self, fragment: int, fraction: float) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return this replica's update (pseudo-gradient) twice: multiplied by `fraction`, and unscaled.
 
         The caller all-reduces the first tensor in place. If the caller quantizes what it sends, it must
         overwrite the second tensor with the values that it really sent.
         """
         size = self.values[fragment].numel()
         mean, own = self._mean[:size], self._own[:size]
-        if share:
-            torch.mul(own, share, out=mean)
+        if fraction:
+            torch.mul(own, fraction, out=mean)
         else:  # multiplying by zero would turn infinities into NaN
             mean.zero_()
         return mean, own

@@ -17,7 +17,7 @@ import torch
 import xxhash
 
 from ftkit.core.model import Version
-from ftkit.data.dealer import Dealer, Dealt
+from ftkit.data.allocator import Allocated, SampleAllocator
 from ftkit.data.held import Report
 from ftkit.errors import FtkitError
 from ftkit.groups.quantized import Codec
@@ -56,7 +56,7 @@ class Place:
     """Whether all replicas had requested the round by calling `sync`."""
     sound: bool
     """Whether this replica's parameters were finite."""
-    dealt: Dealt
+    allocated: Allocated
 
 
 class FragmentRound:
@@ -69,7 +69,7 @@ class FragmentRound:
         self,
         values: GlobalParameters,
         schedule: Schedule,
-        dealer: Dealer,
+        allocator: SampleAllocator,
         *,
         bucket: int,
         codec: Codec | None,
@@ -77,7 +77,7 @@ class FragmentRound:
         """Set up the rounds. `bucket` is the number of elements in each all-reduce."""
         self._global = values
         self._schedule = schedule
-        self._dealer = dealer
+        self._allocator = allocator
         self._bucket = bucket
         self._codec = codec
         self.since = 0
@@ -114,7 +114,8 @@ class FragmentRound:
         self.stream: list[int] = [0, 0]
         """A fingerprint of this replica's data settings, taken when the synchronization began.
 
-        The replicas compare fingerprints to check that they read the same data. See `Dealer.words`.
+        The replicas compare fingerprints to check that they read the same data. See
+        `SampleAllocator.fingerprint`.
         """
         self.sound = True
         """Whether this replica's parameters are finite."""
@@ -144,7 +145,7 @@ class FragmentRound:
     def place(self, version: Version) -> Place:
         """Return the outcome of the last synchronization round or state transfer."""
         flags = self.scheduled, self.asked_for, self.sound
-        return Place(self.number, version, self._members, self.inner_steps, *flags, self._dealer.dealt)
+        return Place(self.number, version, self._members, self.inner_steps, *flags, self._allocator.allocated)
 
     def ahead(self) -> int:
         """Return how many optimizer steps this replica has taken since the last synchronization.
@@ -159,7 +160,7 @@ class FragmentRound:
 
         Samples are assigned during a synchronization, so the replica needs one right away.
         """
-        return self._dealer.asks()
+        return self._allocator.asks()
 
     # -- the round -----------------------------------------------------------------------------------
 
@@ -179,15 +180,15 @@ class FragmentRound:
         fetches the state again. If it differs twice in a row, it raises `FtkitError`.
         """
         mine = self._digest
-        words = [
+        numbers = [
             self.scheduled,
             not self.asked_for,
             mine if peers.members()[0] == peers.name else -1,
             *self.stream,
         ]
-        scheduled, not_all, theirs, *stream = peers.agree(words, wait_long=True)
+        scheduled, not_all, theirs, *stream = peers.agree(numbers, wait_long=True)
         self.scheduled, self.asked_for = bool(scheduled), not not_all
-        self._deals = self._dealer.agree(stream)
+        self._deals = self._allocator.agree(stream)
         if not peers.in_group([theirs != mine])[0]:
             self._differed = False
             return
@@ -204,13 +205,13 @@ class FragmentRound:
         weight = self.weight if self.sound else 0
         self._total, self._members = peers.total(weight), peers.members()
         if self._deals:
-            self._reports = self._exchange(peers, self._dealer.report())
+            self._reports = self._exchange(peers, self._allocator.report())
         if self._total:  # otherwise no replica has trained since the last round
             self._sum(peers, weight * len(self._members) / self._total)
 
-    def _sum(self, peers: Peers, share: float) -> None:
+    def _sum(self, peers: Peers, fraction: float) -> None:
         """All-reduce the replicas' contributions, bucket by bucket."""
-        mean, own = self._global.contribute(self.fragment, share)
+        mean, own = self._global.contribute(self.fragment, fraction)
         if self._codec is None or len(self._members) == 1:
             peers.reduce(torch.split(mean, self._bucket))
             return
@@ -219,12 +220,12 @@ class FragmentRound:
         if trained < len(mean):
             peers.reduce([mean[trained:]])
         parts = torch.split(mean[:trained], self._bucket)
-        if share == 0.0:
+        if fraction == 0.0:
             peers.reduce(parts, self._codec)
         else:
             sent = torch.empty_like(own[:trained])  # a separate tensor, so that a retry sends the same values
             peers.reduce(parts, self._codec, torch.split(sent, self._bucket))
-            torch.div(sent, share, out=own[:trained])
+            torch.div(sent, fraction, out=own[:trained])
 
     def _exchange(self, peers: Peers, report: Report) -> dict[str, Report]:
         """All-gather the replicas' reports of how many samples they have used and how many they want."""
@@ -246,7 +247,7 @@ class FragmentRound:
             if self.scheduled:
                 self.inner_steps += self._schedule.interval(self.number)
             if self._deals:
-                self._dealer.next(self._reports)
+                self._allocator.next(self._reports)
             self.number += 1
 
     def reckon(self) -> None:
@@ -287,7 +288,7 @@ class FragmentRound:
         self._members = ()
         self.number, self.inner_steps = int(state["number"]), int(state["inner_steps"])
         self._digest, self.schedules = int(state["digest"]), state.get("schedules", {})
-        self._dealer.load(state["data"])
+        self._allocator.load(state["data"])
 
     def _state(self, outer: object) -> dict[str, object]:
         return {
@@ -296,7 +297,7 @@ class FragmentRound:
             "inner_steps": self.inner_steps,
             "digest": self._digest,
             "schedules": self.schedules,
-            "data": self._dealer.save(),
+            "data": self._allocator.save(),
         }
 
     @contextmanager

@@ -164,7 +164,7 @@ class Bootstrap:
             rendezvous="" if self.store is None else self.store.address,
             fingerprint=fingerprint(self._layout),
             layout=self._layout,
-            cut=self._state.cut(settings.group_world_size),
+            sharding=self._state.sharding(settings.group_world_size),
             user_data=self._user_data,
             trains_locally=self._state.beside_training,
             run=msgspec.structs.replace(own_run(settings.run_id), training=self.training),

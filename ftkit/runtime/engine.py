@@ -151,7 +151,7 @@ class Engine:
         """Add ftkit's own features to the step, in the order in which they are called."""
         driver, step, num_ranks = self.driver, self.step, self.settings.group_world_size
         self._batch_check = BatchCheck(self.state.models, driver.participating_rank, driver.has_loader)
-        self.meter = Meter(step.quorums, step.share, step.leave)
+        self.meter = Meter(step.quorums, step.fraction, step.leave)
         if not self.settings.alone:
             driver.add_feature(self._batch_check)
         driver.add_feature(self.meter)

@@ -97,7 +97,7 @@ class GlooManager:
             return QuantizedWork(self._pg, call.tensor, call.codec)
         return self._pg.allreduce(call.tensor)
 
-    def cuts_differ(self) -> bool:
+    def shardings_differ(self) -> bool:
         """All replicas hold whole models here."""
         return False
 
@@ -118,7 +118,7 @@ class GlooManager:
     def on_heal(self, fn: Callable[[], None]) -> None:
         """No replica heals here."""
 
-    def share(self) -> float:
+    def fraction(self) -> float:
         return 1 / self._size
 
     def on_give_up(self, fn: Callable[[], None]) -> None:

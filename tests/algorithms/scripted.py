@@ -21,7 +21,7 @@ _names = itertools.count()
 class ScriptedManager:
     """One replica's fake manager. `World.form` sets its membership, and the test calls `vote`."""
 
-    dealer = None
+    allocator = None
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -86,7 +86,7 @@ class ScriptedManager:
     def on_quorum(self, fn: Callable[[], None]) -> None:
         self._on_quorum.append(fn)
 
-    def cuts_differ(self) -> bool:
+    def shardings_differ(self) -> bool:
         """Return False, because all replicas hold unsharded models here."""
         return False
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from ftkit.errors import ConfigError
-from ftkit.local.fragments import Schedule, cut, fragments_of
+from ftkit.local.fragments import Schedule, fragments_of, partition
 
 
 @given(st.integers(1, 200), st.integers(1, 12))
@@ -37,7 +37,7 @@ def test_a_delay_must_end_before_the_next_round() -> None:
 @given(st.lists(st.integers(1, 30), min_size=1, max_size=7), st.integers(1, 3))
 def test_fragments_are_of_about_equal_size(sizes: list[int], num: int) -> None:
     """The largest fragment is within 4/3 of the optimum, and each tensor appears once."""
-    parts = cut(sizes, num)
+    parts = partition(sizes, num)
     assert sorted(i for part in parts for i in part) == list(range(len(sizes)))
     best = min(
         max(sum(s for s, home in zip(sizes, homes, strict=True) if home == p) for p in range(num))

@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import nn
 
-from ftkit.algorithms.gradients import Bucket, average_gradients, cut_buckets
+from ftkit.algorithms.gradients import Bucket, average_gradients, make_buckets
 from ftkit.algorithms.hsdp import _items_of_lists, replicate
 from ftkit.errors import ConfigError
 from ftkit.manager import driver_of
@@ -150,7 +150,7 @@ def test_only_the_first_bucket_keeps_its_memory_after_the_backward_pass() -> Non
 
 def test_memory_that_a_failed_step_may_still_write_to_is_not_reused() -> None:
     """Otherwise a late write of the old reduction could corrupt the next step's gradients."""
-    [bucket] = cut_buckets([*torch.nn.Linear(2, 2).parameters()])
+    [bucket] = make_buckets([*torch.nn.Linear(2, 2).parameters()])
     first = bucket.fill()
     bucket.free(is_lost=False)
     assert bucket.fill() is first

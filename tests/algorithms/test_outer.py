@@ -42,10 +42,10 @@ class Members:
         assert all(outer.subtract(p) for outer in self.outers)
         shares = [outer.contribute(p, 1.0)[0] for outer in self.outers]
         total = shares[0].clone()
-        for share in shares[1:]:
-            total += share
-        for outer, share in zip(self.outers, shares, strict=True):
-            share.copy_(total)
+        for fraction in shares[1:]:
+            total += fraction
+        for outer, fraction in zip(self.outers, shares, strict=True):
+            fraction.copy_(total)
             outer.step(p, len(self.outers), unchanged=unchanged)
             outer.merge(p)
         assert all(torch.equal(self.outers[0].values[p], o.values[p]) for o in self.outers)

@@ -35,14 +35,14 @@ def test_the_shares_of_a_batch_are_disjoint_whole_and_nearly_equal(
     place: StreamPosition, rest: int, batch_size: int, replicas: int, ranks: int
 ) -> None:
     """Each sample is taken by exactly one rank, in the stream's last batch too; holes come first."""
-    shares, total = replicas * ranks, place.position + rest
+    num_slots, total = replicas * ranks, place.position + rest
     draws = [
-        Draw.at(place, batch_size=batch_size, shares=shares, share=i, ranks=ranks, total=total)
-        for i in range(shares)
+        Draw.at(place, batch_size=batch_size, num_slots=num_slots, slot=i, ranks=ranks, total=total)
+        for i in range(num_slots)
     ]
     to_do = flat(place.holes) + list(range(place.position, total))
     taken = [p for d in draws for p in flat(d.mine)]
-    full = batch_size * shares
+    full = batch_size * num_slots
     number = min(full, len(to_do)) - (batch_size > 2 and len(to_do) == full + 1)
     assert taken == to_do[:number], "never is a single sample left"
     # In the last batch a rank may take no sample instead of a single one.
@@ -51,8 +51,8 @@ def test_the_shares_of_a_batch_are_disjoint_whole_and_nearly_equal(
     assert max(counts) <= batch_size
     if batch_size > 2 and ranks == 1 and number > 1:
         assert min(counts) > 1, "a BatchNorm refuses a single sample"
-    if number >= 2 * shares:
-        assert len(counts) == shares
+    if number >= 2 * num_slots:
+        assert len(counts) == num_slots
     assert len({(d.after, d.short) for d in draws}) == 1
     after = draws[0].after
     assert flat(after.holes) + list(range(after.position, total)) == to_do[number:]
@@ -71,7 +71,7 @@ def test_the_shares_of_a_batch_are_disjoint_whole_and_nearly_equal(
 
 def test_consecutive_draws_cover_the_stream() -> None:
     draw: Draw | None = Draw.at(
-        StreamPosition(5, ((1, 2), (3, 4))), batch_size=3, shares=2, share=1, total=20
+        StreamPosition(5, ((1, 2), (3, 4))), batch_size=3, num_slots=2, slot=1, total=20
     )
     seen = []
     while draw is not None:
@@ -86,7 +86,7 @@ def test_consecutive_draws_cover_the_stream() -> None:
 
 def test_a_stream_with_few_samples_per_step_reaches_its_end() -> None:
     """The second to last batch must not be shortened to nothing when a rank could take more samples."""
-    draw: Draw | None = Draw.at(StreamPosition(), batch_size=8, size=1, shares=1, share=0, total=4)
+    draw: Draw | None = Draw.at(StreamPosition(), batch_size=8, size=1, num_slots=1, slot=0, total=4)
     seen = []
     while draw is not None and len(seen) < 9:
         seen.append(draw.batch)

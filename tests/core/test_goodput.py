@@ -26,8 +26,8 @@ def seconds(ledger):
 
 
 def exchange(*ledgers):
-    ballots = [ledger.words(rank) for rank, ledger in enumerate(ledgers)]
-    reduced = [max(words) for words in zip(*ballots, strict=True)]
+    ballots = [ledger.numbers(rank) for rank, ledger in enumerate(ledgers)]
+    reduced = [max(numbers) for numbers in zip(*ballots, strict=True)]
     for ledger, ballot in zip(ledgers, ballots, strict=True):
         ledger.adopt(ballot, reduced)
 

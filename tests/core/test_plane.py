@@ -6,8 +6,8 @@ from ftkit.core.model import FRESH, Quorum, Record, Seat
 from ftkit.core.plane import plane_of
 
 
-def record(name: str, ranks: int, cut: str) -> Record:
-    return Record(replica_id=name, incarnation="i", transports=("h:1",) * ranks, cut=cut)
+def record(name: str, ranks: int, sharding: str) -> Record:
+    return Record(replica_id=name, incarnation="i", transports=("h:1",) * ranks, sharding=sharding)
 
 
 def quorum(records: dict[str, Record]) -> Quorum:
@@ -16,12 +16,12 @@ def quorum(records: dict[str, Record]) -> Quorum:
 
 def test_ranks_are_paired_with_their_counterparts_if_the_groups_have_the_same_layout() -> None:
     """This holds whether or not the sharding layout is known."""
-    for cut in ("", "x"):
-        records = {name: record(name, 2, cut) for name in "ab"}
+    for sharding in ("", "x"):
+        records = {name: record(name, 2, sharding) for name in "ab"}
         found = [plane_of(quorum(records), records, name, rank) for name in "ab" for rank in range(2)]
         assert [(p.name, p.rank) for p in found] == [("0", 0), ("1", 0), ("0", 1), ("1", 1)]
         assert {plane.size for plane in found} == {2}
-        assert all(plane.speaks for plane in found)
+        assert all(plane.represents for plane in found)
 
 
 def test_all_ranks_form_one_plane_if_the_layouts_differ() -> None:
@@ -31,4 +31,4 @@ def test_all_ranks_form_one_plane_if_the_layouts_differ() -> None:
     found = [plane_of(quorum(records), records, name, rank) for name, rank in places]
     assert {(p.name, p.size, p.groups) for p in found} == {("all", 6, (range(2), range(2, 3), range(3, 6)))}
     assert [plane.rank for plane in found] == list(range(6))
-    assert [plane.speaks for plane in found] == [True, False, True, True, False, False]
+    assert [plane.represents for plane in found] == [True, False, True, True, False, False]

@@ -218,7 +218,7 @@ def test_a_member_that_is_ahead_in_its_loop_continues_alone_to_the_top() -> None
     assert rank.offer(quorum(8))
     greet(rank, MINE, cannot=1, loop=Loop())
     for following, counts in ((1, False), (2, False), (0, True)):
-        assert rank.loop.astray
+        assert rank.loop.is_out_of_step
         rank.loop.end(following)
         assert go_on(rank) is Phase.READY
         rank.begin()

@@ -51,15 +51,15 @@ class Job:
             for its, own_s in zip(times, own, strict=True):
                 its.add(own_s, own_s * self.loads, max(own) + self.network_s)
         ballots = [
-            its.words(
+            its.numbers(
                 rank,
                 size,
-                share=self.shares[name] if self.shares else 1 / size,
+                fraction=self.shares[name] if self.shares else 1 / size,
                 veto=not self.drains or self.policies[name].objects,
             )
             for rank, (name, its) in enumerate(zip(names, times, strict=True))
         ]
-        window = read_window([max(words) for words in zip(*ballots, strict=True)], self.seats)
+        window = read_window([max(numbers) for numbers in zip(*ballots, strict=True)], self.seats)
         self.detector.add(window)
         self.history.append(sorted(name for name, _ in self.detector.named))
         first, *others = (self.policies[name].add(window, size - self.min_replicas) for name in names)

@@ -10,7 +10,7 @@ import torch
 from ftkit.core.plane import Plane
 from ftkit.errors import GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
-from ftkit.groups.recut import RecutWork, Shares
+from ftkit.groups.recut import RecutWork, ShardTable
 from tests.groups.ranks import in_a_group
 from transport.state.boxes import Box
 
@@ -39,17 +39,17 @@ def boxes(rank: int) -> list[Box]:
     return found
 
 
-def shares(rank: int) -> Shares:
+def shard_table(rank: int) -> ShardTable:
     group = next(number for number, group in enumerate(GROUPS) if rank in group)
     plane = Plane(name="all", rank=rank, size=6, groups=GROUPS, group=group)
-    return Shares(plane, [boxes(other) for other in range(6)])
+    return ShardTable(plane, [boxes(other) for other in range(6)])
 
 
 def test_each_rank_gets_its_part_of_one_sum_with_equal_bits() -> None:
     given = [[torch.randn(shape) for shape in SHAPES] for _ in GROUPS]
 
     def reduce(group: ProcessGroupGloo) -> list[torch.Tensor]:
-        mine = shares(group.rank)
+        mine = shard_table(group.rank)
         own = given[mine.plane.group]
         works, found = [], []
         for numbers in ([2, 1], [0]):  # Use several buckets, each summed by a different group.
@@ -83,4 +83,4 @@ def test_a_group_that_does_not_hold_the_whole_model_is_refused() -> None:
     held = [boxes(rank) for rank in range(6)]
     held[0][0] = Box((0, 0), (2, 5))
     with pytest.raises(GroupError, match="do not hold the same model"):
-        Shares(shares(0).plane, held)
+        ShardTable(shard_table(0).plane, held)

@@ -218,6 +218,6 @@ def test_a_reused_descriptor_is_not_shut_down() -> None:
         second, peer = socket.socketpair()
         with second, peer:
             assert stale.fd in {second.fileno(), peer.fileno()}
-            assert sockets.cut(stale) is None
+            assert sockets.shut_down(stale) is None
             second.sendall(b"x")
             assert peer.recv(1) == b"x"

@@ -179,7 +179,7 @@ class Checkpointer(Feature):
             self._saver.stop()
         self._claim.token, self._origin.stamp, unsaved, discarded_at, *schedule = reduced
         self.schedule.met(schedule, time.monotonic())
-        self.contents.cuts = {name: record.cut for name, record in records.items()}
+        self.contents.shardings = {name: record.sharding for name, record in records.items()}
         if self.contents.layout is None:
             self.contents.layout = self._registry.parameter_layout()
         self._looks = has_no_state(plan.version, self._claim.token) or may_be_outdated(quorum, plan.version)
@@ -247,7 +247,7 @@ class Checkpointer(Feature):
                 self._resumer.resume(plan.version, leads=self._leads)
         except GroupError as error:
             quorums.fail(error)
-            quorums.cut()
+            quorums.abort_collectives()
         except (CheckpointError, ConfigError) as error:
             self._claim.close(release=True)
             quorums.say_goodbye(how=f"gave up: {first_line(error)}")

@@ -67,7 +67,7 @@ class Contents:
         self._job = job
         self.local: LocalTraining | None = None
         self.loop = LoopWatch()
-        self.cuts: dict[str, str] = {}
+        self.shardings: dict[str, str] = {}
         """Maps each replica's id to a hash of how that replica shards its tensors over its ranks.
 
         Only replicas with equal hashes divide the writing of a checkpoint among themselves. The map is

@@ -90,8 +90,8 @@ class Saver:
         assert rank.plan is not None, "the rendezvous has made a plan"
         has_committed, sources = rank.version.epoch == quorum.id, set(rank.plan.sources)
         seats = [seat for seat in quorum.seats if has_committed or seat.replica_id in sources]
-        cuts = self._contents.cuts
-        return tuple(seat for seat in seats if cuts[seat.replica_id] == cuts[seats[0].replica_id])
+        shardings = self._contents.shardings
+        return tuple(seat for seat in seats if shardings[seat.replica_id] == shardings[seats[0].replica_id])
 
     def _prepare(self, state: object, writers: Sequence[Seat], reason: Reason, salt: str = "") -> Attempt:
         """Work out which part of `state` this rank writes, and return the `Attempt` that will write it.

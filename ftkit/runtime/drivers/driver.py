@@ -22,7 +22,7 @@ from ftkit.runtime.activity.sections import section
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.drivers.hooks import Event, Hook, HookFeature
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.quorum.connections import told_by_each
+from ftkit.runtime.quorum.connections import gather_integers
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.channel import Channel
 from ftkit.runtime.step.collectives import Collective
@@ -70,7 +70,7 @@ class StepDriver:
         """Whether the manager is closed or closing because the script has reached the end of its training."""
         self.is_local = False
         """Whether LocalSGD or DiLoCo runs the steps, through `Peers`."""
-        self.dealer: object = None  # In local training, it assigns samples to `DataLoader`.
+        self.allocator: object = None  # In local training, it assigns samples to `DataLoader`.
         self.in_commit_hooks = False
         self._merged = self._num_buckets = 0
         self._warned_of_clipping = False
@@ -184,7 +184,7 @@ class StepDriver:
 
         `divided_by` is the number by which `buffer` is already divided, such as an earlier result of
         `num_contributors()`. `codec` is the quantization for the transfer. `parts` maps each parameter to the
-        view of its gradient. `parts` is required if `cuts_differ()` is True.
+        view of its gradient. `parts` is required if `shardings_differ()` is True.
         """
         self.need_step()
         self._num_buckets += 1
@@ -198,7 +198,7 @@ class StepDriver:
             last=last,
             divided_by=divided_by,
             codec=codec,
-            parts=self.state.numbered(parts or {}) if self._step.cuts_differ else (),
+            parts=self.state.numbered(parts or {}) if self._step.shardings_differ else (),
         )
         return self._step.reduce(call)
 
@@ -304,7 +304,7 @@ class StepDriver:
         replica dies later in the step, the survivors repeat the step.
         """
         self.need_step()
-        return self._step.ask(lambda votes: told_by_each(votes, number), binds=True) or []
+        return self._step.ask(lambda votes: gather_integers(votes, number), binds=True) or []
 
     @contextmanager
     def channel(self) -> Iterator[Channel]:
@@ -391,9 +391,9 @@ class StepDriver:
         """
         return self._step.begun_by
 
-    def cuts_differ(self) -> bool:
+    def shardings_differ(self) -> bool:
         """Return whether the replica groups in the current step use different sharding layouts."""
-        return self._step.cuts_differ
+        return self._step.shardings_differ
 
     def num_contributors(self) -> int:
         """Return the number by which summed gradients are divided to get their average.
@@ -402,10 +402,10 @@ class StepDriver:
         """
         return self._step.num_contributors()
 
-    def share(self) -> float:
+    def fraction(self) -> float:
         """Return this replica's weight in the step's averages; the weights of all members sum to 1."""
         self.need_step()
-        return self._step.share()
+        return self._step.fraction()
 
     def participating_rank(self) -> int:
         """Return this replica group's rank in the current step."""
@@ -435,8 +435,8 @@ class StepDriver:
         """Register a model's parameter names, shapes and dtypes.
 
         The job refuses a replica whose model differs. With `any_cut`, each replica group may use its own
-        sharding layout; see `cuts_differ`. `sent` is a text that describes how the gradients are sent. That
-        text must also be the same on all replicas.
+        sharding layout; see `shardings_differ`. `sent` is a text that describes how the gradients are sent.
+        That text must also be the same on all replicas.
         """
         self.state.declare_model(module, name, any_cut=any_cut, sent=sent)
 
@@ -474,9 +474,9 @@ class StepDriver:
 
     # -- local training --------------------------------------------------------------------------------
 
-    def train_locally(self, dealer: object) -> None:
-        """Leave the steps to LocalSGD or DiLoCo, whose `dealer` assigns the samples."""
-        self.is_local, self.dealer = True, dealer
+    def train_locally(self, allocator: object) -> None:
+        """Leave the steps to LocalSGD or DiLoCo, whose `allocator` assigns the samples."""
+        self.is_local, self.allocator = True, allocator
 
     @staticmethod
     def refuse_shared(*names: str) -> None:

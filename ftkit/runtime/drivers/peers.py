@@ -196,7 +196,7 @@ class Peers(Feature):
     def end_quorum(self, why: str) -> None:
         """Dissolve the current set of replicas (the quorum) on purpose. This does not count as a failure."""
         if self._step.quorums.fail(Aborted(why)) and self.num_ranks > 1:
-            self._step.quorums.cut()  # abort the connections so that the group's other ranks notice
+            self._step.quorums.abort_collectives()  # The other ranks of the group must notice.
 
     # -- the other ranks of this group ---------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from ftkit.core.goodput import NUM_WORDS, Disruption, Ledger, Totals
+from ftkit.core.goodput import NUM_FIELDS, Disruption, Ledger, Totals
 from ftkit.core.model import Quorum
 from ftkit.core.stragglers import WINDOW, Detector, DrainPolicy, Member, OwnTimes, Straggler, read_window
 from ftkit.keeper import messages as msg
@@ -43,12 +43,13 @@ class Meter(Feature):
     methods.
     """
 
-    def __init__(self, quorums: Quorums, share: Callable[[], float], leave: Callable[[str], None]) -> None:
+    def __init__(self, quorums: Quorums, fraction: Callable[[], float], leave: Callable[[str], None]) -> None:
         """Create the meter.
 
-        `share` returns this replica's weight in the step's averages. `leave` makes the replica leave the job.
+        `fraction` returns this replica's weight in the step's averages. `leave` makes the replica leave the
+        job.
         """
-        self._quorums, self._share, self._leave = quorums, share, leave
+        self._quorums, self._fraction, self._leave = quorums, fraction, leave
         self._settings, self._timer = quorums.settings, quorums.timer
         self._ledger, self._own = Ledger(), OwnTimes()
         self._detector, self._policy = Detector(), DrainPolicy()
@@ -64,7 +65,7 @@ class Meter(Feature):
 
         The value is None if the same quorum has committed the last two steps.
         """
-        self._rank_share = 0.0
+        self._rank_fraction = 0.0
         """The fraction of all ranks that are in this replica group, such as 0.25 for 2 of 8."""
         self._channel: object = None
         self._votes_left = 0
@@ -136,11 +137,11 @@ class Meter(Feature):
         assert quorum is not None, "a vote needs a quorum"
         assert plan is not None, "the rendezvous has made a plan"
         drains = self._settings.drain_stragglers and self._detector.holds_up and not quorums.rank.leaving
-        share = max(self._share(), self._rank_share)
-        own = self._own.words(
-            plan.replica_rank, len(quorum.seats), share=share, veto=not drains or self._policy.objects
+        fraction = max(self._fraction(), self._rank_fraction)
+        own = self._own.numbers(
+            plan.replica_rank, len(quorum.seats), fraction=fraction, veto=not drains or self._policy.objects
         )
-        return self._ledger.words(votes.rank) + own
+        return self._ledger.numbers(votes.rank) + own
 
     def _group_times(self) -> list[int]:
         """Return two durations that this rank has measured in the current step, in microseconds.
@@ -249,7 +250,7 @@ class Meter(Feature):
         self._quorum, self._change = quorum, Disruption(failed, joined=not members <= before)
         offer = self._quorums.offers.get(quorum.id)
         num_ranks = 0 if offer is None else sum(len(record.transports) for record in offer.records.values())
-        self._rank_share = self._settings.group_world_size / max(num_ranks, len(members))
+        self._rank_fraction = self._settings.group_world_size / max(num_ranks, len(members))
         plan = self._quorums.rank.plan
         self._is_agreed = self._is_agreed and plan is not None and not plan.heals
         self._own = OwnTimes()
@@ -257,10 +258,10 @@ class Meter(Feature):
         self._policy.restart()
 
     def _exchange(self, sent: Sequence[int], reduced: Sequence[int], quorum: Quorum) -> None:
-        self._ledger.adopt(sent, reduced[:NUM_WORDS])
+        self._ledger.adopt(sent, reduced[:NUM_FIELDS])
         if self._ledger.is_open and not self._is_agreed:
             self._is_agreed, self._report_at = True, 0.0
-        window = read_window(reduced[NUM_WORDS:], quorum.seats)
+        window = read_window(reduced[NUM_FIELDS:], quorum.seats)
         if window is None:
             return
         if not window.summaries and self._inner is None:  # Frequent exchanges would slow such short steps.

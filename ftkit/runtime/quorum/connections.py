@@ -38,7 +38,7 @@ from ftkit.groups.ballots import BallotBox
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.direct import DirectWork, is_small
 from ftkit.groups.quantized import Codec, QuantizedWork
-from ftkit.groups.recut import Part, RecutWork, Shares
+from ftkit.groups.recut import Part, RecutWork, ShardTable
 from ftkit.groups.rendezvous import Attempt
 from ftkit.runtime.state.digest import WRAP
 from ftkit.telemetry.logs import plain
@@ -73,7 +73,7 @@ class Connections:
         `boxes` is a function that returns the slices of the model that this rank holds.
         """
         self._boxes = boxes
-        self.shares: Shares | None = None
+        self.shard_table: ShardTable | None = None
         """A table of which rank holds which slice of each parameter.
 
         It is needed only if the replica groups shard the model differently. Otherwise it is None.
@@ -141,13 +141,13 @@ class Connections:
         place = (settings.group_rank, settings.group_world_size)
         self.group_votes.configure(store, f"{settings.job}/group_votes", *place, timeout_s=settings.timeout)
 
-    def agree(self, words: list[int], *, timeout_s: float | None = None) -> list[int]:
-        """All-reduce `words` with MAX within this replica group. Raise GroupError if a rank has exited."""
-        return words if self.group_votes is None else self.group_votes.highest(words, timeout_s=timeout_s)
+    def agree(self, numbers: list[int], *, timeout_s: float | None = None) -> list[int]:
+        """All-reduce `numbers` with MAX within this replica group. Raise GroupError if a rank has exited."""
+        return numbers if self.group_votes is None else self.group_votes.highest(numbers, timeout_s=timeout_s)
 
-    def gather(self, word: int) -> list[int]:
+    def gather(self, number: int) -> list[int]:
         """All-gather a non-negative integer within this group. Raise GroupError if a rank has exited."""
-        return [word] if self.group_votes is None else told_by_each(self.group_votes, word)
+        return [number] if self.group_votes is None else gather_integers(self.group_votes, number)
 
     # -- the members of a quorum -----------------------------------------------------------------------
 
@@ -181,7 +181,7 @@ class Connections:
         elif self._newest_met < quorum.id:
             raise GroupError("the members of the quorum did not all connect")
         self.drop_ahead("another quorum was entered", keep=quorum.id)
-        self._note_shares(self._place(quorum, records)[0])
+        self._note_shards(self._place(quorum, records)[0])
         self._check()
 
     def _place(self, quorum: Quorum, records: Mapping[str, Record]) -> tuple[Plane, str, str]:
@@ -196,38 +196,38 @@ class Connections:
 
     def _configure(self, votes: BallotBox, quorum: Quorum, records: Mapping[str, Record]) -> None:
         plane, store, name = self._place(quorum, records)
-        word = msgspec.msgpack.encode(self._boxes()) if plane.groups else None
+        payload = msgspec.msgpack.encode(self._boxes()) if plane.groups else None
         limit = self._settings.rendezvous_timeout
-        votes.configure(store, f"{name}/votes", plane.rank, plane.size, timeout_s=limit, word=word)
+        votes.configure(store, f"{name}/votes", plane.rank, plane.size, timeout_s=limit, payload=payload)
 
-    def _note_shares(self, plane: Plane) -> None:
+    def _note_shards(self, plane: Plane) -> None:
         """Read which slices each rank holds, if the replica groups shard the model differently."""
-        self.shares = None
+        self.shard_table = None
         if plane.groups:
             try:
-                boxes = [msgspec.msgpack.decode(word, type=list[Box]) for word in self.votes.words]
-                self.shares = Shares(plane, boxes)
+                boxes = [msgspec.msgpack.decode(part, type=list[Box]) for part in self.votes.payloads]
+                self.shard_table = ShardTable(plane, boxes)
             except msgspec.MsgspecError as error:
                 raise GroupError(f"a replica sent an invalid description of its shards: {error}") from error
 
     @property
-    def speaks(self) -> bool:
+    def represents(self) -> bool:
         """Whether this rank contributes its replica group's value to a collective.
 
         Normally every rank does. If the groups shard the model differently, all their ranks share one
         collective. Only one rank per group then contributes, so that each group counts once.
         """
-        return self.shares is None or self.shares.plane.speaks
+        return self.shard_table is None or self.shard_table.plane.represents
 
-    def add_up(self, word: int) -> int:
-        """Add up the partial hashes (`word`) of the ranks in this replica group.
+    def add_up(self, number: int) -> int:
+        """Add up the partial hashes (`number`) of the ranks in this replica group.
 
         The sum is taken modulo `WRAP`. A sum of 0 is returned as 1. All ranks of all replica groups must call
         this method.
         """
-        assert self.shares is not None, "only groups that shard differently call this"
-        plane, words = self.shares.plane, told_by_each(self.votes, word)
-        return sum(words[place] for place in plane.groups[plane.group]) % WRAP or 1
+        assert self.shard_table is not None, "only groups that shard differently call this"
+        plane, numbers = self.shard_table.plane, gather_integers(self.votes, number)
+        return sum(numbers[place] for place in plane.groups[plane.group]) % WRAP or 1
 
     def meet_ahead(self, quorum: Quorum, records: Mapping[str, Record]) -> None:
         """Connect to the members of the next quorum while the current quorum is still training.
@@ -426,8 +426,8 @@ class Connections:
         data = self.formed()
         self._launching_since = None if data.takes_host_tensors else time.monotonic()
         try:
-            if self.shares is not None and parts:
-                return RecutWork(data, tensor, self.shares, parts)
+            if self.shard_table is not None and parts:
+                return RecutWork(data, tensor, self.shard_table, parts)
             # the callers of other reductions may need a future
             if is_bucket and codec is None and is_small(tensor, data):
                 return DirectWork(data, tensor)
@@ -504,7 +504,7 @@ class Connections:
         self.pool.close()
 
 
-def told_by_each(votes: BallotBox, number: int) -> list[int]:
+def gather_integers(votes: BallotBox, number: int) -> list[int]:
     """All-gather a non-negative integer over the connection `votes`. The result is in rank order."""
     return votes.highest([number * (rank == votes.rank) for rank in range(votes.size)])
 

@@ -121,8 +121,12 @@ class Healer:
         If the groups have different sharding layouts, the hash covers the whole group, and all ranks of all
         groups must call this method.
         """
-        shares = self._connections.shares
-        return self._state.digest() if shares is None else self._connections.add_up(self._state.total(shares))
+        shard_table = self._connections.shard_table
+        return (
+            self._state.digest()
+            if shard_table is None
+            else self._connections.add_up(self._state.total(shard_table))
+        )
 
     def compare(self, rank: Rank) -> list[int]:
         """Check whether the replicas hold the same state, by exchanging hashes.
@@ -130,7 +134,7 @@ class Healer:
         The result is a list of integers that encodes the hashes. `Rank.compared` interprets it.
         """
         numbers = self._exchange_digests(rank)
-        if len(set(numbers[::2]) - {0}) > 1 and self._connections.shares is None:
+        if len(set(numbers[::2]) - {0}) > 1 and self._connections.shard_table is None:
             highest = partial(self._connections.votes.highest, timeout_s=self._timeout_s)
             self._state.examine(highest, is_up_to_date=rank.is_up_to_date)
             numbers = self._exchange_digests(rank)  # the members may have exempted more parameters
@@ -142,7 +146,7 @@ class Healer:
 
     def _exchange_digests(self, rank: Rank) -> list[int]:
         digest = 0
-        if self._connections.shares is not None:
+        if self._connections.shard_table is not None:
             digest = self.digest() * rank.is_up_to_date
         elif rank.is_up_to_date:
             digest = digest_of(self._connections.gather(self.digest()))
@@ -387,12 +391,14 @@ class Healer:
 
         Return the state to load and the download's statistics.
         """
-        own = records[rank.replica_id].cut
+        own = records[rank.replica_id].sharding
         sources = _largest_alike(plan.sources, records, own)
-        healing = [records[r].transports[self._group_rank] for r in plan.healing if records[r].cut == own]
+        healing = [
+            records[r].transports[self._group_rank] for r in plan.healing if records[r].sharding == own
+        ]
         transport = self._transport
         rank.begin_heal()
-        if records[sources[0]].cut == own:
+        if records[sources[0]].sharding == own:
             fetch = partial(
                 transport.fetch,
                 [records[r].transports[self._group_rank] for r in sources],
@@ -430,7 +436,7 @@ def _largest_alike(sources: Sequence[str], records: Mapping[str, Record], own: s
 
     Prefer this group's layout, `own`. If no source has that layout, choose the most common layout.
     """
-    by_cut: dict[str, list[str]] = {}
+    by_sharding: dict[str, list[str]] = {}
     for replica_id in sources:
-        by_cut.setdefault(records[replica_id].cut, []).append(replica_id)
-    return by_cut.get(own) or max(by_cut.values(), key=len)
+        by_sharding.setdefault(records[replica_id].sharding, []).append(replica_id)
+    return by_sharding.get(own) or max(by_sharding.values(), key=len)

@@ -162,13 +162,13 @@ class Mailbox:
         the call returns at once.
         """
 
-        def hears_news() -> bool:
+        def is_current() -> bool:
             is_heard = time.monotonic() < self._heartbeat + QUIET_S
             return is_heard and self._heartbeat > self._awake_since + OLD_S
 
         if self.silence_s() > -math.inf:  # otherwise there is no keeper
-            self.wait(lambda: hears_news() or self.gone or self.fatal, QUIET_S)
-            if not hears_news():  # the keeper is down, so stop waiting for it until it is back
+            self.wait(lambda: is_current() or self.gone or self.fatal, QUIET_S)
+            if not is_current():  # the keeper is down, so stop waiting for it until it is back
                 self._heartbeat = math.inf
 
     def silence_s(self) -> float:

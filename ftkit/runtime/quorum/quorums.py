@@ -193,18 +193,18 @@ class Quorums:
         """
         waited = not own and time.monotonic() - self.waited_long_at < JUST_NOW_S
         with self.rank.lock:
-            news = self.rank.fail(
+            is_first = self.rank.fail(
                 first_line(error), quorum_id=quorum_id, own=own, left_out=left_out, waited=waited
             )
-            if news:
+            if is_first:
                 self.error, self.waited_long_at = error, -math.inf
-        if news:
+        if is_first:
             self.record("abort", why=first_line(error))
         elif quorum_id:
             self.connections.abort_ahead(quorum_id, first_line(error))
-        return news
+        return is_first
 
-    def cut(self) -> None:
+    def abort_collectives(self) -> None:
         """Abort the running collectives and state transfers after a failure.
 
         This does nothing unless the current quorum has failed.
@@ -232,7 +232,7 @@ class Quorums:
         self._keeper.send(ev.Leaving(asked))
         self.mailbox.wake()
         if self.rank.joins and self.fail(Aborted(f"{self.settings.replica_id} leaves")):
-            self.cut()
+            self.abort_collectives()
 
     def _offered(self, offer: ev.Offer) -> bool:
         """Handle the announcement of the next set of replicas while the current set is still training.
@@ -259,7 +259,7 @@ class Quorums:
             )
             following = self.rank.following
             if following is offer.quorum and self.rank.must_meet(following) and self.fail(error):
-                self.cut()
+                self.abort_collectives()
 
     def _take(self, offer: ev.Offer, *, follows: bool) -> bool:
         """Accept an announced set of replicas (quorum) if it is usable. Return True if so.
@@ -336,12 +336,12 @@ class Quorums:
         # The status uses the time only to decide whether a leaving replica has waited long enough.
         leaving_clock = now - PREPARE_S if self._peers_prepare else now
         try:
-            words = self.connections.agree(rank.group_status(leaving_clock, can_salvage=can_salvage))
+            numbers = self.connections.agree(rank.group_status(leaving_clock, can_salvage=can_salvage))
         except GroupError as error:
             self.end_with_group(error)
         with self.rank.lock:
             before = rank.quorum
-            rank.apply_group_status(words, now)
+            rank.apply_group_status(numbers, now)
         if before is not None and rank.quorum is None:
             self.connections.abort(rank.failed)
             self.connections.drop_ahead(rank.failed)
@@ -349,7 +349,7 @@ class Quorums:
             self.say_goodbye(how=f"gave up: {rank.gave_up}")
             limit = self.settings.max_retries
             raise StepFailed(f"{self.settings.replica_id}: {rank.gave_up} (max_retries={limit})")
-        return bool(words[0])
+        return bool(numbers[0])
 
     @property
     def _peers_prepare(self) -> bool:
@@ -453,7 +453,7 @@ class Quorums:
             if own and plan is not None and not plan.heals:
                 self.rank.could_not_serve()
             self.fail(error, own=own)
-            self.cut()
+            self.abort_collectives()
         finally:
             self.blocked_since = None
 

@@ -16,12 +16,12 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from ftkit.errors import ConfigError, FtkitError, JobMismatch
-from ftkit.groups.recut import Part, Shares
+from ftkit.groups.recut import Part, ShardTable
 from ftkit.runtime.state.digest import digest, total
 from ftkit.runtime.state.divergence import Divergence, Highest
 from ftkit.runtime.state.objects import Stateful, StateObjects
 from ftkit.runtime.state.optimizer_state import parameters_of, prepare_optimizer_state
-from ftkit.runtime.state.sharding import boxes_of, cut_of, is_elementwise
+from ftkit.runtime.state.sharding import boxes_of, is_elementwise, sharding_of
 from ftkit.runtime.state.structure.describe import Declared, Description
 from ftkit.runtime.state.structure.layout import layout_of
 from ftkit.runtime.state.structure.restore import Restoration
@@ -82,9 +82,9 @@ class StateRegistry:
         self._optimizers: list[torch.optim.Optimizer] = []
         self._create_state: CreateState | None = None
         """A function that creates an optimizer's initial state before its first step."""
-        self._any_cut = False
+        self._any_sharding = False
         """Whether all models allow each replica group to use its own sharding layout."""
-        self._cut: str | None = None
+        self._sharding: str | None = None
         self._numbers: dict[torch.Tensor, int] = {}
         """Gives each sharded parameter an index.
 
@@ -303,7 +303,7 @@ class StateRegistry:
         self._in_models.update(module.parameters())
         if sent:
             self._ways.append(f"sent {sent}")
-        self._any_cut = any_cut and (self._any_cut or not self._models)
+        self._any_sharding = any_cut and (self._any_sharding or not self._models)
         name = name or f"model{len(self._models) or ''}"
         reshard(module)
         self._models[name], self._declared[name] = module, Declared(module)
@@ -358,20 +358,20 @@ class StateRegistry:
         values = (value for state in states if isinstance(state, Mapping) for value in state.values())
         return [*self._parameters(), *(value for value in values if isinstance(value, torch.Tensor))]
 
-    def cut(self, ranks: int) -> str:
+    def sharding(self, ranks: int) -> str:
         """Return a hash of this rank's sharding layout, and store this rank's shards in `boxes`.
 
         The result is empty if all replica groups must use the same layout. `ranks` is the number of ranks in
         this group. The result is cached, so that later calls need not read the models while training uses
         them.
         """
-        if self._cut is None:
+        if self._sharding is None:
             known = self._optimizers and all(map(is_elementwise, self._optimizers))
-            parameters = self._parameters() if self._any_cut and known else []
+            parameters = self._parameters() if self._any_sharding and known else []
             self._numbers = {parameter: number for number, parameter in enumerate(parameters)}
-            self._cut = cut_of(parameters, alone=ranks == 1) if parameters else ""
-            self.boxes = boxes_of(parameters) if self._cut else []
-        return self._cut
+            self._sharding = sharding_of(parameters, alone=ranks == 1) if parameters else ""
+            self.boxes = boxes_of(parameters) if self._sharding else []
+        return self._sharding
 
     def numbered(self, parts: Mapping[torch.Tensor, torch.Tensor]) -> list[Part]:
         """Turn a mapping from parameters to local shards into a list of (parameter index, shard) pairs.
@@ -380,7 +380,7 @@ class StateRegistry:
         """
         return [(self._numbers[parameter], part) for parameter, part in parts.items()]
 
-    def total(self, shares: Shares) -> int:
+    def total(self, shard_table: ShardTable) -> int:
         """Hash this rank's share of the parameters and optimizer state.
 
         This is used if the replica groups shard the model differently. The sum over a group's ranks does not
@@ -390,7 +390,9 @@ class StateRegistry:
         def counts(parameter: torch.Tensor, tensor: torch.Tensor) -> bool:
             number = self._numbers.get(parameter)
             divided = number is not None and tensor.shape == parameter.shape
-            return shares.speaks(self._numbers[parameter]) if divided else shares.plane.speaks
+            return (
+                shard_table.represents(self._numbers[parameter]) if divided else shard_table.plane.represents
+            )
 
         exempt, remember = self.divergence.exempt, self.checksums.remember
         return total(self._parameters(), self._optimizers, counts, exempt, remember)

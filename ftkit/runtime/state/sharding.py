@@ -39,7 +39,7 @@ def boxes_of(parameters: Sequence[torch.Tensor]) -> list[Box]:
     return boxes
 
 
-def cut_of(parameters: Sequence[torch.Tensor], *, alone: bool) -> str:
+def sharding_of(parameters: Sequence[torch.Tensor], *, alone: bool) -> str:
     """Return a hash that identifies how this rank's parameters are sharded.
 
     The hash is empty if the sharding is not fully known. All replica groups must then use the same sharding.

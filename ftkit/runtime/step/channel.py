@@ -46,7 +46,7 @@ class Channel:
             return step.ask(lambda votes: across(votes, limit), binds=binds)
         found = step.ask_survivors(lambda votes: across(votes, limit))
         # If the groups are sharded differently, `across` has already covered all ranks.
-        if found is None or group is None or self._connections.shares is not None:
+        if found is None or group is None or self._connections.shard_table is not None:
             return found
         return step.in_group(lambda: within(group, found))
 

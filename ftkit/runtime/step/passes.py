@@ -24,7 +24,7 @@ class Replica(Protocol):
     """The number of ranks over which FSDP shards the model; each rank processes its own samples."""
     pipeline: torch.distributed.ProcessGroup | None
     """The process group of the pipeline stages. It is None until a pipeline schedule has run."""
-    came: int | None
+    last_backward: int | None
     """The id of the most recent backward pass that ran through the wrapped model.
 
     If two models share a parameter, this tells which of them a backward pass has used.
@@ -229,8 +229,8 @@ class Passes:
         Two wrapped models may share `parameter`. The result is True if the backward pass ran through the
         other model, but not through the model of `replica`. `number` is the id of that backward pass.
         """
-        return replica.came != number and any(
-            other.came == number and parameter in other.parameters for other in self.replicas
+        return replica.last_backward != number and any(
+            other.last_backward == number and parameter in other.parameters for other in self.replicas
         )
 
     def drop(self) -> None:

@@ -37,7 +37,7 @@ class Salvager:
         self._quorums = quorums
         self._collectives = collectives
         self._may_salvage = may_salvage
-        self._news: Queue[bool] = Queue()
+        self._requests: Queue[bool] = Queue()
         """The thread's work queue.
 
         True means that a failure has interrupted a step. False tells the thread to stop.
@@ -47,12 +47,12 @@ class Salvager:
 
     def wake(self) -> None:
         """Tell the thread that a failure has interrupted the current step. Any thread may call this."""
-        self._news.put(True)
+        self._requests.put(True)
 
     @property
     def busy(self) -> bool:
         """Whether the recovery thread is handling a failure, or has one in its queue."""
-        return self._news.unfinished_tasks > 0
+        return self._requests.unfinished_tasks > 0
 
     def wait_idle(self) -> None:
         """Wait until this thread has handled every quorum failure that was reported.
@@ -62,16 +62,16 @@ class Salvager:
         """
         if self.busy:
             with self._quorums.connections.script_waits():
-                self._news.join()
+                self._requests.join()
 
     def close(self) -> None:
         """Stop the thread."""
         if self._thread.is_alive():
-            self._news.put(False)
+            self._requests.put(False)
             self._thread.join()
 
     def _run(self) -> None:
-        while self._news.get():
+        while self._requests.get():
             try:
                 self._save()
             # the training thread is waiting, and sees the failure next
@@ -81,9 +81,9 @@ class Salvager:
                 self._quorums.fail(GroupError(first_line(error)))
                 self._collectives.fail()
             finally:
-                self._news.task_done()
+                self._requests.task_done()
         self._collectives.fail()
-        self._news.task_done()
+        self._requests.task_done()
 
     def _save(self) -> None:
         """Try to redo the step's all-reduces in a new quorum. Retry if more replicas die meanwhile."""
@@ -92,7 +92,7 @@ class Salvager:
             while rank.error or rank.resumes:
                 collectives.pause()
                 if not rank.resumes:  # otherwise the group's ranks have already agreed to resume
-                    quorums.cut()
+                    quorums.abort_collectives()
                     if collectives.opened or collectives.failed:
                         break
                     quorums.agree(can_salvage=self._may_salvage())

@@ -52,7 +52,7 @@ class TrainingStep:
         """The ids of the replicas that began the current step. Between steps, the value is unchanged."""
         self._begun_in = 0
         """The id of the quorum (the set of replicas) with which the latest step began."""
-        self.cuts_differ = False
+        self.shardings_differ = False
         """Whether the replica groups in the current step use different sharding layouts."""
         self._timer = quorums.timer
         self.passes = Passes(self._timer)
@@ -114,11 +114,11 @@ class TrainingStep:
         A nonzero `quorum_id` selects a specific quorum. `left_out` means that the other replicas have
         continued without this one.
         """
-        news = self.quorums.fail(Aborted(why), quorum_id=quorum_id, left_out=left_out)
+        is_first = self.quorums.fail(Aborted(why), quorum_id=quorum_id, left_out=left_out)
         # The quorum may also have ended through an error of this member while its work is still in flight.
         reported = bool(self.rank.error) and self.rank.error_is_own and self._computing
-        if news or (reported and not self.collectives.failed):
-            self.quorums.cut()
+        if is_first or (reported and not self.collectives.failed):
+            self.quorums.abort_collectives()
             if self._computing:
                 self._salvager.wake()
             self._mailbox.wake()
@@ -245,13 +245,13 @@ class TrainingStep:
         assert self.quorums.quorum is not None, "it has been joined"
         self.passes.begin()
         self.begun_by = self.quorums.members()
-        self.cuts_differ = self._connections.shares is not None
+        self.shardings_differ = self._connections.shard_table is not None
         self._bound, self._weight = False, None
         self._num_questions, self._is_behind = 0, False
         self.rank.loop.has_top = self.passes.turns.has_top
         self.rank.begin()
         self.started = True
-        if self.rank.loop.astray:
+        if self.rank.loop.is_out_of_step:
             self.collectives.fail()
             return False
         before, self._begun_in = self._begun_in, self.quorums.quorum.id
@@ -274,7 +274,7 @@ class TrainingStep:
         """
         return 1 if self._bound else max(self.num_replicas(), 1)
 
-    def share(self) -> float:
+    def fraction(self) -> float:
         """Return this replica's weight in the current step's weighted averages."""
         return 1 / max(self.num_replicas(), 1) if self._weight is None else self._weight
 
@@ -327,7 +327,7 @@ class TrainingStep:
             factor = call.divided_by / num if self._weight is None else self._weight * call.divided_by
             if factor != 1.0:
                 call.tensor.mul_(factor)
-        if not (call.parts or self._connections.speaks):
+        if not (call.parts or self._connections.represents):
             call.tensor.zero_()  # Only each group's first rank contributes to the script's own reductions.
         if num == 1:
             return None
@@ -389,9 +389,9 @@ class TrainingStep:
             (self._is_behind,) = map(bool, self._agree([int(not self.rank.all_ask)]))
         return None
 
-    def _agree(self, words: list[int]) -> list[int]:
+    def _agree(self, numbers: list[int]) -> list[int]:
         """Return the elementwise maximum over the ranks of this group."""
-        return self.in_group(lambda: self._connections.agree(words))
+        return self.in_group(lambda: self._connections.agree(numbers))
 
     def in_group(self, ask: Callable[[], T]) -> T:
         """Call `ask`, which runs a collective among the ranks of this replica group.
@@ -415,7 +415,7 @@ class TrainingStep:
         """
         if not 0.0 <= weight < float("inf"):
             raise FtkitError(f"a weight must be finite and not negative, got {weight}")
-        own = weight if self._connections.speaks else 0.0
+        own = weight if self._connections.represents else 0.0
         total = self.ask(lambda votes: votes.total(own), binds=True)
         if total == 0.0:
             raise FtkitError("the weights of all members are zero in this step")
@@ -452,7 +452,7 @@ class TrainingStep:
         """Return whether to commit the step. All replicas, and all ranks within each, must agree to it."""
         is_lost = bool(self.rank.error) or self.collectives.failed
         if is_lost:
-            self.quorums.cut()  # The peers may be blocked in a collective.
+            self.quorums.abort_collectives()  # The peers may be blocked in a collective.
         ballot = FeatureBallot(self._features)
         reduced, across = (None, ballot.across) if is_lost else self._cast(ballot)
         outcome = self.rank.count(reduced)
@@ -493,7 +493,7 @@ class TrainingStep:
             reduced = self._connections.votes.highest(own + ballot.across)
         except GroupError as error:
             self.quorums.fail(error)
-            self.quorums.cut()
+            self.quorums.abort_collectives()
             return None, ballot.across
         fence = fence or self.quorums.fence()  # I3: this member may have been replaced during the vote.
         if fence is not None:

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 import torch
 
-from ftkit.runtime.state.sharding import cut_of, is_elementwise
+from ftkit.runtime.state.sharding import is_elementwise, sharding_of
 
 
 def test_a_single_rank_holds_the_whole_model_and_several_ranks_must_describe_their_shards() -> None:
     """A plain parameter may hold different values on different ranks of a group."""
     parameters = list(torch.nn.Linear(3, 2).parameters())
-    assert cut_of(parameters, alone=True)
-    assert cut_of(parameters, alone=True) != cut_of(parameters[:1], alone=True)
-    assert not cut_of(parameters, alone=False)
+    assert sharding_of(parameters, alone=True)
+    assert sharding_of(parameters, alone=True) != sharding_of(parameters[:1], alone=True)
+    assert not sharding_of(parameters, alone=False)
 
 
 class Own(torch.optim.AdamW):

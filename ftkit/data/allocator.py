@@ -12,16 +12,16 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ftkit.data.held import Deal, Report
+from ftkit.data.held import Allocation, Report
 from ftkit.data.stream import (
     Draw,
     Span,
     Stream,
     StreamPosition,
     check_group_rank,
-    cut_spans,
     mixed,
     num_positions,
+    slice_spans,
 )
 from ftkit.errors import ConfigError, FtkitError, JobMismatch
 
@@ -33,11 +33,11 @@ With this reserve, the replica can keep training if a synchronization is late.
 """
 
 
-class Dealt(NamedTuple):
+class Allocated(NamedTuple):
     """The assignment of samples to replicas after a synchronization, with a fingerprint of the dataset."""
 
-    deal: Deal
-    words: tuple[int, ...]
+    allocation: Allocation
+    fingerprint: tuple[int, ...]
     """A fingerprint of the data, with which the replicas check that they all read the same samples.
 
     The first number encodes the total number of samples. The second is a hash of the dataset length,
@@ -47,36 +47,36 @@ class Dealt(NamedTuple):
     @property
     def total(self) -> int | None:
         """The length of the stream, or None if it is endless."""
-        return None if self.words[0] == _ENDLESS else self.words[0] - 1
+        return None if self.fingerprint[0] == _ENDLESS else self.fingerprint[0] - 1
 
     @property
     def finished(self) -> bool:
         """Whether all samples have been trained on, and the resulting updates have been averaged."""
-        return self.words[0] > 0 and self.deal.finished(self.total)
+        return self.fingerprint[0] > 0 and self.allocation.finished(self.total)
 
 
-class Dealer:
+class SampleAllocator:
     """Supplies one replica with samples under LocalSGD or DiLoCo.
 
     Samples are assigned to the replicas once per synchronization round.
     """
 
     def __init__(self, replica_id: str, num_fragments: int, wait: Callable[[], None]) -> None:
-        """Create the dealer. `wait` is a function that blocks until the next round has finished."""
+        """Create the allocator. `wait` is a function that blocks until the next round has finished."""
         self._replica_id = replica_id
         self._wait = wait
         # Owned by the round thread, and equal on all members.
-        self.dealt = Dealt(Deal(), (0, 0))
+        self.allocated = Allocated(Allocation(), (0, 0))
         # Owned by the training thread.
-        self._known = self.dealt
+        self._known = self.allocated
         """The training thread's view of which samples each replica has.
 
-        It can lag behind `self.dealt`. It catches up when the result of a synchronization is applied to the
-        model.
+        It can lag behind `self.allocated`. It catches up when the result of a synchronization is applied to
+        the model.
         """
         self._stream: Stream | None = None
         self.batch_size = 0
-        self._share, self._ranks = 0, 1
+        self._slot, self._ranks = 0, 1
         self.num_drawn = 0
         self.draws: list[Draw] = []
         """The batches that were drawn in the current inner step.
@@ -108,7 +108,9 @@ class Dealer:
 
     # -- called by the loader --------------------------------------------------------------------------
 
-    def open(self, stream: Stream, *, batch_size: int, group_rank: int, group_world_size: int) -> Dealer:
+    def open(
+        self, stream: Stream, *, batch_size: int, group_rank: int, group_world_size: int
+    ) -> SampleAllocator:
         """Start reading a DataLoader's samples. Raise `ConfigError` if another loader is already attached."""
         if self._stream is not None:
             raise ConfigError(
@@ -119,10 +121,10 @@ class Dealer:
             raise ConfigError(f"batch_size must be at least 1, not {batch_size}")
         check_group_rank(group_rank, group_world_size)
         self._stream, self.batch_size = stream, batch_size
-        self._share, self._ranks = group_rank, group_world_size
+        self._slot, self._ranks = group_rank, group_world_size
         return self
 
-    def words(self) -> list[int]:
+    def fingerprint(self) -> list[int]:
         """Return a fingerprint of this replica's dataset length, shuffling and number of epochs.
 
         The replicas compare fingerprints to detect different settings. A replica without ftkit's DataLoader
@@ -145,7 +147,7 @@ class Dealer:
 
         A sample counts only after its update has been averaged with the other replicas.
         """
-        return self._known.deal.trained()
+        return self._known.allocation.trained()
 
     @property
     def finished(self) -> bool:
@@ -159,7 +161,7 @@ class Dealer:
         Such waits occur at the start and the end of training, and when a round is very late.
         """
         wanted = self.batch_size * self._ranks
-        while not (ended := self._known.deal.place.ended(self._known.total)) or not self._mine.holes:
+        while not (ended := self._known.allocation.place.ended(self._known.total)) or not self._mine.holes:
             if self.finished:
                 return None
             if num_positions(self._mine.holes) >= wanted:
@@ -168,8 +170,8 @@ class Dealer:
         drawn = Draw.at(
             self._mine,
             batch_size=self.batch_size,
-            shares=self._ranks,
-            share=self._share,
+            num_slots=self._ranks,
+            slot=self._slot,
             ranks=self._ranks,
             total=self._mine.position if ended else None,
         )
@@ -201,13 +203,13 @@ class Dealer:
         """
         assert self._stream is not None, "only a loader calls this, after open()"
         place = self._stream.place_of(state, "data")
-        if self._known.deal.held:
+        if self._known.allocation.held:
             raise FtkitError(
                 "load the DataLoader's state before you enter the `with` block of LocalSGD or DiLoCo"
             )
-        if self.dealt.deal.held:
+        if self.allocated.allocation.held:
             return
-        self._known = self.dealt = Dealt(Deal(place), self.dealt.words)
+        self._known = self.allocated = Allocated(Allocation(place), self.allocated.fingerprint)
 
     # -- around a round, on the training thread --------------------------------------------------------
 
@@ -230,7 +232,7 @@ class Dealer:
         wants = self.num_drawn - min(marks) + _MORE * ahead
         self._report = Report(min(marks) - self._num_done, wants, self.batch_size * self._ranks)
 
-    def merge(self, dealt: Dealt) -> None:
+    def merge(self, allocated: Allocated) -> None:
         """Switch to the samples that the latest synchronization has assigned to this replica.
 
         The training thread calls this when it applies the result of that synchronization to the model.
@@ -239,22 +241,22 @@ class Dealer:
         self._marks[fragment] = drawn
         self._num_done += self._report.done
         self._before = drawn
-        self._take_over(dealt)
+        self._take_over(allocated)
 
-    def adopt(self, dealt: Dealt) -> None:
-        """Start over with the samples that `dealt` assigns to this replica.
+    def adopt(self, allocated: Allocated) -> None:
+        """Start over with the samples that `allocated` assigns to this replica.
 
         This is called when the model has been reset to the shared weights. The training since the last
         synchronization is lost, so its samples may be drawn again.
         """
         self._marks = [self.num_drawn] * len(self._marks)
         self._num_done = self._before = self.num_drawn
-        self._take_over(dealt)
+        self._take_over(allocated)
 
-    def _take_over(self, dealt: Dealt) -> None:
-        self._known, deal = dealt, dealt.deal
-        held = cut_spans(deal.held.get(self._replica_id, ()), self.num_drawn - self._num_done)
-        self._mine = StreamPosition(deal.place.position, held)
+    def _take_over(self, allocated: Allocated) -> None:
+        self._known, allocation = allocated, allocated.allocation
+        held = slice_spans(allocation.held.get(self._replica_id, ()), self.num_drawn - self._num_done)
+        self._mine = StreamPosition(allocation.place.position, held)
 
     # -- a round, on the round thread --------------------------------------------------------------------
 
@@ -263,21 +265,21 @@ class Dealer:
 
         A replica that has just joined is in this state. It needs a synchronization before it can train.
         """
-        return self.dealt.words[0] > 0 and not self.dealt.deal.held.get(self._replica_id)
+        return self.allocated.fingerprint[0] > 0 and not self.allocated.allocation.held.get(self._replica_id)
 
-    def agree(self, words: Sequence[int]) -> bool:
+    def agree(self, fingerprint: Sequence[int]) -> bool:
         """Check that this replica reads the same stream of samples as the other replicas.
 
-        `words` is a fingerprint of the job's data settings. A replica without ftkit's DataLoader always
+        `fingerprint` identifies the job's data settings. A replica without ftkit's DataLoader always
         passes the check. The result is True if any replica uses that loader.
         """
-        if self._stream is not None and list(words) != self.words():
+        if self._stream is not None and list(fingerprint) != self.fingerprint():
             raise JobMismatch(
                 "the replicas' DataLoaders have different settings, so some samples would be used twice "
                 "and others never; give all replicas the same dataset, seed, shuffle and epochs"
             )
-        self.dealt = self.dealt._replace(words=tuple(words))
-        return words[0] > 0
+        self.allocated = self.allocated._replace(fingerprint=tuple(fingerprint))
+        return fingerprint[0] > 0
 
     def report(self) -> Report:
         """Return how many samples this replica has finished, and how many it wants to have reserved."""
@@ -285,17 +287,21 @@ class Dealer:
 
     def next(self, reports: Mapping[str, Report]) -> None:
         """Compute the next assignment of samples from the progress reports of all replicas."""
-        self.dealt = self.dealt._replace(deal=self.dealt.deal.next(reports, self.dealt.total))
+        self.allocated = self.allocated._replace(
+            allocation=self.allocated.allocation.next(reports, self.allocated.total)
+        )
 
     # -- the state that members share --------------------------------------------------------------------
 
     def save(self) -> dict[str, object]:
         """Return which samples are assigned to each replica, for a checkpoint or a joining replica."""
-        deal, words = self.dealt
-        place, held = msgspec.to_builtins((deal.place, deal.held))
-        return {"words": list(words), **place, "held": held}
+        allocation, fingerprint = self.allocated
+        place, held = msgspec.to_builtins((allocation.place, allocation.held))
+        return {"words": list(fingerprint), **place, "held": held}
 
     def load(self, state: dict[str, Any]) -> None:
         """Load an assignment of samples that `save` returned."""
         held = msgspec.convert(state["held"], dict[str, tuple[Span, ...]])
-        self.dealt = Dealt(Deal(msgspec.convert(state, StreamPosition), held), tuple(state["words"]))
+        self.allocated = Allocated(
+            Allocation(msgspec.convert(state, StreamPosition), held), tuple(state["words"])
+        )
