@@ -11,8 +11,8 @@ import logging
 import math
 import os
 import time
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 import msgspec
@@ -406,7 +406,7 @@ class CheckpointStore:
             )
         if catalog.folders:
             logger.warning(
-                "training starts from the beginning, because the checkpoint %s in %s was never completed",
+                "the checkpoint %s in %s was never completed, so it is ignored",
                 catalog.folders[0],
                 self.url,
             )
@@ -436,6 +436,24 @@ class CheckpointStore:
         copy_checkpoint(self._storage, checkpoint.name, manifest, target._storage)
 
     # -- the job that uses the directory -----------------------------------------------------------------
+
+    @contextmanager
+    def probe(self, number: int) -> Iterator[None]:
+        """Keep an empty file in the directory during a `with` block, so that `has_probe` can find it."""
+        self._storage.write(f"probe-{number}", [], durable=False)
+        try:
+            yield
+        finally:
+            with suppress(StorageError):
+                self._storage.delete(f"probe-{number}")
+
+    def has_probe(self, number: int) -> bool:
+        """Return whether the directory has the file that some process has written with `probe`."""
+        try:
+            self._storage.read(f"probe-{number}")
+        except FileNotFoundError:
+            return False
+        return True
 
     def read_owner(self) -> dict[str, Any] | None:
         """Return the description of the job that uses the directory, as stored by `write_owner`.

@@ -81,7 +81,7 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
-    """The step and time of the job's newest checkpoint, for status displays.
+    """The step and time of the job's newest checkpoint, for status displays and to notice its loss.
 
     The record is stored under the etcd key `checkpoint`, and remains after the replicas have exited.
     """
@@ -90,6 +90,8 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
     """The step of the checkpoint, or None if the directory has no checkpoint yet."""
     time: float = 0.0
     """The time at which the checkpoint was completed, in seconds since 1970."""
+    directory: str = ""
+    """The checkpoint directory, without credentials. Earlier releases did not record it."""
     non_finite: bool = False
     """Whether the checkpoint has NaN or infinite values which show that training has failed."""
 

@@ -49,7 +49,14 @@ class CheckpointStatus:
         self.error = report.error
         self._launcher.saved(report.step, report.error, report.failed_step)
         if report.publishes:
-            self._publish(NewestCheckpoint(step=report.step, time=report.time, non_finite=report.non_finite))
+            self._publish(
+                NewestCheckpoint(
+                    step=report.step,
+                    time=report.time,
+                    directory=report.directory,
+                    non_finite=report.non_finite,
+                )
+            )
 
     def look(self) -> None:
         """Remember whether etcd has ever marked the job as finished.
@@ -58,6 +65,12 @@ class CheckpointStatus:
         state. etcd deletes the `finished` key when training starts again, so the keeper has to remember it.
         """
         self._has_finished = self._has_finished or self._view.finished is not None
+
+    def unfinished(self, newest: NewestCheckpoint | None) -> CheckpointReport | None:
+        """Describe etcd's record `newest` for a rank, if it names a checkpoint of an unfinished training."""
+        if newest is None or newest.step is None or self._has_finished:
+            return None
+        return CheckpointReport(step=newest.step, time=newest.time, directory=newest.directory)
 
     def offered(self, quorum: Quorum) -> None:
         """Check whether training is about to start again from step 0, and warn if progress was lost.

@@ -24,7 +24,7 @@ from ftkit.core.machine import Member
 from ftkit.core.model import Policy, Record
 from ftkit.core.seen import Seen
 from ftkit.etcd.client import Etcd
-from ftkit.etcd.keys import JobKeys
+from ftkit.etcd.keys import JobKeys, NewestCheckpoint
 from ftkit.etcd.lease import LeaseKeeper
 from ftkit.keeper.admission import Admission, Admitted
 from ftkit.keeper.etcd_watcher import ConfigSeen, EtcdWatcher, StalenessDetector
@@ -207,6 +207,11 @@ class CoreDriver:
             return None
         names = remaining(self._core.seen, question.quorum_id, question.seats)
         return Remaining(question.number, tuple(names), age_s)
+
+    @property
+    def checkpoint(self) -> NewestCheckpoint | None:
+        """The job's newest checkpoint according to etcd."""
+        return self._watcher.checkpoint
 
     def feed_now(self, *events: ev.Event) -> None:
         """Pass events to the state machine immediately, and perform the actions that it returns."""

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from ftkit.core import events as ev
 from ftkit.etcd.client import KV, Etcd, prefix_end
-from ftkit.etcd.keys import JobKeys, decode
+from ftkit.etcd.keys import JobKeys, NewestCheckpoint, decode
 from ftkit.etcd.watch import Watch, WatchEvent
 
 
@@ -39,6 +39,8 @@ class EtcdWatcher:
         self._replica_id = replica_id
         self._post = post
         self._watches: dict[str, Watch] = {}
+        self.checkpoint: NewestCheckpoint | None = None
+        """The value of the key `checkpoint`, which the state machine does not need."""
 
     def start(self) -> None:
         """Start the watch that every keeper has."""
@@ -94,6 +96,8 @@ class EtcdWatcher:
             change for kv in kvs if (change := self._change(kv)) is not None and change.value is not None
         ]
         if "members" in sections:
+            stored = next((kv.value for kv in kvs if kv.key == self._keys.checkpoint), None)
+            self._see_checkpoint(stored)
             self._post(ConfigSeen())
         for section in sections:
             self._post(ev.Listed(section, tuple(change for change in found if change.section == section)))
@@ -102,9 +106,14 @@ class EtcdWatcher:
         for event in events:
             if event.key == self._keys.config:
                 self._post(ConfigSeen())
+            elif event.key == self._keys.checkpoint:
+                self._see_checkpoint(event.value)
             change = self._change(event)
             if change is not None:
                 self._post(change)
+
+    def _see_checkpoint(self, value: bytes | None) -> None:
+        self.checkpoint = None if value is None else decode("checkpoint", self._keys.checkpoint, value)
 
     def _change(self, kv: KV | WatchEvent) -> ev.Changed | None:
         """Convert a changed etcd key into an event for the state machine.

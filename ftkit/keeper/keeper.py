@@ -352,7 +352,8 @@ class Keeper:
             self._times.hear(message)
         elif isinstance(message, msg.WhoRemains):
             if (answer := self._core.who_remains(message)) is not None:
-                tell(peer, answer)
+                unfinished = self._checkpoints.unfinished(self._core.checkpoint)
+                tell(peer, msgspec.structs.replace(answer, checkpoint=unfinished))
         elif isinstance(message, msg.CheckpointReport):
             self._checkpoints.hear(message)
         elif isinstance(message, msg.AskSources):

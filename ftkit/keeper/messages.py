@@ -208,6 +208,8 @@ class Remaining(msgspec.Struct, frozen=True, tag="remaining"):
     number: int
     names: tuple[str, ...]
     etcd_age_s: float
+    checkpoint: CheckpointReport | None = None
+    """The job's newest checkpoint according to etcd, unless the job has finished since."""
 
 
 class CheckpointReport(msgspec.Struct, frozen=True, kw_only=True, tag="checkpoint"):
@@ -217,6 +219,7 @@ class CheckpointReport(msgspec.Struct, frozen=True, kw_only=True, tag="checkpoin
     """The step of the newest checkpoint. It is None after an error, and if the directory is empty."""
     time: float = 0.0
     error: str = ""
+    directory: str = ""
     non_finite: bool = False
     """Whether the state in the newest checkpoint is not finite."""
     failed_step: int | None = None

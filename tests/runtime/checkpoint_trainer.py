@@ -20,6 +20,7 @@ import ftkit
 from ftkit.checkpoint.storage import Storage
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.errors import StorageError
+from ftkit.runtime.checkpoints import probe
 
 SAMPLES, BATCH = 96, 12
 
@@ -146,7 +147,9 @@ def main() -> None:
     parser.add_argument("--hold-at", type=int, default=-1)
     parser.add_argument("--stall", default="", help="replica id and method of the store, as in a:write")
     parser.add_argument("--until", help="a stalled method continues when this file exists")
+    parser.add_argument("--visible-s", type=float, default=probe.VISIBLE_S)
     args = parser.parse_args()
+    probe.VISIBLE_S = args.visible_s
     logging.basicConfig(level=logging.INFO)
     torch.set_num_threads(1)
     disturb(args)

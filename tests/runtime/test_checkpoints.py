@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from ftkit.checkpoint.store import CheckpointStore
+from ftkit.cli.main import main
 from ftkit.core.model import Policy
 from ftkit.dashboard.job import read
 from ftkit.dashboard.report import Report, report
@@ -311,3 +312,33 @@ def test_a_job_without_checkpoint_dir_says_that_it_has_lost_its_state(run: Job) 
     run.cluster.wait(lambda: "ALL TRAINING STATE IS LOST" in second[0].stderr(), "the warning", second)
     assert "checkpoint_dir" in second[0].stderr()
     assert "LOST" not in first[0].stderr()
+
+
+def test_a_job_whose_checkpoints_have_vanished_starts_over_only_when_it_is_told_to(run: Job) -> None:
+    """The share may not be mounted yet. Not even `resume_from` may then hide the loss."""
+    first = run.start(1, *ENDLESS)
+    run.wait_step(first, 3)
+    run.stop(first, signal.SIGTERM)
+    assert "training starts from step 0" in first[0].stderr()
+    moved = run.directory.rename(run.cluster.folder / "elsewhere")
+    for settings in ({}, {"resume_from": moved}):
+        refused = run.start(1, *ENDLESS, **settings)
+        run.wait_exit(refused)
+        assert errors(refused) == ["NoUsableCheckpoint"]
+    assert not run.directory.exists()
+    job = run.cluster.env["FTKIT_JOB"]
+    run.cluster.wait(lambda: main(["delete", job, "--etcd", run.etcd_url]) == 0, "the keeper to exit")
+    run.cluster.wait_end(run.start(1, "--epochs", 1))
+    run.cluster.wait_end(
+        run.start(1, "--epochs", 1, checkpoint_dir=run.cluster.folder / "next", run_id="next")
+    )
+
+
+def test_replicas_with_different_directories_do_not_start(run: Job) -> None:
+    groups = [
+        run.cluster.start(name, "--visible-s", 0.5, expected_replicas=2, checkpoint_dir=run.directory / name)
+        for name in ("trainer-0", "trainer-1")
+    ]
+    run.wait_exit(groups)
+    assert (errors(groups), last_step(groups)) == (["ConfigError"] * 2, 0)
+    assert not list(run.directory.glob("*/*"))

@@ -439,3 +439,9 @@ def test_a_mangled_directory_is_refused_instead_of_being_created(
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ConfigError, match=problem):
         train(path, 1)
+
+
+def test_a_directory_that_cannot_be_written_to_stops_the_start(tmp_path: Path) -> None:
+    (tmp_path / "share").symlink_to(tmp_path / "not mounted")
+    with pytest.raises(StorageError, match="could not write"):
+        train(tmp_path / "share" / "run", 1)

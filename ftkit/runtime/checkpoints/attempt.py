@@ -66,8 +66,8 @@ class Directory:
     store: CheckpointStore
     claim: Claim
     membership: Membership
-    resume_from: str | None = None
-    """The setting `resume_from`, if it applies to this training."""
+    training: int = 0
+    """The index of the current training, in a script that runs several in sequence."""
     origin: Origin = field(default_factory=Origin)
 
     def lineage(self) -> Lineage:

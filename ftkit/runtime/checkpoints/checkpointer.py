@@ -57,15 +57,14 @@ def create_checkpointer(quorums: Quorums, registry: StateRegistry, training: int
         return None
     if training and is_set("checkpoint_dir"):
         url = f"{url.rstrip('/')}/training-{training + 1}"
-    resume_from = None if training and is_set("resume_from") else settings.resume_from
-    return Checkpointer(CheckpointStore(url), quorums, registry, resume_from)
+    return Checkpointer(CheckpointStore(url), quorums, registry, training)
 
 
 class Checkpointer(Feature):
     """The object that decides when one rank saves a checkpoint, and when it resumes from one."""
 
     def __init__(
-        self, store: CheckpointStore, quorums: Quorums, registry: StateRegistry, resume_from: str | None
+        self, store: CheckpointStore, quorums: Quorums, registry: StateRegistry, training: int
     ) -> None:
         settings = self._settings = quorums.settings
         self._quorums = quorums
@@ -73,7 +72,7 @@ class Checkpointer(Feature):
         self._registry = registry
         self._claim = Claim(store, settings.job)
         self._membership = Membership(quorums)
-        directory = Directory(settings, store, self._claim, self._membership, resume_from)
+        directory = Directory(settings, store, self._claim, self._membership, training)
         self._origin = directory.origin
         self.schedule = Schedule(settings.checkpoint_every, settings.checkpoint_interval, time.monotonic())
         self.contents = Contents(registry, settings.job)

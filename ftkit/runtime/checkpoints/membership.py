@@ -1,4 +1,4 @@
-"""Find out which of the replicas that write a checkpoint are still in the job.
+"""Find out which replicas are still in the job, and which checkpoint the job has last recorded.
 
 The answers come from the keeper, which is the helper process that talks to etcd for a replica group.
 """
@@ -62,6 +62,18 @@ class Membership:
         if mailbox.gone or mailbox.fatal:
             return []
         return [seat for seat in seats if answer is None or seat.replica_id in answer.names]
+
+    def unfinished(self, quorum: Quorum) -> msg.CheckpointReport | None:
+        """Return what etcd says about the job's newest checkpoint.
+
+        The result is None if etcd knows of none, if the job has finished since, or if no answer arrives
+        within `timeout`.
+        """
+        mailbox, until = self._quorums.mailbox, time.monotonic() + self._quorums.settings.timeout
+        while (answer := self._ask(quorum, [])) is None:
+            if mailbox.gone or mailbox.fatal or time.monotonic() > until:
+                return None
+        return answer.checkpoint
 
     def is_proven(self, quorum: Quorum, *, is_last: bool) -> bool:
         """Return whether this replica is certainly still in the job (invariant C2).

@@ -16,11 +16,13 @@ from contextlib import suppress
 
 from ftkit.checkpoint.storage import redact
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
-from ftkit.core.checkpoints import is_newer
+from ftkit.config import is_set
+from ftkit.core.checkpoints import has_no_state, is_newer
 from ftkit.core.model import BROKEN, Version
 from ftkit.errors import Aborted, ConfigError, FtkitError, GroupError, NoUsableCheckpoint, StorageError
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.contents import Contents, mismatch, version_of
+from ftkit.runtime.checkpoints.probe import probe
 from ftkit.runtime.checkpoints.saver import Saver
 from ftkit.runtime.checkpoints.source import choose, open_source
 from ftkit.runtime.quorum.quorums import Quorums
@@ -49,7 +51,8 @@ class Resumer:
         self._directory = directory
         self._store = directory.store
         self._settings = directory.settings
-        self._source = open_source(directory.store, directory.resume_from)
+        is_spent = directory.training > 0 and is_set("resume_from")  # The variable is for the first training.
+        self._source = open_source(directory.store, None if is_spent else self._settings.resume_from)
         self._quorums = quorums
         self._contents = contents
         self._saver = saver
@@ -104,6 +107,7 @@ class Resumer:
             GroupError: the replicas must form a new quorum. This is normal if the directory has a checkpoint.
         """
         claim, rank, limit_s = self._directory.claim, self._quorums.rank, self._settings.heal_timeout
+        is_start = has_no_state(version, claim.token)
         claim.token = self._everyone(claim.propose(), limit_s)
         claim.wait_until_free()
         own = choose(self._store)
@@ -112,6 +116,10 @@ class Resumer:
         store, chosen = self._pick(own)
         if chosen is not None:
             self._contents.check(chosen, store.url)
+        if is_start:
+            if own is None and not self._store.has_been_used():
+                self._refuse_to_start_over(has_other_state=version.step > 0 or store is self._source)
+            probe(self._store, lambda number: self._everyone(number, limit_s), leads=leads)
         if leads:
             try:
                 claim.renew()
@@ -121,6 +129,14 @@ class Resumer:
         good = None if chosen is None or chosen.problem else chosen
         is_ahead = version.step > (0 if good is None else good.step)
         checkpoint = None if self._agree(is_ahead) else self._load_newest(store)
+        if is_start and checkpoint is None and self._settings.group_rank == 0:
+            logger.warning(
+                "training starts from step %d%s, because %s has no %scheckpoint",
+                version.step,
+                ", which the script has loaded" if version.step > 0 else "",
+                store.url,
+                "" if chosen is None else "later usable ",
+            )
         is_own = store is self._store
         # A script that has loaded a later state by itself is taken to continue the directory's training.
         self._directory.origin.set((checkpoint or chosen) if is_own else None, claim.token)
@@ -133,6 +149,24 @@ class Resumer:
             claim.check()  # Another job may have started at the same moment.
         if self._everyone(is_used, limit_s):
             raise Aborted("the replicas have resumed from a checkpoint")
+
+    def _refuse_to_start_over(self, *, has_other_state: bool) -> None:
+        """Raise an error if `checkpoint_dir` is empty, although etcd says that the job has a checkpoint.
+
+        A new directory is intended if the job starts from another state, or if an earlier training of the
+        same script has written that checkpoint.
+        """
+        assert self._quorums.quorum is not None, "a quorum has been joined"
+        lost = self._directory.membership.unfinished(self._quorums.quorum)
+        may_be_new = has_other_state or self._directory.training > 0
+        if lost is None or (may_be_new and lost.directory != self._store.location):
+            return
+        raise NoUsableCheckpoint(
+            f"{self._store.url} has no checkpoint, although the job {self._settings.job!r} has saved step "
+            f"{lost.step} to {lost.directory or 'its checkpoint_dir'}. Check the path, and that its file "
+            f"system is mounted. To start over, run `ftkit delete {self._settings.job}` first, or use "
+            "another job name"
+        )
 
     def _pick(self, own: Checkpoint | None) -> tuple[CheckpointStore, Checkpoint | None]:
         """Return the store to load from and its best checkpoint. `own` is the best in `checkpoint_dir`."""
@@ -159,7 +193,6 @@ class Resumer:
                 rank.begin_heal()  # I5
                 raise Aborted("the checkpoint that had to replace this spare's partial copy has disappeared")
             if found is None:
-                logger.info("%s has no checkpoint, so training starts from the beginning", self._store.url)
                 return None
             checkpoint, state = found
             is_rebuild = self._agree(self._contents.is_rebuild(state))

@@ -356,5 +356,11 @@ class Saver:
         step, at = (None, 0.0) if newest is None else (newest.step, newest.time)
         non_finite = newest is not None and bool(newest.non_finite)
         self._quorums.tell_keeper(
-            CheckpointReport(step=step, time=at, non_finite=non_finite, publishes=publishes)
+            CheckpointReport(
+                step=step,
+                time=at,
+                non_finite=non_finite,
+                directory=self._directory.store.location,
+                publishes=publishes,
+            )
         )
