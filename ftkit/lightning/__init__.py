@@ -5,6 +5,9 @@
     trainer = Trainer(strategy=FtkitStrategy(min_replicas=2))
 
 Lightning is imported when a strategy is created. It may be installed as `lightning` or `pytorch-lightning`.
+
+`strategy.py` follows the stages of `Trainer.fit()`, and `steps.py` votes and repeats failed steps. `state.py`
+and `attributes.py` define the state that a joiner receives.
 """
 
 from __future__ import annotations

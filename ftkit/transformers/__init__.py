@@ -1,4 +1,8 @@
-"""Run Hugging Face's Trainer on replicas that may fail and rejoin: `Trainer(callbacks=[FtkitCallback()])`."""
+"""Run Hugging Face's Trainer on replicas that may fail and rejoin: `Trainer(callbacks=[FtkitCallback()])`.
+
+The adapter builds on `ftkit.accelerate`. `run.py` votes after the last backward pass of a step and before
+gradient clipping.
+"""
 
 from ftkit.transformers.callback import FtkitCallback
 

@@ -1,1 +1,8 @@
-"""The small features that plug into the step through `ftkit.runtime.feature.Feature`."""
+"""The small features that plug into the step through `ftkit.runtime.feature.Feature`.
+
+* `batch_check.py` warns about duplicate batches. It adds eight numbers to each vote, which hold hashes of the
+  model's inputs in the first four steps of a quorum.
+* `meter.py` exchanges the step times that `activity/timer.py` measures, and the goodput totals. All members
+  thus see the same stragglers, and a joiner receives the totals.
+* `rank_check.py` notices when the ranks of a group train separate models.
+"""

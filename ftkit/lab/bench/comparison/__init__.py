@@ -1,1 +1,4 @@
-"""The parts of `ftkit bench goodput`, which compares ftkit with torchft and torchrun under the same kills."""
+"""The parts of `ftkit bench goodput`, which compares ftkit with torchft and torchrun under the same kills.
+
+`systems.py` has the settings of each system.
+"""
