@@ -65,7 +65,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--etcd-servers", type=int, default=1, metavar="N", help="etcd cluster size, 1 or 3 (default: 1)")
     add("--etcd-auth", action="store_true", help="enable etcd authentication; tokens expire after 2 s")
     add("--max-pause", type=float, metavar="S", help="longest pause allowed (default: 1.5 × `timeout`)")
-    add("--patience", type=float, metavar="S", help="longest recovery allowed (default: 4.5 × `timeout`)")
+    add("--patience", type=float, metavar="S", help="longest recovery allowed (default: 12.5 × `timeout`)")
     add("--min-goodput", type=float, default=0.0, metavar="G", help="fail below this goodput (default: 0)")
     add("--out", type=Path, metavar="DIR", help="folder for the logs (default: a temporary folder)")
     add("--plan", action="store_true", help="print the plan and exit")
@@ -73,7 +73,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     args = parser.parse_args(argv)
     limits = Settings.resolve({}) if args.default_settings else Setup(folder=Path(), script=())
     args.timeout = limits.timeout
-    usual = {"lease_ttl": limits.lease_ttl, "max_pause": 1.5 * args.timeout, "patience": 4.5 * args.timeout}
+    usual = {"lease_ttl": limits.lease_ttl, "max_pause": 1.5 * args.timeout, "patience": 12.5 * args.timeout}
     vars(args).update({name: value for name, value in usual.items() if getattr(args, name) is None})
     return args
 

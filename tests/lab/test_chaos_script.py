@@ -111,7 +111,7 @@ def test_the_soak_uses_the_default_settings() -> None:
     args, default = runpy.run_path(str(SCRIPT))["arguments"](["--default-settings"]), Settings.resolve({})
     assert (args.lease_ttl, args.timeout) == (default.lease_ttl, default.timeout)
     assert args.max_pause > default.timeout
-    assert args.patience > default.timeout + default.hang_grace
+    assert args.patience > 11 * default.timeout, "a hang between two steps ends only after ten timeouts"
 
 
 @pytest.mark.timeout(180)

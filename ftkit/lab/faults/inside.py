@@ -107,8 +107,9 @@ class Saboteur:
 
     # -- where the training thread is ----------------------------------------------------------------
 
-    def _forward(self, *_: object) -> None:
-        if torch.is_grad_enabled():
+    def _forward(self, module: torch.nn.Module, *_: object) -> None:
+        # This hook runs before a module's own hooks, so the outermost module has not begun its pass yet.
+        if torch.is_grad_enabled() and next(module.children(), None) is None:
             self.enter("forward")
 
     def _hook_parameters(self, module: torch.nn.Module, *_: object) -> None:
