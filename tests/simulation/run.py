@@ -30,7 +30,7 @@ STEPS_IN_PEACE = 3
 QUORUMS_PER_CAUSE = 6
 MOST_BETWEEN_COMMITS_S = 1.0
 ADMITTED_WITHIN_S = 0.5
-"""The time from a first return's ticket to its quorum. It covers one step and the gather window."""
+"""The longest wait of a first return while the survivors train. It covers a step and the gather window."""
 EXCLUDED_WITHIN_S = 1.3 * COLLECTIVE_S
 
 POLICY = Policy(
@@ -220,8 +220,11 @@ def _joins_are_paced(job: Job, killed_at: float) -> None:
     if not joins:  # The replica returned in time for the quorum that followed its death.
         return
     when, who = joins[0]
-    if who.endswith("2") and when - checks.asked_at[who] > ADMITTED_WITHIN_S:
-        raise Violation("I15", f"the first return waited {when - checks.asked_at[who]:.2f} s for its quorum")
+    # The survivors may first have to heal each other, if the death has split their vote.
+    begun = [min(lived.commits.values()) for lived in checks.lived.values() if lived.commits]
+    waited_s = when - max(checks.asked_at[who], *(first for first in begun if first <= when))
+    if who.endswith("2") and waited_s > ADMITTED_WITHIN_S:
+        raise Violation("I15", f"the first return waited {waited_s:.2f} s for its quorum")
     for (earlier, who), (later, _) in itertools.pairwise(joins):
         since = [lived for lived in checks.lived.values() if lived.quorum.id >= _first_quorum(checks, who)]
         first = min((when for lived in since for when in lived.commits.values()), default=later)

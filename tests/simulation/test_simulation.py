@@ -69,6 +69,7 @@ def test_no_schedule_breaks_an_invariant(block: int) -> None:
         501506081,
         720031625,
         720004651,
+        900010186,
     ],
 )
 def test_rare_schedules_that_once_failed_still_pass(seed: int) -> None:
