@@ -4,9 +4,10 @@
 #   make check   lint, types and tests      make clean   remove the environments and build output
 #   make check-all  the check, plus the tests that install packages or repeat a scenario, plus `make timing`
 #   make check-deploy  run the recipes on real schedulers, containers and hosts; needs root, installs programs
+#   make sample  five minutes of the extended and long tests, chosen by SAMPLE (default: the commit's hash)
 #   make timing  the tests with latency bounds, one at a time and with exact bounds; needs an idle machine
 #   make docs    build the manual and the API reference into build/site
-#   make chaos   inject each fault into 2, 3 and 5 groups, then 100 kills, etcd faults and five seeds; verify the logs
+#   make chaos   inject each fault into 2 and 5 groups, then kills, etcd faults and random plans; verify the logs
 #   make soak    inject a fault every few seconds for MINUTES=30, chosen by SEED
 #   make newest  run the check with the newest release of every dependency, in a separate environment
 #   make emulated run the GPU tests on an emulated device; downloads the CUDA build of TORCH=2.15.0 (gigabytes)
@@ -20,14 +21,15 @@ PINS   ?= constraints.txt
 ARGS   ?=
 MINUTES ?= 30
 SEED   ?= 0
+SAMPLE ?= $(shell git rev-parse --short=12 HEAD 2>/dev/null)
 TORCH  ?= 2.15.0
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 
-.PHONY: help venv test check check-all check-deploy timing demo docs chaos soak newest emulated release clean
+.PHONY: help venv test check check-all check-deploy sample timing demo docs chaos soak newest emulated release clean
 
 help:
-	@sed -n '3,15s/^# \{0,1\}//p' Makefile
+	@sed -n '3,16s/^# \{0,1\}//p' Makefile
 
 venv: $(STAMP)
 
@@ -55,6 +57,10 @@ check-all: $(STAMP)
 
 check-deploy: $(STAMP)
 	@$(BIN)/python -m pytest -m deploy --timeout 1200 $(ARGS)
+
+sample: $(STAMP)
+	@$(BIN)/python -m pytest -p tests.sample --sample-seed=$(SAMPLE) -v -n 2 --maxschedchunk 1 \
+		-m '(extended or long) and not deploy and not gpu' $(ARGS)
 
 timing: $(STAMP)
 	@$(BIN)/python -m pytest --timing -m 'timing and not long' $(ARGS)
