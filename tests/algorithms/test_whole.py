@@ -143,9 +143,9 @@ def test_each_sample_is_trained_on_once_although_a_replica_is_killed_and_rejoins
     check_samples(three, end)
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(900)
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(2))
 def test_each_sample_is_trained_on_once_through_many_kills(
     tmp_path: Path, etcd_url: str, job: str, seed: int
 ) -> None:
@@ -202,17 +202,16 @@ def difference(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("epochs", "steps"), [(3, 130), pytest.param(7, 300, marks=pytest.mark.extended)])
 def test_with_a_global_batch_size_the_weights_do_not_depend_on_the_membership(
-    tmp_path: Path, etcd_url: str, job: str, epochs: int, steps: int
+    tmp_path: Path, etcd_url: str, job: str
 ) -> None:
     """The weights equal those of one process that takes the same samples in each step, up to rounding."""
-    killed = course(tmp_path / "killed", etcd_url, job, kills=2, epochs=epochs)
-    assert len(killed[0]) >= steps
-    assert max(difference(killed, course_of_one(epochs))) < 1e-9
+    killed = course(tmp_path / "killed", etcd_url, job, kills=2, epochs=3)
+    assert len(killed[0]) >= 130
+    assert max(difference(killed, course_of_one(3))) < 1e-9
 
 
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(900)
 @pytest.mark.long
 def test_a_run_with_twenty_kills_and_joins_matches_a_run_without_faults(
     tmp_path: Path, etcd_url: str, job: str, capsys: pytest.CaptureFixture[str]

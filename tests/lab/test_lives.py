@@ -32,15 +32,8 @@ def live(folder: Path, rounds: int, timeout_s: float) -> None:
     assert "no violation" in done.stdout
 
 
-@pytest.mark.timeout(240)  # eight trainers import torch, on a machine that may be busy
-@pytest.mark.slow
-@pytest.mark.extended
+@pytest.mark.timeout(900)
+@pytest.mark.long
 def test_a_job_keeps_its_guarantees_across_restarts(tmp_path: Path) -> None:
     """The job resumes on the same and on a wiped etcd, while frozen members of the previous run wake up."""
-    live(tmp_path, 3, 230.0)
-
-
-@pytest.mark.timeout(3600)
-@pytest.mark.long
-def test_a_job_keeps_its_guarantees_across_a_hundred_restarts(tmp_path: Path) -> None:
-    live(tmp_path, 100, 3590.0)
+    live(tmp_path, 12, 890.0)

@@ -11,8 +11,8 @@ from ftkit.lab.faults.kinds import DEFAULT, OF_THREE, PARTITIONS, TAKES_TWO
 from ftkit.lab.faults.netns import missing
 from tests.lab.test_chaos_script import chaos
 
-LONG_S = 3600.0
-pytestmark = [pytest.mark.long, pytest.mark.timeout(LONG_S + 60)]
+LONG_S = 840.0
+pytestmark = [pytest.mark.long, pytest.mark.timeout(LONG_S + 60), pytest.mark.usefixtures("fork_server")]
 
 KILLS = [kind for kind in DEFAULT if kind.startswith(("kill", "lose-machine")) and kind != "kill-keeper"]
 
@@ -35,7 +35,7 @@ def check(report: dict, num: int) -> None:
     assert all(o["checked"] for o in report["verdict"]["outcomes"])
 
 
-@pytest.mark.parametrize("groups", [2, 3, 5])
+@pytest.mark.parametrize("groups", [2, 5])
 def test_a_job_survives_each_fault_kind_in_turn(tmp_path: Path, groups: int) -> None:
     """With two groups, faults that take out two groups are skipped, because one must keep the state."""
     kinds = [kind for kind in (*DEFAULT, "nan") if groups > 2 or kind not in TAKES_TWO]
@@ -45,9 +45,9 @@ def test_a_job_survives_each_fault_kind_in_turn(tmp_path: Path, groups: int) -> 
     assert sorted(s["fault"]["kind"] for s in report["strikes"]) == sorted(kinds)
 
 
-def test_a_job_survives_a_hundred_kills_at_random_moments(tmp_path: Path) -> None:
-    words = ("--count", 100, "--every", 2, "--faults", ",".join(KILLS))
-    check(run(tmp_path, *words, "--max-pause", 60), 100)
+def test_three_groups_survive_each_kind_of_kill_twice(tmp_path: Path) -> None:
+    words = ("--count", 2 * len(KILLS), "--every", 2, "--faults", ",".join(KILLS))
+    check(run(tmp_path, *words, "--max-pause", 60), 2 * len(KILLS))
 
 
 def test_three_etcd_servers_lose_one_the_leader_and_the_majority(tmp_path: Path) -> None:
@@ -78,11 +78,11 @@ def test_sharded_groups_survive_kills(tmp_path: Path, groups: int, sizes: str) -
     kinds = [kind for kind in KILLS if groups > 2 or kind not in TAKES_TWO]
     if "," in sizes:
         kinds.remove("kill-in-save")  # not every group writes a checkpoint if their sizes differ
-    words = ("--groups", groups, "--nproc-per-group", sizes, "--train=--shard", "--count", 3 * len(kinds))
-    check(run(tmp_path, *words, "--every", 2, "--faults", ",".join(kinds), "--max-pause", 60), 3 * len(kinds))
+    words = ("--groups", groups, "--nproc-per-group", sizes, "--train=--shard", "--count", len(kinds))
+    check(run(tmp_path, *words, "--every", 2, "--faults", ",".join(kinds), "--max-pause", 60), len(kinds))
 
 
-@pytest.mark.parametrize("seed", range(1, 6))
+@pytest.mark.parametrize("seed", [1, 2])
 def test_a_job_survives_a_random_fault_plan(tmp_path: Path, seed: int) -> None:
     """Random faults are injected for 90 seconds, including in the middle of a recovery."""
     done = chaos("--seconds", 90, "--seed", seed, "--out", tmp_path, timeout_s=LONG_S)

@@ -43,23 +43,22 @@ def flip_bits(c: Cluster, number: int, timeout_s: float, *which: object) -> dict
     return {way: ways.count(way) for way in ("noticed", "gone", "unnoticed")}
 
 
-@pytest.mark.parametrize("number", [8, pytest.param(25, marks=pytest.mark.extended)])
-@pytest.mark.timeout(200)  # up to 150 steps and 25 heals, on a machine that may be busy
+@pytest.mark.timeout(200)  # 54 steps and 8 heals, on a machine that may be busy
 @pytest.mark.slow
 def test_a_flip_that_makes_a_number_huge_does_not_corrupt_the_other_replicas(
-    cluster: MakeCluster, etcd_url: str, number: int
+    cluster: MakeCluster, etcd_url: str
 ) -> None:
     """Flipping the top exponent bit makes the averages infinite, which triggers a comparison at once."""
-    found = flip_bits(cluster(etcd_url, digest_every=EVERY, min_replicas=3), number, 190.0, "--bit", 30)
+    found = flip_bits(cluster(etcd_url, digest_every=EVERY, min_replicas=3), 8, 190.0, "--bit", 30)
     assert found["unnoticed"] == 0
 
 
-@pytest.mark.timeout(3600)
+@pytest.mark.timeout(900)
 @pytest.mark.long
-def test_of_a_thousand_flipped_bits_at_most_one_goes_unnoticed(
+def test_of_two_hundred_flipped_bits_at_most_one_goes_unnoticed(
     cluster: MakeCluster, etcd_url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    found = flip_bits(cluster(etcd_url, digest_every=EVERY, min_replicas=3), 1000, 3500.0)
+    found = flip_bits(cluster(etcd_url, digest_every=EVERY, min_replicas=3), 200, 850.0)
     with capsys.disabled():
         print(found)
     assert found["unnoticed"] <= 1

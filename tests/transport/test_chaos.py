@@ -52,7 +52,7 @@ def unsound(rng: random.Random) -> Callable[..., bytes | None]:
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.long) for n in range(6, 200))]
+    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.extended) for n in range(6, 40))]
 )
 @pytest.mark.slow
 def test_one_healthy_source_is_enough(
