@@ -16,7 +16,6 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import tempfile
 from argparse import Namespace
 from pathlib import Path
 from typing import Any
@@ -24,7 +23,7 @@ from typing import Any
 from ftkit.errors import FtkitError
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.lab.bench.figures import Progress, Row, chosen, median, write_flags
-from ftkit.lab.bench.steady import launch
+from ftkit.lab.bench.harness import launch, results, scratch
 from ftkit.lab.job import environment
 
 _WORKER = "ftkit.lab.bench.checkpoint_worker"
@@ -39,11 +38,11 @@ def measure(args: Namespace, progress: Progress) -> Row:
     rows: list[Row] = []
     goals: list[Row] = []
     for mib in args.sizes:
-        with tempfile.TemporaryDirectory(prefix="ftkit-bench-", dir=args.dir) as name:
+        with scratch(args.dir) as folder:
             progress(f"{mib} MiB with torch")
-            found = _run(_WORKER, kind="torch", mib=mib, reps=args.reps, out=name)
+            found = _run(_WORKER, kind="torch", mib=mib, reps=args.reps, out=folder)
             progress(f"{mib} MiB with ftkit")
-            found["ftkit"] = _with_ftkit(args, mib, Path(name))
+            found["ftkit"] = _with_ftkit(args, mib, folder)
         rows += [{"mib": mib, "method": method, **figures} for method, figures in found.items()]
         goals.append({"mib": mib, **_ratios(found, mib / args.groups)})
     result = {
@@ -54,9 +53,9 @@ def measure(args: Namespace, progress: Progress) -> Row:
     }
     if args.rounds:
         progress(f"{args.rounds} rounds of killing all replicas")
-        with tempfile.TemporaryDirectory(prefix="ftkit-bench-", dir=args.dir) as name:
+        with scratch(args.dir) as folder:
             result |= _run(
-                "ftkit.lab.bench.checkpoint_kills", out=name, **chosen(args, "groups", "rounds", "seed")
+                "ftkit.lab.bench.checkpoint_kills", out=folder, **chosen(args, "groups", "rounds", "seed")
             )
     return result
 
@@ -114,7 +113,7 @@ def _with_ftkit(args: Namespace, mib: int, folder: Path) -> Row:
             flags = {"kind": kind, "mib": mib, "groups": groups, **chosen(args, "period_ms", "reps")}
             with launch(_WORKER, folder, groups, 1, *words, **flags) as job:
                 job.wait(120 + args.reps * (mib / 20 + args.period_ms / 100))
-        found[kind] = [json.loads(path.read_bytes()) for path in folder.glob(f"{kind}.*.json")]
+        found[kind] = results(folder, f"{kind}.*.json")
 
     def slowest(name: str) -> float:
         return median([max(times) for times in zip(*(one[name] for one in found["save"]), strict=True)])

@@ -11,13 +11,13 @@ by training on the samples of all groups.
 from __future__ import annotations
 
 import itertools
-import tempfile
 from argparse import Namespace
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.lab.bench.figures import Progress, Row, chosen, median
+from ftkit.lab.bench.harness import scratch
 from ftkit.lab.chaos.job import ChaosJob
 from ftkit.lab.demo.beside import train_in_step
 from ftkit.lab.faults.netns import missing
@@ -49,8 +49,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
     local: tuple[object, ...] = ("--sync-every", args.sync_every, "--sync-delay", "any")
     local += ("--eval-every", steps)
     local += ("--quantize", args.quantize) if args.quantize else ()
-    with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name:
-        folder = Path(name)
+    with scratch() as folder:
         _, ddp_step_s = _train(
             args,
             folder / "ddp",

@@ -11,12 +11,10 @@ The same benchmark also runs on CPUs.
 from __future__ import annotations
 
 import itertools
-import tempfile
 import time
 from argparse import Namespace
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -25,12 +23,10 @@ from ftkit.config import child_environment
 from ftkit.dashboard.text import count
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.lab.bench import gpu_faults
-from ftkit.lab.bench.figures import Progress, Row, median, write_flags
-from ftkit.lab.bench.recovery import commits, trial, wait_commits
-from ftkit.lab.bench.steady import run_workers
-from ftkit.lab.job import PATIENCE_S, LocalJob, Setup
-
-WORKER = Path(__file__).with_name("gpu_worker.py")
+from ftkit.lab.bench.figures import Progress, Row, median
+from ftkit.lab.bench.harness import run_workers, worker_job
+from ftkit.lab.bench.trials import commits, trial, wait_commits
+from ftkit.lab.job import PATIENCE_S, LocalJob
 
 RANKS = {"DDP": 1, "HSDP": 2}
 """The number of ranks per replica group for each kind of parallelism."""
@@ -140,22 +136,20 @@ def _torch_alone(flags: dict[str, Any], steps: int) -> float:
 @contextmanager
 def _job(flags: dict[str, Any], variant: Variant) -> Iterator[LocalJob]:
     """Start a job, and wait until all its replicas train."""
-    with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name:
-        more = {"journal": Path(name, "journal"), "state_mib": 0, "period_ms": 0, **variant._asdict()}
-        setup = Setup(
-            folder=Path(name),
-            script=(WORKER, write_flags(**flags, **more)),
-            groups=flags["groups"],
-            ranks=flags["ranks"],
-            lease_ttl=5,
-            timeout=15.0,
-            restart_delay_s=1.0,  # Let the survivors train without the victim first.
-            settings={"transport": variant.transport},
-        )
-        with LocalJob(setup) as job:
-            job.start()
-            wait_commits(job, job.names, 2, 0.0, setup.groups)
-            yield job
+    with worker_job(
+        LocalJob,
+        "gpu_worker.py",
+        {**flags, "state_mib": 0, "period_ms": 0, **variant._asdict()},
+        groups=flags["groups"],
+        ranks=flags["ranks"],
+        lease_ttl=5,
+        timeout=15.0,
+        restart_delay_s=1.0,  # Let the survivors train without the victim first.
+        settings={"transport": variant.transport},
+    ) as job:
+        job.start()
+        wait_commits(job, job.names, 2, 0.0, len(job.names))
+        yield job
 
 
 def _steps_and_kill(job: LocalJob, steps: int, *, counts_syncs: bool) -> Row:

@@ -10,7 +10,7 @@ import time
 
 from ftkit.errors import FtkitError
 from ftkit.lab.bench.figures import Row
-from ftkit.lab.bench.recovery import failed_steps, trial, wait_commits
+from ftkit.lab.bench.trials import failed_steps, trial, wait_commits
 from ftkit.lab.job import LocalJob
 from ftkit.lab.journal import Line
 from ftkit.lab.oracle.survivors import pauses

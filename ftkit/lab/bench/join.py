@@ -10,19 +10,18 @@ It ends when that process has committed a few steps.
 
 from __future__ import annotations
 
-import tempfile
 from argparse import Namespace
-from pathlib import Path
+from functools import partial
 
 from ftkit.errors import ConfigError
-from ftkit.lab.bench.figures import Progress, Row, chosen, median, write_flags
-from ftkit.lab.bench.recovery import commits, wait_commits
+from ftkit.lab.bench.figures import Progress, Row, chosen, median
+from ftkit.lab.bench.harness import worker_job
+from ftkit.lab.bench.trials import commits, wait_commits, wait_restart
 from ftkit.lab.chaos.job import ChaosJob
 from ftkit.lab.faults.netns import missing
-from ftkit.lab.job import PATIENCE_S, Setup
+from ftkit.lab.job import PATIENCE_S
 from ftkit.lab.oracle.survivors import pauses
 
-WORKER = Path(__file__).with_name("join_worker.py")
 STEPS = 10
 """The number of steps that all groups train together before and after each join."""
 
@@ -38,30 +37,25 @@ def measure(args: Namespace, progress: Progress) -> Row:
     link = {"bytes_per_s": args.link * 1e6 / 8} if args.link else {}
     limit_s = PATIENCE_S + 4 * args.frozen_mib * 2**20 / link.get("bytes_per_s", 1e8)
     each: list[Row] = []
-    with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name:
-        folder = Path(name)
-        lacks = folder / "lacks"
-        flags = write_flags(
-            journal=folder / "journal", lacks=lacks, **chosen(args, "frozen_mib", "layers", "period_ms")
-        )
-        setup = Setup(
-            folder=folder,
-            script=(WORKER, flags),
-            takes_orders=False,
-            groups=args.groups,
-            lease_ttl=10,
-            look_s=0.1,
-            restart_delay_s=2.0,
-        )
-        with ChaosJob(setup, machines=bool(link), **link) as job:
-            job.start()
-            wait_commits(job, job.names, STEPS, 0.0, args.groups)
-            for number in range(2 * args.trials):
-                has_frozen = bool(number % 2)
-                lacks.unlink() if has_frozen else lacks.touch()
-                result = _trial(job, job.names[number % args.groups], limit_s)
-                each.append({"joiner_has_frozen": has_frozen, **result})
-                progress(f"join {number + 1} of {2 * args.trials}: {each[-1]}")
+    with worker_job(
+        partial(ChaosJob, machines=bool(link), **link),
+        "join_worker.py",
+        chosen(args, "frozen_mib", "layers", "period_ms"),
+        takes_orders=False,
+        groups=args.groups,
+        lease_ttl=10,
+        look_s=0.1,
+        restart_delay_s=2.0,
+    ) as job:
+        lacks = job.journal.with_name("lacks")
+        job.start()
+        wait_commits(job, job.names, STEPS, 0.0, args.groups)
+        for number in range(2 * args.trials):
+            has_frozen = bool(number % 2)
+            lacks.unlink() if has_frozen else lacks.touch()
+            result = _trial(job, job.names[number % args.groups], limit_s)
+            each.append({"joiner_has_frozen": has_frozen, **result})
+            progress(f"join {number + 1} of {2 * args.trials}: {each[-1]}")
     rows = [
         {
             key: trials[0][key] if key == "joiner_has_frozen" else median([t[key] for t in trials])
@@ -81,9 +75,7 @@ def _trial(job: ChaosJob, victim: str, limit_s: float) -> Row:
     history, groups = job.history, len(job.names)
     old = history.newest_life(victim)
     job.victim(victim).strike("kill")
-    job.wait_for(lambda: history.newest_life(victim) is not old, f"{victim} to start again")
-    life = history.newest_life(victim)
-    assert life is not None, "the restarted process is in the history"
+    life = wait_restart(job, victim, old)
     job.wait_for(lambda: bool(life.commits), f"{victim} to rejoin", limit_s)
     joined = life.commits[min(3, len(life.commits) - 1)].monotonic
     wait_commits(job, job.names, STEPS + 3, joined, groups)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +10,7 @@ from torch import nn
 
 import ftkit
 from ftkit.lab.bench.figures import read_flags
-from ftkit.lab.bench.trainer import open_journal, place_of
+from ftkit.lab.bench.trainer import logged_stepper, open_journal
 
 WIDTH, TOTAL_RANK = 288, 256
 """The model's hidden size, and the sum of the LoRA ranks of all layers.
@@ -43,12 +42,12 @@ class Adapted(nn.Module):
 def train(args: Any) -> None:
     """Train until the process is killed.
 
-    If the file `args.lacks` exists, the frozen tensors start as zeros. The replica must then copy their real
-    values from its peers.
+    If the job's folder has a file `lacks`, the frozen tensors start as zeros. The replica must then copy
+    their real values from its peers.
     """
     torch.manual_seed(0)
-    nbytes, is_loaded = args.frozen_mib * 2**20 // args.layers, not Path(args.lacks).exists()
-    rank = max(1, TOTAL_RANK // args.layers)
+    is_loaded = not Path(args.journal).with_name("lacks").exists()
+    nbytes, rank = args.frozen_mib * 2**20 // args.layers, max(1, TOTAL_RANK // args.layers)
     model = nn.Sequential(*(Adapted(nbytes, rank, is_loaded=is_loaded) for _ in range(args.layers)))
     adapters = [parameter for parameter in model.parameters() if parameter.requires_grad]
     adam = torch.optim.Adam(adapters, lr=1e-4, fused=True)
@@ -56,16 +55,9 @@ def train(args: Any) -> None:
     net, optimizer = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, adam)
     log = open_journal(args.journal, manager)
     log("event", kind="trained", bytes=3 * sum(parameter.nbytes for parameter in adapters))
-    kinds = ("copied_ahead", "healed")
-    manager.on_event(lambda e: log("event", kind=e.kind, **e.detail) if e.kind in kinds else None)
+    step = logged_stepper(manager, optimizer, lambda: net(torch.rand(1, WIDTH)).square().mean(), log, args)
     while True:
-        before = manager.current_step()
-        optimizer.zero_grad()
-        loss = net(torch.rand(1, WIDTH)).square().mean()
-        time.sleep(args.period_ms / 1e3)  # Simulate additional computation.
-        loss.backward()
-        optimizer.step()
-        log("step", committed=manager.current_step() > before, **place_of(manager))
+        step()
 
 
 if __name__ == "__main__":

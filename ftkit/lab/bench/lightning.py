@@ -8,7 +8,7 @@ from __future__ import annotations
 from argparse import Namespace
 
 from ftkit.lab.bench.figures import Progress, Row, chosen, compare, median
-from ftkit.lab.bench.steady import run_workers
+from ftkit.lab.bench.harness import run_workers
 
 
 def measure(args: Namespace, _: Progress) -> Row:

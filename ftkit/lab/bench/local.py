@@ -11,18 +11,18 @@ the cost of a slow network (see the module `far`).
 from __future__ import annotations
 
 import random
-import tempfile
 import time
 from argparse import Namespace
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from functools import partial
 from itertools import pairwise
-from pathlib import Path
 
 from ftkit.errors import ConfigError
 from ftkit.lab.bench import far
-from ftkit.lab.bench.figures import Progress, Row, chosen, median, spread, write_flags
-from ftkit.lab.bench.recovery import TRAINER, trial
-from ftkit.lab.bench.steady import run_workers
+from ftkit.lab.bench.figures import Progress, Row, chosen, median, spread
+from ftkit.lab.bench.harness import run_workers, worker_job
+from ftkit.lab.bench.trials import trial
 from ftkit.lab.job import PATIENCE_S, LocalJob, Setup
 from ftkit.lab.journal import Line
 
@@ -54,10 +54,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
     workers = run_workers("ftkit.lab.bench.local_worker", args.groups, 2 * PATIENCE_S)
     extra_us = [local - plain for worker in workers for plain, local in worker["pairs_us"]]
     dice, kills = random.Random(args.seed), list[Row]()
-    with (
-        tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name,
-        LocalTraining(name, args) as job,
-    ):
+    with _job(args) as job:
         (alone_s, _), [(step_s, sent), *_] = job.alone_and_together(job.names[0], progress)
         for number in range(2 * args.trials):
             kills.append(job.kill(job.names[number % args.groups], in_round=number % 2 == 1, dice=dice))
@@ -88,10 +85,7 @@ def _measure_speeds(args: Namespace, progress: Progress) -> Row:
     """
     args.groups, args.quantize = len(args.speeds), None
     fastest = args.speeds.index(max(args.speeds))
-    with (
-        tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name,
-        LocalTraining(name, args) as job,
-    ):
+    with _job(args) as job:
         (alone_s, _), costs = job.alone_and_together(job.names[fastest], progress)
     return {
         "bench": "local",
@@ -103,33 +97,31 @@ def _measure_speeds(args: Namespace, progress: Progress) -> Row:
     }
 
 
+def _job(args: Namespace) -> AbstractContextManager[LocalTraining]:
+    """Prepare a job without starting it.
+
+    `args.speeds` optionally gives each replica group its own speed. The groups then do not wait for each
+    other.
+    """
+    flags = chosen(args, "period_ms", "sync_every", "quantize", "speeds")
+    interval_s = args.sync_every * args.period_ms / 1e3 / min(args.speeds or [1.0])
+    return worker_job(
+        partial(LocalTraining, interval_s=interval_s),
+        "trainer.py",
+        {"how": "locally", "state_mib": PARAMETERS / 2**17, **flags},
+        groups=args.groups,
+        restart_delay_s=1.0 + 1.5 * interval_s,  # Let the survivors finish a round without the victim first.
+        settings={"timeout": None},
+    )
+
+
 class LocalTraining(LocalJob):
     """A test job that trains with DiLoCo, with methods to time its synchronization rounds."""
 
-    def __init__(self, name: str, args: Namespace) -> None:
-        """Prepare the job without starting it.
-
-        `args.speeds` optionally gives each replica group its own speed. The groups then do not wait for each
-        other.
-        """
-        folder, speeds = Path(name), args.speeds or ()
-        self._interval_s = args.sync_every * args.period_ms / 1e3 / min(speeds, default=1.0)
-        flags = write_flags(
-            how="locally",
-            journal=folder / "journal",
-            state_mib=PARAMETERS / 2**17,
-            speeds=speeds,
-            **chosen(args, "period_ms", "sync_every", "quantize"),
-        )
-        setup = Setup(
-            folder=folder,
-            script=(TRAINER, flags),
-            groups=args.groups,
-            # Let the survivors complete a round without the victim first.
-            restart_delay_s=1.0 + 1.5 * self._interval_s,
-            settings={"timeout": None},
-        )
+    def __init__(self, setup: Setup, interval_s: float) -> None:
+        """Prepare a job whose slowest group needs `interval_s` seconds for the steps between two rounds."""
         super().__init__(setup)
+        self._interval_s = interval_s
 
     def rounds(self, name: str, since: float, members: int) -> list[Line]:
         """Return the log entries of the DiLoCo synchronizations that the replica group `name` completed.

@@ -6,35 +6,12 @@ background load affects both jobs equally.
 
 from __future__ import annotations
 
-import json
-import tempfile
 from argparse import Namespace
 from collections import Counter
-from pathlib import Path
-from typing import Any
 
 from ftkit.etcd.embedded import Embedded
-from ftkit.etcd.ports import free_ports
-from ftkit.lab.bench.figures import Progress, Row, compare, write_flags
-from ftkit.lab.job import Launch
-
-
-def launch(module: str, folder: Path, groups: int, ranks: int, /, *words: object, **flags: object) -> Launch:
-    """Start the benchmark's worker processes. Each writes its results to a JSON file."""
-    encoded = write_flags(out=folder, **flags)
-    options = ("--groups", groups, "--nproc-per-group", ranks, "--min-replicas", groups, "--max-restarts", 0)
-    log = folder / f"{groups}-{ranks}.log"
-    settings = {"job": "bench", "stats_interval": 1e6}
-    return Launch([*options, *words, "--", "-m", module, encoded], log=log, settings=settings)
-
-
-def run_workers(module: str, groups: int, limit_s: float, ranks: int = 1, /, **flags: object) -> list[Any]:
-    """Run one worker process per rank, wait until all have exited, and return their results."""
-    flags = {"groups": groups, "port": free_ports(1)[0], **flags}
-    with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name:
-        with launch(module, Path(name), groups, ranks, **flags) as workers:
-            workers.wait(limit_s)
-        return [json.loads(path.read_bytes()) for path in sorted(Path(name).glob("*.json"))]
+from ftkit.lab.bench.figures import Progress, Row, compare
+from ftkit.lab.bench.harness import launch, results, scratch
 
 
 def measure(args: Namespace, _: Progress) -> Row:
@@ -48,8 +25,7 @@ def measure(args: Namespace, _: Progress) -> Row:
     steps = args.steps or (20 if model == "medium" else 100)
     limit_s = 120 + 2 * pairs * steps * groups * ranks * 0.1
     size = {"width": 1024, "model_mib": 16} if model == "medium" else {"width": 8, "model_mib": 0}
-    with tempfile.TemporaryDirectory(prefix="ftkit-bench-") as name, Embedded() as etcd:
-        folder = Path(name)
+    with scratch() as folder, Embedded() as etcd:
         words = ("ftkit.lab.bench.steady_worker", folder)
         flags = {"groups": groups, "ranks": ranks, "steps": steps, "pairs": pairs, **size}
         with (
@@ -58,10 +34,7 @@ def measure(args: Namespace, _: Progress) -> Row:
         ):
             with_ftkit.wait(limit_s)
             torch_alone.wait(limit_s)
-        own, kit = (
-            [json.loads(path.read_bytes()) for path in sorted(folder.glob(f"{kind}.*.json"))]
-            for kind in ("torch", "ftkit")
-        )
+        own, kit = results(folder, "torch.*.json"), results(folder, "ftkit.*.json")
     both = [zip(a["medians_ms"], b["medians_ms"], strict=True) for a, b in zip(own, kit, strict=True)]
     first, *_, last = kit[0]["requests"]
     requests = Counter(last) - Counter(first)
