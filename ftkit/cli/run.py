@@ -27,7 +27,7 @@ from ftkit.cli.launch import STANDBY_DELAY_S, add_program, add_standby, program
 from ftkit.config import FIELDS, LAUNCH_NEWS, Settings, argument, as_variables, child_environment, is_set
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
-from ftkit.config.run import LAUNCH_TIME, run_of
+from ftkit.config.run import LAUNCH_TIME, RUN_TIME, run_of
 from ftkit.config.values import whole, without_secrets
 from ftkit.errors import ConfigError
 from ftkit.etcd.ports import free_port
@@ -134,6 +134,7 @@ def run(args: argparse.Namespace) -> int:
         shared = group_environment(environ, name, place.index, settings.expected_replicas)
         shared |= as_variables({"expected_replicas": settings.expected_replicas})
         shared[LAUNCH_NEWS] = context.pipe.path
+        shared[RUN_TIME] = str(time.time())
         if me.nproc > 1:  # Otherwise each rank starts one thread per core.
             shared.setdefault("OMP_NUM_THREADS", "1")
         if me.node == 0 and not settings.alone:

@@ -18,6 +18,7 @@ from ftkit.config.settings import (
     lightning_seed,
     own_run,
     restart_count,
+    resumable_run,
 )
 
 __all__ = [
@@ -38,4 +39,5 @@ __all__ = [
     "lightning_seed",
     "own_run",
     "restart_count",
+    "resumable_run",
 ]

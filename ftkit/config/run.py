@@ -14,6 +14,8 @@ from ftkit.core.model import Run
 
 LAUNCH_TIME = "FTKIT_LAUNCH_TIME"
 """The variable in which `ftkit launch` passes its own start time to the processes that it starts."""
+RUN_TIME = "FTKIT_RUN_TIME"
+"""The variable in which `ftkit run` does the same. It counts only for a job with `checkpoint_dir`."""
 
 
 def run_of(environ: Mapping[str, str], run_id: str | None) -> Run:
@@ -29,6 +31,15 @@ def run_of(environ: Mapping[str, str], run_id: str | None) -> Run:
         return Run(id=run_id)
     launched = _number(environ.get(LAUNCH_TIME, ""))
     return Run(launched=launched) if launched else Run(id=_slurm(environ) or _torchrun(environ))
+
+
+def resumable(run: Run, environ: Mapping[str, str]) -> Run:
+    """Return the run of a job with `checkpoint_dir`, for which the start time of `ftkit run` counts too.
+
+    A supervisor may start `ftkit run` again just after the job has finished. Without checkpoints, a new run
+    would then repeat all training. With them, it trains only if the user has raised the script's limit.
+    """
+    return run if run.is_told else Run(launched=_number(environ.get(RUN_TIME, "")), training=run.training)
 
 
 def _slurm(environ: Mapping[str, str]) -> str:

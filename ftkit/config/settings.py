@@ -21,7 +21,7 @@ from ftkit.config import values
 from ftkit.config.addresses import GLOO_INTERFACES, AddressRule
 from ftkit.config.checks import clashes
 from ftkit.config.environment import cleaned, unknown_variables
-from ftkit.config.run import LAUNCH_TIME, run_of
+from ftkit.config.run import LAUNCH_TIME, RUN_TIME, resumable, run_of
 from ftkit.config.values import Reader
 from ftkit.core.model import Policy, Run
 from ftkit.errors import ConfigError
@@ -309,7 +309,7 @@ class Settings(DeprecatedSettingsNames):
         problems = [values.unknown(name, known) for name in explicit if name not in known]
         variables = [field.variables[0] for field in FIELDS]
         for message in unknown_variables(
-            environ, variables, (LAUNCH_NEWS, LAUNCH_TIME, REPLICA_INDEX, DEBUG)
+            environ, variables, (LAUNCH_NEWS, LAUNCH_TIME, RUN_TIME, REPLICA_INDEX, DEBUG)
         ):
             logger.warning("%s", message)
         found: dict[str, Any] = {}
@@ -455,6 +455,11 @@ def own_run(run_id: str | None) -> Run:
     Otherwise the identity comes from the environment variables of `ftkit launch`, Slurm or torchrun.
     """
     return run_of(cleaned(os.environ), run_id)
+
+
+def resumable_run(run: Run) -> Run:
+    """Return the identity that the result of `own_run` has in a job with `checkpoint_dir`."""
+    return resumable(run, cleaned(os.environ))
 
 
 def debugging() -> bool:

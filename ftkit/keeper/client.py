@@ -23,7 +23,7 @@ from collections.abc import Callable
 import msgspec
 
 from ftkit import errors
-from ftkit.config import Settings, launch_news
+from ftkit.config import Settings, launch_news, resumable_run
 from ftkit.core import events as ev
 from ftkit.core.model import Quorum
 from ftkit.errors import EtcdUnavailable, FtkitError, KeeperError
@@ -310,6 +310,8 @@ class KeeperClient:
 
     def _greet(self, connection: Connection) -> None:
         hello = msgspec.structs.replace(self._hello(), running=self._running)
+        if self._settings.checkpoint_dir is not None:
+            hello = msgspec.structs.replace(hello, run=resumable_run(hello.run))
         if sum(map(len, hello.layout)) > MAX_FRAME // 2:
             # The fingerprint still detects a mismatch, but cannot locate it.
             hello = msgspec.structs.replace(hello, layout=())

@@ -161,3 +161,13 @@ def test_a_script_that_catches_nothing_gives_75_after_leaving_and_0_after_finish
     assert "nothing is left to do" in nodes[0].text
     assert not nodes[0].out
     assert all("the script has finished" in one.err[-1] for one in nodes)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+def test_a_finished_job_with_checkpoints_trains_on_only_if_its_limit_is_raised(node, tmp_path):
+    (tmp_path / "enough").touch()
+    script = TRAINS.replace("Manager(", "Manager(checkpoint_dir='saved', ")
+    for limit, printed in ((3, [1, 2, 3]), (3, [3]), (5, [3, 4, 5])):  # A resume discards its first step.
+        one = node(script.replace(">= 3", f">= {limit}"))
+        assert (one.wait(90), one.out) == (0, [f"step {step}" for step in printed]), one.text
