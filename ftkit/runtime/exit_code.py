@@ -9,13 +9,17 @@ import dis
 import functools
 import importlib
 import os
+import signal
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType, TracebackType
 
-from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, ConfigError
+from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, LEFT_EXIT, ConfigError
+
+_GRACEFUL = (None, 0, LEFT_EXIT, 128 + signal.SIGTERM)
+"""The exit codes that do not mean a failure. Many SIGTERM handlers use the last one."""
 
 
 @functools.cache
@@ -70,9 +74,12 @@ def has_run_to_its_end(script: FrameType | None) -> bool | None:
 
 
 def has_crashed() -> bool:
-    """Return whether an exception other than `SystemExit` is being handled, or has ended the script."""
+    """Return whether an exception is being handled or has ended the script, other than a graceful exit.
+
+    In an `atexit` hook, the result is False after any `sys.exit`, because Python has dropped the exit code.
+    """
     error = sys.exc_info()[1] or getattr(sys, "last_value", None)
-    return error is not None and not isinstance(error, SystemExit)
+    return error is not None and not (isinstance(error, SystemExit) and error.code in _GRACEFUL)
 
 
 def before_thread_pools_close(function: Callable[..., None], *arguments: object) -> None:

@@ -27,6 +27,7 @@ from ftkit.config import Settings
 from ftkit.core.model import Quorum, Seat, Version
 from ftkit.errors import CheckpointError
 from ftkit.runtime.checkpoints.claim import Claim
+from ftkit.runtime.checkpoints.contents import PROVISIONAL
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.checkpoints.origin import Origin
 
@@ -181,8 +182,8 @@ class Attempt:
         self.committed = self._store.commit(
             name, receipts, info=info, number=version.epoch, lineage=lineage, allowed=self._is_allowed
         )
-        if self.committed is None:
-            return False
+        if self.committed is None or info.get(PROVISIONAL):
+            return self.committed is not None
         try:
             self._store.prune(
                 settings.checkpoint_keep,

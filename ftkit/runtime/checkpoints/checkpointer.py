@@ -21,7 +21,7 @@ from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.sections import section
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.claim import Claim
-from ftkit.runtime.checkpoints.contents import Contents, Reason, version_of
+from ftkit.runtime.checkpoints.contents import PROVISIONAL, Contents, Reason, version_of
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.checkpoints.resume import Resumer
 from ftkit.runtime.checkpoints.saver import Saver
@@ -90,8 +90,10 @@ class Checkpointer(Feature):
         A job with fewer than `min_replicas` replicas saves its state and then waits for more. This value
         prevents a second attempt to save the same state.
         """
-        self._requested = BROKEN
-        """The version of the training state that the script last saved with `save_checkpoint`."""
+        self._last = BROKEN, Reason.PERIODIC
+        """The version that the method `save` has stored last, and the reason."""
+        self.script_has_failed = False
+        """Whether local training has ended with a failure. The exit then saves nothing."""
         self._voting_since = 0.0
         self._discards = False
         """Whether the first step after a resume must be discarded.
@@ -259,6 +261,12 @@ class Checkpointer(Feature):
             self._discards, self._discarded_at = False, 0
         elif resumed is not None and resumed is not before:
             self._discards = self._resumer.may_overshoot
+            if resumed.info.get(PROVISIONAL) and resumed.info.get("reason") == Reason.EXIT.value:
+                logger.warning(
+                    "the checkpoint %s was written after sys.exit(), so the script may have failed. To save "
+                    "only after a graceful exit, train inside a `with manager:` block",
+                    resumed.name,
+                )
 
     # -- a step ----------------------------------------------------------------------------------------
 
@@ -333,7 +341,7 @@ class Checkpointer(Feature):
                     return False
                 saver.stop()
                 saver.wait(self._settings.timeout)
-                is_early = self._requested == rank.version and reason is not Reason.REQUESTED
+                is_early = self._last[0] == rank.version and reason.replaces(self._last[1].value)
                 if not connections.agree([saver.saved != rank.version or is_early])[0]:
                     return True
                 if not saver.save(reason):
@@ -348,7 +356,7 @@ class Checkpointer(Feature):
                     "no checkpoint was written, because another rank has exited: %s", first_line(error)
                 )
                 return False
-        self._requested = rank.version if reason is Reason.REQUESTED else BROKEN
+        self._last = rank.version, reason
         return True
 
     def before_exit(self, *, ended: bool) -> None:
@@ -358,7 +366,7 @@ class Checkpointer(Feature):
         is True if training is complete.
         """
         rank, quorum = self._rank, self._quorums.quorum
-        if quorum is None:
+        if quorum is None or (self.script_has_failed and not ended):
             return
         self._quorums.progress.mark(StepPhase.LEAVING)
         if rank.planned and not rank.all_leave:

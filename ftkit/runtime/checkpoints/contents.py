@@ -23,6 +23,8 @@ from ftkit.runtime.state.registry import StateRegistry
 
 DIRECTORY = "directory"
 """The key under which a manifest's `info` names the directory that the checkpoint was written to."""
+PROVISIONAL = "provisional"
+"""The key under which a manifest's `info` says that an older checkpoint may be the better one."""
 INNER = "ftkit inner state"
 """The key under which a checkpoint of LocalSGD or DiLoCo stores the script's own state.
 
@@ -38,6 +40,17 @@ class Reason(enum.Enum):
     FINAL = "final"
     EXIT = "exit"
     WAITING = "waiting"
+    VALIDATION = "validation"
+
+    def replaces(self, earlier: object) -> bool:
+        """Return whether a version is saved again although it was saved for the reason with this value.
+
+        The script may change its state after `save_checkpoint` or a validation, for example by stepping a
+        scheduler.
+        """
+        if earlier == Reason.VALIDATION.value:
+            return self is not Reason.VALIDATION
+        return earlier == Reason.REQUESTED.value and self not in (Reason.REQUESTED, Reason.VALIDATION)
 
 
 class LocalTraining(Protocol):
@@ -67,6 +80,8 @@ class Contents:
         self._job = job
         self.local: LocalTraining | None = None
         self.loop = LoopWatch()
+        self.is_exit_unknown = False
+        """Whether the script has exited with a code that ftkit cannot see, so that it may have failed."""
         self.shardings: dict[str, str] = {}
         """Maps each replica's id to a hash of how that replica shards its tensors over its ranks.
 
@@ -125,6 +140,7 @@ class Contents:
             "reason": reason.value,
             "layout": list(self.layout or ()),
             "continues": self.loop.continues,
+            PROVISIONAL: self.is_exit_unknown or reason is Reason.VALIDATION,
         }
 
     def may_overshoot(self, checkpoint: Checkpoint) -> bool:
@@ -164,13 +180,9 @@ class Contents:
         """Return whether `checkpoint` is recent enough that the state with `version` need not be saved.
 
         A checkpoint of the same or a later version is normally enough. `reason` says why the caller wants to
-        save.
-
-        An automatic save still runs if the script wrote the same version with `save_checkpoint`. The script
-        may have changed its state after that call, for example by stepping a scheduler.
+        save; see `Reason.replaces`.
         """
-        # The script may change its state after `save_checkpoint`, for example by stepping a scheduler.
-        is_early = checkpoint.info.get("reason") == Reason.REQUESTED.value and reason is not Reason.REQUESTED
+        is_early = reason.replaces(checkpoint.info.get("reason"))
         return version_of(checkpoint) > version or (version_of(checkpoint) == version and not is_early)
 
 

@@ -115,7 +115,7 @@ class Saver:
                 KEEP_EVERY: settings.checkpoint_keep_every,
             },
             is_last=reason in (Reason.FINAL, Reason.EXIT) and len(writers) == len(quorum.seats),
-            is_urgent=reason is Reason.EXIT,
+            is_urgent=reason in (Reason.EXIT, Reason.VALIDATION),
         )
         share = Share(
             state,

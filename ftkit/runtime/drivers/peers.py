@@ -20,6 +20,7 @@ from ftkit.errors import Aborted, GroupError
 from ftkit.groups.ballots import ALL
 from ftkit.groups.quantized import Codec
 from ftkit.runtime.checkpoints.checkpointer import Checkpointer
+from ftkit.runtime.exit_code import has_crashed
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.quorum.connections import first_line
@@ -229,6 +230,8 @@ class Peers(Feature):
     def stop(self, *, finished: bool) -> None:
         """Stop waiting for peers, because this replica has stopped training. Any thread may call this."""
         quorums, why = self._step.quorums, "training has ended"
+        if self.checkpoints is not None and not finished and has_crashed():
+            self.checkpoints.script_has_failed = True  # The round thread cannot see the script's exception.
         if not finished and self._connections.group_votes is not None:
             self._stopped = True
             self._connections.group_votes.abort(why)  # the other ranks may not have noticed the error
