@@ -371,7 +371,9 @@ class PreparedLoader(LoaderProxy):
         """
         if not self._prepared.is_training():
             self._prepared.is_dealing = False
-            yield from iterate_whole(inner_loader(self._loader))
+            for batch in iterate_whole(inner_loader(self._loader)):
+                driver_of(self._prepared.manager).before_validation_batch()
+                yield batch
             return
         self._is_new_epoch = False
         batches = iter(self._batches)

@@ -253,6 +253,25 @@ def skip_epoch_start_hooks(trainer: Any) -> None:
     trainer.fit_loop._restart_stage = "restarted_mid_epoch"
 
 
+def epoch_metrics(trainer: Any) -> dict[str, float]:
+    """Return the numbers that `self.log` has accumulated in this epoch's training, without a collective."""
+    found: dict[str, float] = {}
+    for metric in logged_totals(trainer).values():
+        meta = metric.meta
+        if metric.is_tensor and meta.on_epoch and not metric.has_reset:
+            value = float(metric.value / (metric.cumulated_batch_size if meta.is_mean_reduction else 1))
+            found |= {meta.name: value, meta.forked_name(on_step=False): value}
+    return found
+
+
+def validate(trainer: Any) -> bool:
+    """Run a validation and the work that follows it after a batch. Return whether the epoch is over."""
+    loop = trainer.fit_loop.epoch_loop
+    with patched(loop, _should_check_val_fx=lambda *_: True):
+        loop.on_advance_end(fetcher_of(trainer))
+    return bool(loop.done)
+
+
 def unwrap_optimizer(optimizer: Any) -> Any:
     """Return the optimizer inside a `LightningOptimizer`. Return any other optimizer unchanged."""
     return getattr(optimizer, "_optimizer", optimizer)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 
-from ftkit.errors import JobMismatch
+from ftkit.errors import FtkitError, JobMismatch
+from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.torch_inside import host_copy, remember_members
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import progress
@@ -26,7 +27,7 @@ A joining replica receives the values of these keys separately, so `_save_hooks`
 """
 
 
-def save_place(trainer: Any) -> dict[str, Any]:
+def save_place(trainer: Any, clone: Callable[[Any], Any] = copy.deepcopy) -> dict[str, Any]:
     """Return how far the Trainer has got.
 
     The result holds the loop counters, the state of the callbacks and the logged metrics.
@@ -36,9 +37,9 @@ def save_place(trainer: Any) -> dict[str, Any]:
     return {
         "loops": progress.save_progress(trainer),
         # These are copied because a state is received in place, and they may be Lightning's own constants.
-        "callbacks": copy.deepcopy(_sendable(states, "the state_dict() of the callback")),
+        "callbacks": clone(_sendable(states, "the state_dict() of the callback")),
         "last_saved": {key: known for key, known in last.items() if known},
-        "metrics": copy.deepcopy(progress.pack_scores(inside.callback_metrics(trainer))),
+        "metrics": clone(progress.pack_scores(inside.callback_metrics(trainer))),
     }
 
 
@@ -82,6 +83,32 @@ class SharedState:
         """
         self._in_loop = False
         self.was_healed = False
+        self._before_validation: dict[str, Any] = {}
+        """The parts of the state that the running validation may change, as they were before it."""
+        self._replaced: dict[str, Any] = {}
+        """The entries that `save` returns in place of the live ones."""
+
+    def validate(self, run: Callable[[], Any]) -> Any:
+        """Call Lightning's validation loop `run`, and remember what a checkpoint needs to repeat it."""
+        self._before_validation = {
+            **save_place(self._trainer, clone=lambda part: part),  # a callback may hold a whole model
+            "attributes": self.attributes.save(),
+        }
+        try:
+            return run()
+        finally:
+            self._before_validation = {}
+
+    def pause_validation(self, save: Callable[[], None]) -> None:
+        """Call `save`, which may write a checkpoint that resumes at the start of the running validation."""
+        if self._before_validation:
+            with patched(self, _replaced=self._before_validation):
+                save()
+
+    @property
+    def owes_validation(self) -> bool:
+        """Whether the received state was saved during a validation."""
+        return self._received is not None and "epoch_metrics" in self._received
 
     def save(self) -> dict[str, Any]:
         """Return everything that a joining replica needs."""
@@ -110,6 +137,8 @@ class SharedState:
             "should_stop": bool(trainer.should_stop),
             "loaders_epoch": inside.loaders_epoch(trainer),
             "in_epoch": self._in_loop,
+            **self._replaced,
+            **({"epoch_metrics": inside.epoch_metrics(trainer)} if self._replaced else {}),
         }
 
     def load(self, state: Any) -> None:
@@ -132,10 +161,31 @@ class SharedState:
         then loads the received state again.
         """
         loop, self._in_loop = self._trainer.fit_loop, True
-        if self._received is not None and not loop.done:
+        if self.owes_validation or (self._received is not None and not loop.done):
             self._repeat_epoch_start()
             self._load_again()
-            inside.skip_epoch_start_hooks(self._trainer)
+            if self.owes_validation:
+                self._repeat_validation()
+            if self._received is not None:
+                inside.skip_epoch_start_hooks(self._trainer)
+
+    def _repeat_validation(self) -> None:
+        """Run the validation in which the checkpoint was written. End the epoch if that comes next."""
+        trainer, metrics, self._received = self._trainer, self._received["epoch_metrics"], None
+        if not inside.validate(trainer):
+            self._received = host_copy(self.save())  # Lightning resets its counters when it enters the epoch
+            return
+        inside.callback_metrics(trainer).update({name: torch.tensor(n) for name, n in metrics.items()})
+        try:
+            trainer.fit_loop.on_advance_end()
+        except FtkitError:
+            raise
+        except Exception:  # otherwise the job could never resume
+            logger.exception(
+                "the end of the epoch failed after the resume, probably because this process has not seen "
+                "the epoch's training batches; continuing with the next epoch"
+            )
+            trainer.fit_loop.epoch_progress.increment_completed()
 
     def leave_loop(self) -> None:
         """Record that Lightning's epoch loop has ended.
@@ -153,6 +203,8 @@ class SharedState:
         if state is None:
             return
         epoch = trainer.current_epoch
+        if self.owes_validation:  # a step has begun, so it is too late for that validation
+            progress.end_epoch(state["loops"])
         progress.load_progress(trainer, state["loops"])
         if self.is_behind:
             if trainer.current_epoch != epoch:

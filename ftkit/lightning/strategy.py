@@ -15,6 +15,7 @@ from ftkit.algorithms.replica import Replica
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import place_of, place_to_save, planned_place, refuse_ranks
+from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.trainings import settings_of_training
 from ftkit.lightning import lightning_inside as inside
@@ -171,6 +172,9 @@ class ReplicaStrategy(Steps, Collectives):
         )
         self._until_teardown.enter_context(hooks)
         self._until_teardown.callback(self.loaders.release)
+        if manager.settings.checkpoint_dir is not None:
+            driver_of(manager).reports_validation, loop = True, trainer.fit_loop.epoch_loop.val_loop
+            self._until_teardown.enter_context(patched(loop, run=partial(self._shared.validate, loop.run)))
 
     def _prepare_data(self, prepare_data: Callable[[], None]) -> None:
         assert self.manager is not None, "a fit is running"
@@ -237,6 +241,9 @@ class ReplicaStrategy(Steps, Collectives):
             self._shared.attributes.observe()
             self.manager.join()
             self._unreadable.settle(recovered=self._shared.was_healed and self._trainer.global_step > 0)
+            if self._shared.owes_validation:  # it needs the collectives, and a replica that writes
+                self.joined = True
+                self._update_rank()
             self._shared.enter_epoch()
             if self._trainer.fit_loop.done:  # the checkpoint is the final one, so no step will set the rank
                 self._update_rank()
@@ -250,6 +257,12 @@ class ReplicaStrategy(Steps, Collectives):
         self.joined = True
         self._shared.follow()
         self._update_rank()
+
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Run a validation step. A replica that has been asked to leave may first write a checkpoint."""
+        if self.manager is not None:
+            self._shared.pause_validation(driver_of(self.manager).before_validation_batch)
+        return super().validation_step(*args, **kwargs)
 
     def on_train_end(self) -> None:
         """Wait until the replica that writes checkpoints has finished.

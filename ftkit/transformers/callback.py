@@ -138,6 +138,11 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         """
         self._running().end_epoch(control)
 
+    def on_prediction_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Let a replica that has been asked to leave write a checkpoint between two evaluation batches."""
+        if self._run is not None:
+            self._run.pause_evaluation()
+
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Set `state.best_model_checkpoint` on every replica, not only on the one that saved."""
         self._running().find_best_checkpoint()

@@ -6,6 +6,7 @@ repeated at once. The Trainer therefore clips and applies only the gradients of 
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -18,6 +19,7 @@ from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
+from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.saving import LoadFailure
 from ftkit.manager import Manager, driver_of
 from ftkit.transformers import checkpoints
@@ -62,6 +64,10 @@ class Run:
         """Whether training was already complete when this replica joined the job. None until it joins."""
         self._epoch: int | None = None
         """The epoch of the Trainer's loop, or None before the first step of that loop."""
+        self._has_ended_epoch = False
+        self._before_evaluation: dict[str, Any] = {}
+        """What a checkpoint needs to repeat the running evaluation; see `TrainerParts.unfinished`."""
+        self._driver.reports_validation = True
         self._repeated_inputs: Any = None
         """The last batch of a step that had to be repeated.
 
@@ -149,13 +155,15 @@ class Run:
         """
         if self._was_complete is None:
             self._manager.join()
-            self._was_complete = self._limits.are_reached
+            is_stopped = bool(self._parts.unfinished) and self._repeat_evaluation()
+            self._was_complete = is_stopped or self._limits.are_reached
         if self._was_complete:
             logger.warning("training has already finished at step %d", self._trainer.state.global_step)
             self._trainer.control.should_training_stop = True
             self._choose_writer()
             return [], None
         self._failure.check(self._manager.start_step())
+        self._parts.unfinished = {}  # a step has begun, so it is too late for that evaluation
         self._processes.distribute(True)
         self._loader.begin_step()
         self._parts.remember()
@@ -247,7 +255,7 @@ class Run:
 
     def begin_epoch(self) -> None:
         """Reset the tracked epoch number. It is recomputed from `global_step` after the next step."""
-        self._epoch = None
+        self._epoch, self._has_ended_epoch = None, False
 
     def end_epoch(self, control: Any) -> None:
         """Skip the logging, evaluation and saving at the end of an outdated epoch.
@@ -255,6 +263,7 @@ class Run:
         An epoch is outdated if the other replicas are already in a later one, or if training was already
         complete when this replica joined.
         """
+        self._has_ended_epoch = True
         is_outdated = self._epoch != self._loader.epoch_of_last_step and not control.should_training_stop
         if is_outdated or self._was_complete:
             control.should_log = control.should_evaluate = control.should_save = False
@@ -265,6 +274,45 @@ class Run:
         """Call a method as if this replica were the only process, for example to evaluate all samples."""
         with self._processes.single():
             return method(*args, **kwargs)
+
+    def evaluate(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+        """Evaluate on all samples, and remember what a checkpoint needs to repeat the evaluation."""
+        before = self._before_evaluation  # with several datasets, `evaluate` calls itself
+        if not before and self._driver.joined and self._manager.settings.checkpoint_dir is not None:
+            todo = {
+                "control": dataclasses.asdict(self._trainer.control),
+                "has_ended_epoch": self._has_ended_epoch,
+                "ignore_keys": kwargs.get("ignore_keys"),
+            }
+            before = {**self._parts.counters(), "evaluation": todo}
+        with patched(self, _before_evaluation=before):
+            return self.as_single_process(method, *args, **kwargs)
+
+    def pause_evaluation(self) -> None:
+        """Let a replica that has been asked to leave write a checkpoint between two evaluation batches."""
+        if self._before_evaluation:
+            with patched(self._parts, unfinished=self._before_evaluation):
+                self._driver.before_validation_batch()
+
+    def _repeat_evaluation(self) -> bool:
+        """Run the evaluation in which the checkpoint was written, and the work that follows it.
+
+        Return whether training is over.
+        """
+        trainer, handler = self._trainer, self._trainer.callback_handler
+        todo = self._parts.unfinished.pop("evaluation")
+        vars(trainer.control).update(todo["control"])
+        self._epoch = self._loader.epoch_of_last_step
+        self._processes.distribute(True)
+        self._choose_writer()
+        inside.evaluate_and_save(trainer, todo["ignore_keys"])
+        is_stopping = trainer.control.should_epoch_stop or trainer.control.should_training_stop
+        if is_stopping and not todo["has_ended_epoch"]:
+            trainer.control = handler.on_epoch_end(trainer.args, trainer.state, trainer.control)
+            inside.evaluate_and_save(trainer, todo["ignore_keys"])
+        if is_stopping and not trainer.control.should_training_stop:
+            trainer.control = handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
+        return bool(trainer.control.should_training_stop)
 
     def log(self, method: Method, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         """Log the mean loss of the replicas. With each training loss, log the job's size and goodput."""
@@ -330,8 +378,8 @@ WRAPPED: dict[str, Method] = {
     "get_train_dataloader": Run.get_train_dataloader,
     "get_batch_samples": Run.get_batch_samples,
     "training_step": Run.training_step,
-    "evaluate": Run.as_single_process,
-    "predict": Run.as_single_process,
+    "evaluate": Run.evaluate,
+    "predict": Run.evaluate,
     "log": Run.log,
     inside.COUNT_TOKENS: Run.track_tokens,
     inside.LOAD_RNG_STATE: Run.load_rng_state,

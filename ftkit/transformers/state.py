@@ -58,29 +58,41 @@ class TrainerParts:
         self._scores_before_step: dict[str, Any] = {}
         self._tokens_before_step = 0
         self._loss_before_step = torch.zeros(())
+        self.unfinished: dict[str, Any] = {}
+        """Entries that replace the live ones in `state_dict`, if the state is saved during an evaluation.
+
+        The entry "evaluation" then says what the Trainer still had to do. `load_state_dict` stores it here.
+        """
 
     # -- healing -----------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
         """Return the training state to send to a joining replica. The tensors are not copied."""
-        trainer = self._trainer
-        fields, scaler = dataclasses.asdict(trainer.state), trainer.accelerator.scaler
+        trainer, scaler = self._trainer, self._trainer.accelerator.scaler
         return {
             "model": trainer.model.state_dict(),
             "optimizer": self._optimizer.state_dict(),
             "scheduler": trainer.lr_scheduler.state_dict(),
             "scaler": {} if scaler is None else scaler.state_dict(),
-            "trainer": {name: value for name, value in fields.items() if name not in _LOCAL_FIELDS},
             "limits": self._limits.state_dict(),
-            "callbacks": {name: callback.state()["attributes"] for name, callback in self._exportable()},
             "objects": self._object_states(),
             "tensors": {
                 name: {"value": value, "on_host": all(t.is_cpu for t in _leaves(value))}
                 for name, value in self._attributes()
                 if _holds_only_tensors(value)
             },
-            "numbers": {name: n for name, n in self._numbers().items() if n != self._initial.get(name)},
             "adalora": self._scores(),
+            **self.counters(),
+            **self.unfinished,
+        }
+
+    def counters(self) -> dict[str, Any]:
+        """Return the small entries of `state_dict`, which an evaluation may change."""
+        fields = dataclasses.asdict(self._trainer.state)
+        return {
+            "trainer": {name: value for name, value in fields.items() if name not in _LOCAL_FIELDS},
+            "callbacks": {name: callback.state()["attributes"] for name, callback in self._exportable()},
+            "numbers": {name: n for name, n in self._numbers().items() if n != self._initial.get(name)},
         }
 
     def load_state_dict(self, state: Any) -> None:
@@ -113,6 +125,7 @@ class TrainerParts:
                     "create it in the constructor or in on_train_begin, so that its state can be loaded"
                 )
         self._load_scores(send_to_device(state["adalora"], self._device))
+        self.unfinished = {"evaluation": state["evaluation"]} if "evaluation" in state else {}
         inside.restart_loss(trainer)  # this process has not computed the earlier steps
 
     # -- repeating a step --------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ The other modules use them only through this one; `generations.py` does the same
 from __future__ import annotations
 
 import sys
+import time
 from typing import Any
 
 import torch
@@ -47,6 +48,14 @@ def restart_loss(trainer: Any) -> None:
     trainer._globalstep_last_logged = trainer._initial_global_step = trainer.state.global_step
     trainer._total_loss_scalar = 0.0
     trainer._tr_loss.zero_()
+
+
+def evaluate_and_save(trainer: Any, ignore_keys: list[str] | None) -> None:
+    """Evaluate and save if `trainer.control` asks for it, as the Trainer does after a step or an epoch."""
+    epoch = int(trainer.state.epoch)
+    trainer._maybe_log_save_evaluate(
+        trainer._tr_loss, None, trainer.model_wrapped, None, epoch, ignore_keys, time.time()
+    )
 
 
 def calling_trainer() -> Any:

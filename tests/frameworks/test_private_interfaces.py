@@ -45,11 +45,12 @@ USED = {
         f"{LOOPS}/fetchers.py": "done fetched length prefetch_batches",
         f"{LOOPS}/fit_loop.py": (
             "_combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _restart_stage "
-            "_skip_backward() RESTARTED_MID_EPOCH"
+            "_skip_backward() on_advance_end() RESTARTED_MID_EPOCH"
         ),
         f"{LOOPS}/optimization/automatic.py": "_make_closure(kwargs,optimizer,batch_idx) _zero_grad_fn",
         f"{LOOPS}/training_epoch_loop.py": (
-            "_build_kwargs(kwargs,batch,batch_idx) _results _should_accumulate()"
+            "_build_kwargs(kwargs,batch,batch_idx) _results _should_accumulate() "
+            "_should_check_val_fx() done() on_advance_end(data_fetcher)"
         ),
         f"{TRAINER}/connectors/accelerator_connector.py": "_cluster_environment_flag use_distributed_sampler",
         f"{TRAINER}/connectors/checkpoint_connector.py": (
@@ -63,6 +64,9 @@ USED = {
         ),
         f"{TRAINER}/connectors/logger_connector/logger_connector.py": (
             "_callback_metrics _first_loop_iter _logged_metrics log_metrics(metrics)"
+        ),
+        f"{TRAINER}/connectors/logger_connector/result.py": (
+            "cumulated_batch_size forked_name(on_step) has_reset is_mean_reduction() is_tensor on_epoch"
         ),
         f"{TRAINER}/setup.py": "_val_check_time_interval",
         f"{TRAINER}/trainer.py": (
@@ -86,7 +90,8 @@ USED = {
     "transformers/trainer_inside.py": {
         "transformers/trainer.py": (
             "_globalstep_last_logged _initial_global_step _load_rng_state(checkpoint) _save_checkpoint() "
-            "_total_loss_scalar _tr_loss _track_num_input_tokens(inputs) _train_batch_size"
+            "_total_loss_scalar _tr_loss _track_num_input_tokens(inputs) _train_batch_size "
+            "_maybe_log_save_evaluate(tr_loss,grad_norm,model,trial,epoch,ignore_keys_for_eval,start_time)"
         ),
     },
     "transformers/generations.py": {

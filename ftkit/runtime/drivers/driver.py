@@ -72,6 +72,10 @@ class StepDriver:
         """Whether LocalSGD or DiLoCo runs the steps, through `Peers`."""
         self.allocator: object = None  # In local training, it assigns samples to `DataLoader`.
         self.in_commit_hooks = False
+        self.before_validation_batch: Callable[[], None] = lambda: None
+        """An adapter calls this outside of any forward pass. A replica that wants to leave may then save."""
+        self.reports_validation = False
+        """Whether an adapter reports all validation batches, and repeats the validation after a resume."""
         self._merged = self._num_buckets = 0
         self._warned_of_clipping = False
         self._streams: list[Callable[[], bool]] = []
