@@ -175,6 +175,8 @@ class Catalog:
         for path, shard in manifest.shards.items():
             folder, _, file = path.partition("/")
             size = self.files(folder).get(file)
+            if size != shard.size:  # The listing may come from a cache.
+                size = self._storage.size(path)
             if size is None:
                 return CheckpointDamaged(f"{path} is missing")
             if size != shard.size:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
+import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -154,6 +156,11 @@ def export(reader: Reader, model: Model, path: Path, *, keep_prefixes: bool = Fa
                 file.write(memory_view(memory_of(reader.whole_tensor(rank, entry.name))))
             file.flush()
             os.fsync(file.fileno())
-        partial.replace(path)
+        try:
+            partial.replace(path)
+        except OSError as error:
+            if error.errno not in (errno.ENOSYS, errno.ENOTSUP):
+                raise
+            shutil.copyfile(partial, path)  # A mounted bucket may be unable to rename a file.
     finally:
         partial.unlink(missing_ok=True)

@@ -11,9 +11,10 @@ import errno
 import os
 import posixpath
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import fsspec
@@ -31,6 +32,7 @@ PART_BYTES: Final = 5 << 20
 """The size of each part of a multipart upload.
 
 The client holds parts in memory, so small parts are better. This is the smallest size that S3 accepts.
+Cloudflare R2 requires that all parts but the last have the same size.
 """
 
 _EXTRAS: Final = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
@@ -97,11 +99,17 @@ class Storage:
         return 2 if self.is_local else max(1, min(self.threads, nbytes // (40 * PART_BYTES)))
 
     @cached_property
+    def is_fuse(self) -> bool:
+        """Whether the directory is on a FUSE file system, as a mounted bucket is."""
+        return self.is_local and _mount_type(self.location).partition(".")[0] == "fuse"
+
+    @cached_property
     def _opened(self) -> tuple[Any, str]:
         if self.is_local:
             return LocalFileSystem(), self._url
-        # Other processes write to the directory, so a cached listing would be out of date.
-        fs, root = fsspec.core.url_to_fs(self._url, use_listings_cache=False)
+        # Other processes write to the directory, so a cached listing would be out of date. A cached
+        # client would keep the credentials that it has read first.
+        fs, root = fsspec.core.url_to_fs(self._url, use_listings_cache=False, skip_instance_cache=True)
         return fs, root.rstrip("/")
 
     @property
@@ -113,14 +121,23 @@ class Storage:
 
     def _retry(self, verb: str, path: str, operation: Callable[[], _T], *, may_be_absent: bool = True) -> _T:
         def is_transient(error: BaseException) -> bool:
-            if isinstance(error, FileNotFoundError | PermissionError | StorageError):
+            if isinstance(error, FileNotFoundError | StorageError):
                 return False
+            if isinstance(error, PermissionError) and self.is_local:
+                # Mountpoint for Amazon S3 refuses to open a file while that file is being written.
+                return error.errno == errno.EPERM and verb == "read"
             return isinstance(error, Exception) and getattr(error, "errno", None) not in _LASTING
+
+        def replace_client(state: tenacity.RetryCallState) -> None:
+            # Only a new client reads rotated credentials. It is expensive, so the later tries keep it.
+            if state.attempt_number == 1:
+                vars(self).pop("_opened", None)
 
         retrying = tenacity.Retrying(
             retry=tenacity.retry_if_exception(is_transient),
+            before_sleep=replace_client,
             stop=tenacity.stop_after_attempt(ATTEMPTS),
-            wait=tenacity.wait_random_exponential(multiplier=FIRST_WAIT_S),
+            wait=tenacity.wait_fixed(FIRST_WAIT_S) + tenacity.wait_random_exponential(FIRST_WAIT_S),
             reraise=True,
         )
         try:
@@ -146,7 +163,7 @@ class Storage:
                 found = self._fs.ls(full, detail=True)
             except FileNotFoundError:
                 if self._protocol in _EXTRAS and not folder:
-                    self._fs.ls(full.partition("/")[0])
+                    self._check_bucket()
                 elif self.is_local and not folder and os.path.lexists(full):
                     raise OSError("it is a broken link, or a file disappeared during the listing") from None
                 return {}
@@ -160,9 +177,45 @@ class Storage:
 
         return self._retry("list", folder, attempt, may_be_absent=False)
 
+    def _check_bucket(self) -> None:
+        try:
+            self._fs.ls(self._full("").partition("/")[0])
+        except FileNotFoundError:
+            raise
+        except OSError:
+            pass  # A policy may allow only the listing of our prefix. A missing bucket has no policy.
+
+    def _inspect(self, path: str, operation: Callable[[str], _T]) -> _T:
+        """Call `operation` with the full path of a file that may be missing."""
+
+        def attempt() -> _T:
+            try:
+                return operation(self._full(path))
+            except PermissionError:
+                # S3 may answer "access denied" for a missing file, unless the whole bucket may be listed.
+                if not self.is_local and posixpath.basename(path) not in self.list(posixpath.dirname(path)):
+                    raise FileNotFoundError(path) from None
+                raise
+
+        return self._retry("read", path, attempt)
+
     def read(self, path: str) -> bytes:
         """Return the content of a file."""
-        return self._retry("read", path, lambda: bytes(self._fs.cat_file(self._full(path))))
+        return self._inspect(path, lambda full: bytes(self._fs.cat_file(full)))
+
+    def size(self, path: str) -> int | None:
+        """Return the current size of a file, or None if it is missing.
+
+        A network file system may list a cached size, but it asks its server when a file is opened.
+        """
+
+        def local(full: str) -> int:
+            with open(full, "rb") as file:
+                return file.seek(0, os.SEEK_END)
+
+        with suppress(FileNotFoundError):
+            return self._inspect(path, local if self.is_local else lambda full: int(self._fs.size(full)))
+        return None
 
     def read_into(self, path: str, position: int, views: Sequence[memoryview]) -> bool:
         """Read a file from byte `position` on, and fill the buffers in `views` one after the other.
@@ -224,9 +277,8 @@ class Storage:
                 self._fs.makedirs(posixpath.dirname(full), exist_ok=True)
             file = self._fs.open(full, "wb", block_size=PART_BYTES)
             try:
-                for part in parts:
-                    for start in range(0, len(part), PART_BYTES):
-                        file.write(part[start : start + PART_BYTES])
+                for piece in _aligned(parts):
+                    file.write(piece)
                 file.close()
             except BaseException:
                 with suppress(Exception):
@@ -244,9 +296,32 @@ class Storage:
 
     def delete_if_empty(self, folder: str) -> None:
         """Delete a folder if it is empty."""
-        if self._protocol not in _EXTRAS:
-            with suppress(OSError):
+        if _EXTRAS.get(self._protocol) != "s3":  # Hierarchical buckets of GCS have real folders.
+            with suppress(Exception):  # Each client library has exception classes of its own.
                 self._fs.rmdir(self._full(folder))
+
+
+def _aligned(parts: Sequence[bytes | memoryview]) -> Iterator[memoryview]:
+    """Yield the bytes of `parts` in pieces that never cross a multiple of `PART_BYTES`.
+
+    The client uploads its whole buffer as soon as it holds `PART_BYTES`, so all uploads then have that size.
+    """
+    position = 0
+    for part in parts:
+        rest = memoryview(part)
+        while piece := rest[: PART_BYTES - position % PART_BYTES]:
+            yield piece
+            position, rest = position + len(piece), rest[len(piece) :]
+
+
+def _mount_type(path: str) -> str:
+    """Return the type of the file system that holds `path`, or an empty string if that is unknown."""
+    try:
+        mounts = [line.split() for line in Path("/proc/self/mounts").read_bytes().splitlines()]
+    except OSError:
+        return ""
+    types = {Path(os.fsdecode(point).replace(r"\040", " ")): kind for _, point, kind, *_ in mounts}
+    return next((os.fsdecode(types[one]) for one in (Path(path), *Path(path).parents) if one in types), "")
 
 
 def _make_folder(path: str) -> None:

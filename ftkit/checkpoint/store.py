@@ -28,7 +28,6 @@ from ftkit.checkpoint.manifest import (
     FOLDER,
     INDEX,
     MANIFEST,
-    OWNER,
     Chunk,
     Index,
     Manifest,
@@ -39,6 +38,7 @@ from ftkit.checkpoint.manifest import (
     parse,
     step_of,
 )
+from ftkit.checkpoint.owner import read_owner, write_owner
 from ftkit.checkpoint.parallel import in_parallel
 from ftkit.checkpoint.reader import Reader
 from ftkit.checkpoint.retention import expendable
@@ -241,7 +241,8 @@ class CheckpointStore:
             if missing := catalog.find_missing(manifest):
                 raise CheckpointError(f"cannot commit the checkpoint {name}: {missing}")
             raw = dump(manifest)
-            self._storage.write(f"{name}/{COMMITTING}", [])
+            if COMMITTING not in catalog.files(name):  # A mounted bucket may refuse to overwrite the file.
+                self._storage.write(f"{name}/{COMMITTING}", [])
             if not allowed():
                 return None
             self._storage.write(f"{name}/{MANIFEST}", [raw], replace=False)
@@ -460,18 +461,11 @@ class CheckpointStore:
 
         Return None if the description is missing or incomplete.
         """
-        for _ in range(3):
-            try:
-                return msgspec.json.decode(self._storage.read(OWNER), type=dict[str, Any])
-            except FileNotFoundError:
-                break
-            except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
-                time.sleep(0.05)  # A running job may be rewriting the file.
-        return None
+        return read_owner(self._storage)
 
     def write_owner(self, owner: Mapping[str, Any]) -> None:
         """Store a description of the job that uses the directory."""
-        self._storage.write(OWNER, [msgspec.json.encode(owner)], durable=False)
+        write_owner(self._storage, owner)
 
 
 def _merge(

@@ -24,6 +24,8 @@ from transport.state.manifest import TensorEntry
 
 SHARD_BYTES: Final = 64 << 20
 """The target size of a safetensors file. Once a file has this size, the next tensor starts a new file."""
+MAX_SHARD_BYTES: Final = 1 << 30
+"""The size at which a file ends even in the middle of a tensor. S3 accepts only 10,000 parts per file."""
 MIN_REUSE: Final = 1 / 32
 """The minimum fraction of an older file that must be unchanged for a new checkpoint to reuse it.
 
@@ -113,12 +115,12 @@ def _find_unchanged(staged: list[_Staged], base: Manifest | None, is_intact: IsI
 def _pack(staged: list[_Staged]) -> Iterator[list[_Staged]]:
     """Group the chunks into files, and yield one list per file.
 
-    All chunks of a tensor go into the same file.
+    All chunks of a tensor go into the same file, unless that file reaches `MAX_SHARD_BYTES`.
     """
     items: list[_Staged] = []
     size = 0
     for item in staged:
-        if size >= SHARD_BYTES and item.entry is not items[-1].entry:
+        if size >= MAX_SHARD_BYTES or (size >= SHARD_BYTES and item.entry is not items[-1].entry):
             yield items
             items, size = [], 0
         items.append(item)

@@ -1,6 +1,8 @@
 """The cases that `test_s3.py` runs beside an S3 server, in a sandbox that has no other network."""
 
+import json
 import os
+import subprocess
 import time
 import uuid
 
@@ -113,3 +115,105 @@ def test_a_store_that_refuses_or_does_not_answer_is_not_empty(url, monkeypatch, 
         with pytest.raises(StorageError) as raised:
             action()
         assert "wrong-secret" not in str(raised.value)
+
+
+def configure(*flags):
+    """Change the server's users and keys."""
+    shell = [os.environ["WEED"], "shell", "-master=127.0.0.1:9333"]
+    command = f"s3.configure {' '.join(flags)} -apply\n"
+    subprocess.run(shell, input=command, text=True, check=True, capture_output=True)
+
+
+def client(key):
+    options = {"use_listings_cache": False, "skip_instance_cache": True}
+    return fsspec.filesystem("s3", key=key, secret=f"{key}-secret", **options)
+
+
+def wait_until_listing(key, path, *, works):
+    """Wait until the server has applied a change of its users."""
+    fs, deadline = client(key), time.monotonic() + 60
+    while True:
+        try:
+            fs.ls(path)
+            if works:
+                return
+        except PermissionError:
+            if not works:
+                return
+        assert time.monotonic() < deadline
+        time.sleep(0.2)
+
+
+def test_a_policy_that_allows_listing_only_one_prefix_is_enough(s3, monkeypatch):
+    s3.mkdir("shared")
+    s3.pipe_file("shared/others/secret", b"1")
+    s3.pipe_file("shared/team/run-0/ready", b"1")
+    scope = ("-actions=Read,Write,List", "-buckets=shared")
+    configure("-user=limited", "-access_key=limited", "-secret_key=limited-secret", *scope)
+    denial = {
+        "Effect": "Deny",
+        "Principal": "*",
+        "Action": "s3:ListBucket",
+        "Resource": ["arn:aws:s3:::shared", "arn:aws:s3:::shared/*"],
+        "Condition": {"StringNotLike": {"s3:prefix": ["team/run-*"]}},
+    }
+    policy = json.dumps({"Version": "2012-10-17", "Statement": [denial]})
+    s3.call_s3("put_bucket_policy", Bucket="shared", Policy=policy)
+    wait_until_listing("limited", "shared/team/run-0", works=True)
+    for path in ("shared", "shared/team"):
+        wait_until_listing("limited", path, works=False)
+    monkeypatch.setitem(fsspec.config.conf, "s3", {"key": "limited", "secret": "limited-secret"})
+    store = CheckpointStore("s3://shared/team/run-1")
+    assert store.resume(pytest.fail) is store.read_owner() is None
+    assert not store.has_probe(1)
+    store.write_owner({"job": "a"})
+    for step in (1, 2):
+        save(store, tuned(step), step, writers=2)
+        store.prune(1)
+    assert [one.step for one in store.checkpoints()] == [2]
+    same(resume(store), (2, tuned(2)))
+    with pytest.raises(StorageError, match="PermissionError"):
+        CheckpointStore("s3://shared/others").checkpoints()
+
+
+def test_a_rotated_credentials_file_is_read_again(url, monkeypatch, tmp_path):
+    """The old key is revoked between the two phases of a checkpoint, and the same store carries on."""
+
+    def issue(key):
+        configure(
+            f"-user={key}", f"-access_key={key}", f"-secret_key={key}-secret", "-actions=Read,Write,List"
+        )
+        wait_until_listing(key, "bucket", works=True)
+        file.write_text(f"[default]\naws_access_key_id = {key}\naws_secret_access_key = {key}-secret\n")
+
+    file = tmp_path / "credentials"
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    issue("first")
+    fsspec.get_filesystem_class("s3").clear_instance_cache()
+    store, owner = CheckpointStore(url), CheckpointStore(url)
+    name, receipts = write(store, tuned(1), 1)
+    owner.write_owner({"job": "a"})
+    issue("second")
+    configure("-user=first", "-delete")
+    wait_until_listing("first", "bucket", works=False)
+    assert owner.read_owner() == {"job": "a"}
+    assert store.commit(name, receipts).step == 1
+    save(store, tuned(2), 2)
+    same(resume(store), (2, tuned(2)))
+
+
+def test_all_parts_of_an_upload_but_the_last_have_one_size(s3, url, monkeypatch):
+    sizes, kind = [], type(s3)
+    real = kind._call_s3
+
+    async def call(self, method, *args, **options):
+        if method == "upload_part":
+            sizes.append(len(options["Body"]))
+        return await real(self, method, *args, **options)
+
+    monkeypatch.setattr(kind, "_call_s3", call)
+    monkeypatch.setattr(kind, "call_s3", fsspec.asyn.sync_wrapper(call))
+    save(CheckpointStore(url), tuned(1), 1)
+    assert sizes[:-1] == [storage.PART_BYTES] * 4

@@ -21,7 +21,7 @@ def s3fs_folder():
     folder = TOOLS / f"s3fs-{fsspec.__version__}"
     if not (folder / "s3fs").exists():
         pip = [sys.executable, "-m", "pip", "install", "--quiet", f"--target={folder}"]
-        subprocess.run([*pip, "s3fs>=2024.6", f"fsspec=={fsspec.__version__}"], check=True)
+        subprocess.run([*pip, "s3fs>=2025.3.1", f"fsspec=={fsspec.__version__}"], check=True)
     return folder
 
 
@@ -36,8 +36,10 @@ def box(tmp_path_factory):
         box.env = {name: value for name, value in box.env.items() if not name.startswith(("AWS_", "FSSPEC_"))}
         addresses = ["-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
         sizes = ["-master.volumeSizeLimitMB=256", "-volume.max=100"]
-        box.start("weed", weed, "server", f"-dir={folder}", *addresses, *sizes, "-s3", "-s3.config=s3.json")
+        server = (weed, "server", f"-dir={folder}", *addresses, *sizes, "-s3", "-s3.config=s3.json")
+        box.start("weed", "sh", "-c", 'echo $$ > weed.pid; exec "$@"', "sh", *server)
         box.env |= {
+            "WEED": weed,
             "AWS_ENDPOINT_URL": "http://127.0.0.1:8333",
             "AWS_ACCESS_KEY_ID": KEY,
             "AWS_SECRET_ACCESS_KEY": SECRET,

@@ -92,8 +92,9 @@ class Claim:
         owner = self._read()
         if owner is None or owner.token == self.token or (owner.pids == pid_space() and is_ending(owner.pid)):
             return
-        until = time.monotonic() + min(SILENT_S, owner.time + SILENT_S - time.time())
-        while time.monotonic() < until:
+        # The age of the file says nothing, because the owner's clock may differ from this one.
+        until = time.monotonic() + SILENT_S
+        while owner.time and time.monotonic() < until:
             time.sleep(RENEW_S / 8)
             now = self._read() or owner
             if now.token == self.token or not now.time:
