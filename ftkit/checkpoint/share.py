@@ -7,11 +7,11 @@ storage.
 
 from __future__ import annotations
 
+import functools
 import mmap
 import threading
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from operator import mul
 from typing import Final
@@ -20,6 +20,7 @@ import msgspec
 import numpy as np
 import torch
 
+from ftkit.checkpoint import buffer
 from ftkit.checkpoint.manifest import checksum
 from transport.state.boxes import Box, pieces
 from transport.state.dtypes import ITEMSIZES, NAMES
@@ -40,15 +41,7 @@ PRIVATE_BYTES: Final = 1 << 20
 Such a tensor may differ between replicas, as the state of a random number generator does. The first process
 (writer 0) therefore saves all of it.
 """
-_MADV_WIPEONFORK: Final = 18
 _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-
-_spare: deque[mmap.mmap] = deque(maxlen=1)
-"""The CPU buffer into which the previous checkpoint's tensors were copied. It is kept for reuse.
-
-Copying into a used buffer is several times faster than copying into newly allocated memory. The kernel can
-still reclaim the buffer's pages when it needs memory.
-"""
 
 
 @dataclass(slots=True)
@@ -153,21 +146,25 @@ class Share:
                         self.changed.append(part.entry.name)
                     part.source = None
 
-    def _stream(self, device: torch.device) -> AbstractContextManager[object]:
-        """Return a context manager that runs copies from `device` on a separate CUDA stream.
+    @contextmanager
+    def _stream(self, device: torch.device) -> Iterator[None]:
+        """Run the copies from `device` in a `with` block on a separate CUDA stream.
 
         The stream waits for the kernels that were queued before this object was created, such as the
         optimizer step. It does not wait for the next forward pass.
         """
         if device not in self._ready:
-            return nullcontext()
-        stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-        stream.wait_event(self._ready[device])
-        return torch.cuda.stream(stream)
+            yield
+            return
+        # A new thread starts on GPU 0. Without `torch.cuda.device`, leaving the block would select that GPU's
+        # stream again, which creates a CUDA context there.
+        with torch.cuda.device(device), torch.cuda.stream(stream := _copy_stream(device)):
+            stream.wait_event(self._ready[device])
+            yield
 
     def _copy(self, part: Part, source: torch.Tensor) -> None:
         if self._buffer is None:
-            self._memory = _allocate(self.nbytes)
+            self._memory = buffer.take(self.nbytes)
             self._buffer = torch.frombuffer(self._memory, dtype=torch.uint8)
         start, whole = part.start, whole_box(part.entry)
         for box in merge(part.chunks):
@@ -204,26 +201,17 @@ class Share:
         with self._lock:
             memory, self._memory, self._buffer = self._memory, None, None
         if memory is not None:
-            with suppress(AttributeError, OSError):  # Without MADV_FREE, the memory is not kept.
-                memory.madvise(mmap.MADV_FREE)
-                _spare.append(memory)
+            buffer.give_back(memory)
 
 
-def _allocate(nbytes: int) -> mmap.mmap:
-    """Return a CPU buffer of at least `nbytes` bytes, into which a checkpoint's tensors are copied.
+@functools.cache
+def _copy_stream(device: torch.device) -> torch.cuda.Stream:
+    """Return the CUDA stream on which all checkpoints copy from `device`.
 
-    The previous checkpoint's buffer is reused if it has about the right size.
+    torch hands out the streams of a small pool in turn, so a copy could end up behind an all-reduce. By
+    default, NCCL's process groups do not use the pool of high priority.
     """
-    with suppress(IndexError):
-        memory = _spare.pop()
-        if nbytes <= len(memory) <= 1.02 * nbytes:
-            return memory
-        memory.madvise(mmap.MADV_DONTNEED)
-    memory = mmap.mmap(-1, nbytes + nbytes // 100, flags=mmap.MAP_PRIVATE)  # The state may grow a little.
-    with suppress(AttributeError, OSError):
-        memory.madvise(mmap.MADV_HUGEPAGE)
-        memory.madvise(_MADV_WIPEONFORK)  # A data loader's forked worker would keep the pages alive.
-    return memory
+    return torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
 
 
 def copy(target: torch.Tensor, source: torch.Tensor) -> None:

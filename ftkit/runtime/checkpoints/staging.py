@@ -11,6 +11,7 @@ copies that tensor immediately.
 from __future__ import annotations
 
 from collections.abc import Iterable, Set
+from itertools import compress
 
 import torch
 
@@ -59,8 +60,12 @@ class Staging:
         """Copy the remaining tensors, and return the names of those that have changed meanwhile."""
         self._share.stage()
         later, self._later = self._later, {}
-        sampled = {name for name, (tensor, before) in later.items() if not before.equal(_sample(tensor))}
-        return sampled.union(self._share.changed)
+        differs = {name: before.ne(_sample(tensor)).any() for name, (tensor, before) in later.items()}
+        changed = set(self._share.changed)
+        for device in {flag.device for flag in differs.values()}:  # The host waits once for each device.
+            names = [name for name, flag in differs.items() if flag.device == device]
+            changed.update(compress(names, torch.stack([differs[name] for name in names]).tolist()))
+        return changed
 
 
 def _sample(tensor: torch.Tensor) -> torch.Tensor:
