@@ -44,6 +44,11 @@ DAMAGED: Final = "damaged.txt"
 The file is written when loading the checkpoint or reusing its data fails. Later checkpoints do not reuse data
 from a marked checkpoint.
 """
+OWN: Final = "ftkit own/"
+"""The prefix of the byte arrays that belong to one replica, such as its random state. Its id follows.
+
+These arrays have chunks, but are not part of the state's tree, so older releases ignore them.
+"""
 OWNER: Final = "owner.json"
 
 FOLDER: Final = re.compile(r"step-([0-9]{9,19})-[0-9a-z]{1,32}")
@@ -143,6 +148,10 @@ class RankState(msgspec.Struct, frozen=True, kw_only=True):
             tensors=self.tensors,
             tree=self.tree,
         )
+
+    def own_chunks(self) -> list[Chunk]:
+        """Return the chunks of the byte arrays that belong to single replicas; see `OWN`."""
+        return [chunk for chunk in self.chunks if chunk.tensor.startswith(OWN)]
 
     def chunks_by_tensor(self) -> dict[str, list[Chunk]]:
         """Return the stored slices (chunks) of each tensor, by tensor name. Tied tensors share theirs."""
@@ -261,6 +270,13 @@ def check(manifest: Manifest) -> None:
             raise MalformedState("two tensors have the same name")
         for entry in state.tensors:
             _check_chunks(entry, chunks[entry.name], manifest.shards)
+        for chunk in state.own_chunks():
+            _check_chunks(own_entry(chunk.tensor, chunk.box.size), [chunk], manifest.shards)
+
+
+def own_entry(name: str, size: int) -> TensorEntry:
+    """Return the description of a byte array that belongs to one replica; see `OWN`."""
+    return TensorEntry(name, "uint8", (size,), None, 0, 0, "cpu", None)
 
 
 def _check_chunks(entry: TensorEntry, chunks: list[Chunk], shards: dict[str, Shard]) -> None:

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import torch
 
-from ftkit.checkpoint.manifest import Chunk, Manifest, checksum
+from ftkit.checkpoint.manifest import OWN, Chunk, Manifest, checksum
 from ftkit.checkpoint.parallel import in_parallel
 from ftkit.checkpoint.share import copy, identity, whole_box
 from ftkit.checkpoint.storage import Storage
@@ -124,6 +124,14 @@ class Reader:
         self._run(list(self._plan(rank, entry, Box((0,) * tensor.dim(), entry.whole_shape), tensor)))
         return tensor
 
+    def own(self, rank: int) -> dict[str, bytes]:
+        """Return the bytes that a rank of each replica has saved as its own, by replica id."""
+        chunks = self.manifest.ranks[rank].own_chunks()
+        targets = [torch.empty(chunk.shape, dtype=torch.uint8, device="cpu") for chunk in chunks]
+        pairs = list(zip(chunks, targets, strict=True))
+        self._run([_Read(chunk, "uint8", target) for chunk, target in pairs])
+        return {chunk.tensor.removeprefix(OWN): target.numpy().tobytes() for chunk, target in pairs}
+
     def verify(self) -> None:
         """Read every chunk and compare it with its checksum."""
         self.verify_chunks(
@@ -133,6 +141,7 @@ class Reader:
             if entry.block == index
             for chunk in chunks[entry.name]
         )
+        self.verify_chunks((chunk, "uint8") for state in self.manifest.ranks for chunk in state.own_chunks())
 
     def verify_chunks(self, chunks: Iterable[tuple[Chunk, str]]) -> None:
         """Read some chunks, each given with its dtype, and compare them with their checksums."""

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from ftkit.checkpoint import buffer
-from ftkit.checkpoint.manifest import checksum
+from ftkit.checkpoint.manifest import OWN, checksum, own_entry
 from transport.state.boxes import Box, pieces
 from transport.state.dtypes import ITEMSIZES, NAMES
 from transport.state.manifest import TensorEntry
@@ -80,6 +80,7 @@ class Share:
         ranks: int = 1,
         private: Collection[str] = (),
         learned: Iterable[torch.Tensor] = (),
+        own: tuple[str, bytes] | None = None,
     ) -> None:
         """Work out which part of `state` this process saves.
 
@@ -91,6 +92,8 @@ class Share:
         not tensors.
 
         `learned` lists the trainable parameters and the optimizer state, which must stay finite.
+
+        `own` holds this replica's id, and bytes that only this process has. See `Reader.own`.
         """
         if not (0 <= writer < writers and 0 <= rank < ranks):
             raise ValueError(
@@ -114,6 +117,11 @@ class Share:
                 tensor = leaves[entry.block].tensor
                 self.parts.append(Part(entry, chunks, tensor, _version(tensor), end))
                 end += self.parts[-1].nbytes + -self.parts[-1].nbytes % 16  # This aligns every dtype.
+        if own is not None:
+            entry = own_entry(OWN + own[0], len(own[1]))
+            tensor = torch.frombuffer(bytearray(own[1]), dtype=torch.uint8)
+            self.parts.append(Part(entry, [whole_box(entry)], tensor, _version(tensor), end))
+            end += tensor.nbytes
         self.nbytes = end
         self.private = prefixes
         """The beginnings of the names of the tensors that may differ between the writers."""

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, TypeAlias
 import msgspec
 
 from ftkit.checkpoint.finite import FINITE, worst_value
-from ftkit.checkpoint.manifest import Chunk, Index, Manifest, RankState, Shard, checksum
+from ftkit.checkpoint.manifest import OWN, Chunk, Index, Manifest, RankState, Shard, checksum
 from ftkit.checkpoint.parallel import in_parallel
 from ftkit.checkpoint.share import Share, merge
 from ftkit.checkpoint.storage import Storage
@@ -98,7 +98,9 @@ def _find_unchanged(staged: list[_Staged], base: Manifest | None, is_intact: IsI
     """
     if base is None:
         return [None] * len(staged)
-    known = {(c.tensor, c.shape, c.checksum): c for state in base.ranks for c in state.chunks}
+    # An unused random generator must not keep an old file of a small model alive.
+    reusable = (c for state in base.ranks for c in state.chunks if not c.tensor.startswith(OWN))
+    known = {(c.tensor, c.shape, c.checksum): c for c in reusable}
     found = [known.get((item.entry.name, item.box.shape, item.checksum)) for item in staged]
     used = defaultdict(list)
     for item, old in zip(staged, found, strict=True):
