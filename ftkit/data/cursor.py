@@ -474,8 +474,8 @@ class Cursor(Feature):
         return self.stream.state_dict(self.place, self.batch_size)
 
     def load_state_dict(self, state: Any) -> None:
-        """Load a saved data position. Raise `JobMismatch` if the dataset length or the shuffling differs."""
-        self.place = self.stream.place_of(state, self._name)
+        """Load a saved data position. Raise `JobMismatch` if a peer's dataset or shuffling differs."""
+        self.place = self.stream.place_of(state, self._name, self._driver.state.edits)
         if state.get("batch_size") != self.batch_size:
             logger.warning(
                 "the data loader %r has batch_size %s on this replica, but %s in the state that it loaded. "

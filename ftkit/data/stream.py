@@ -373,10 +373,12 @@ class Stream:
             "batch_size": batch_size,
         }
 
-    def place_of(self, state: object, name: str) -> StreamPosition:
+    def place_of(self, state: object, name: str, edits: list[str] | None = None) -> StreamPosition:
         """Return the data position that is saved in `state`.
 
         `JobMismatch` is raised if the state was saved with a different dataset length, `shuffle` or `seed`.
+        If `edits` is a list, these differences are added to it instead. The position then keeps its epoch and
+        its offset within that epoch.
         """
         if not isinstance(state, dict) or not isinstance(state.get("position"), int):
             raise JobMismatch(
@@ -384,13 +386,24 @@ class Stream:
                 f"result of the loader's state_dict(), not {state!r:.200}"
             )
         for key, mine in (("length", self.length), ("shuffle", self.shuffle), ("seed", self.seed)):
-            if state.get(key) != mine:
+            if state.get(key) != mine and edits is not None:
+                edits.append(f"the data loader {name!r} has {key} {mine} instead of {state.get(key)}")
+            elif state.get(key) != mine:
                 raise JobMismatch(
                     f"the data loader {name!r} has {key} {mine} on this replica, but {state.get(key)} in "
                     "the state from a peer or checkpoint, so some samples would be used twice and others "
                     "never; use the same dataset and loader arguments on all replicas and after a restart"
                 )
-        return msgspec.convert(state, StreamPosition)
+        place = msgspec.convert(state, StreamPosition)
+
+        def moved(position: int) -> int:
+            epoch, offset = divmod(position, state["length"])
+            return int(epoch * self.length + min(offset, self.length))
+
+        holes = tuple(
+            (moved(start), moved(stop)) for start, stop in place.holes if moved(start) < moved(stop)
+        )
+        return replace(place, position=moved(place.position), holes=holes)
 
     def _permute(self, epoch: int) -> torch.Tensor:
         generator = torch.Generator().manual_seed(mixed(self.seed, epoch))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from ftkit.manager import Manager
+from ftkit.manager import Manager, driver_of
 
 logger = logging.getLogger(__name__)
 
@@ -37,26 +37,37 @@ class Limits:
     def state_dict(self) -> dict[str, Any]:
         """Return the values that determine the total number of steps, and whether training has ended.
 
-        The values are the arguments `max_steps` and `num_train_epochs`, and the planned number of replicas.
+        The values are the arguments `max_steps` and `num_train_epochs`, the planned number of replicas, and
+        the total that follows from them.
         """
         replicas = self._manager.planned_replicas()
-        return {"arguments": self._arguments, "replicas": replicas, "finished": self._has_finished}
+        return {
+            "arguments": self._arguments,
+            "replicas": replicas,
+            "steps": self._totals[0],
+            "finished": self._has_finished,
+        }
 
     def load_state_dict(self, saved: Any) -> None:
         """Choose between the saved total number of steps and the total of the current run.
 
         The current run's total applies if `max_steps` or `num_train_epochs` has changed. It also applies if
-        the saved run is unfinished and was planned for another number of replicas. Otherwise the saved total
-        stays.
+        the saved run is unfinished and was planned for another number of replicas or amount of data.
+        Otherwise the saved total stays.
 
         Call this method after loading `TrainerState`, which contains the saved total.
         """
         state, replicas = self._trainer.state, self._manager.planned_replicas()
         has_same_arguments = list(saved["arguments"]) == self._arguments
         self._has_finished = saved["finished"] and has_same_arguments
-        if self._has_finished or (has_same_arguments and saved["replicas"] == replicas):
+        if self._has_finished:
             return
-        if has_same_arguments and state.max_steps != self._totals[0]:
+        if has_same_arguments and saved["replicas"] == replicas:
+            edits, steps = driver_of(self._manager).state.edits, self._totals[0]
+            if edits is None or saved.get("steps", steps) == steps:
+                return
+            edits.append(f"the data makes {steps} steps instead of {saved['steps']}")
+        elif has_same_arguments and state.max_steps != self._totals[0]:
             logger.warning(
                 "the checkpoint is from a run planned for %d replicas and %d steps. This run expects %d "
                 "replicas, which changes the number of steps per epoch, so training now ends at step %d. To "

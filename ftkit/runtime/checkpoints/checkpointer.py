@@ -69,7 +69,6 @@ class Checkpointer(Feature):
         settings = self._settings = quorums.settings
         self._quorums = quorums
         self._rank = quorums.rank
-        self._registry = registry
         self._claim = Claim(store, settings.job)
         self._membership = Membership(quorums)
         directory = Directory(settings, store, self._claim, self._membership, training)
@@ -182,7 +181,7 @@ class Checkpointer(Feature):
         self.schedule.met(schedule, time.monotonic())
         self.contents.shardings = {name: record.sharding for name, record in records.items()}
         if self.contents.layout is None:
-            self.contents.layout = self._registry.parameter_layout()
+            self.contents.record_setup(is_trained=self._rank.version.step > 0)
         self._looks = has_no_state(plan.version, self._claim.token) or may_be_outdated(quorum, plan.version)
         self._reloads = 0 < discarded_at == plan.version.step
         self._looks = self._looks or self._reloads

@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 
@@ -18,8 +18,9 @@ from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.core.model import BROKEN, Version
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch
 from ftkit.keeper.admission import first_difference
+from ftkit.runtime.checkpoints.edits import Edits, comparable, destination
 from ftkit.runtime.checkpoints.loop import LoopWatch
-from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.registry import STRUCTURE, StateRegistry
 
 DIRECTORY = "directory"
 """The key under which a manifest's `info` names the directory that the checkpoint was written to."""
@@ -93,6 +94,17 @@ class Contents:
 
         Checkpoints store these lines, so that `check` can recognize a checkpoint of a different model.
         """
+        self.edits: Edits | None = None
+        """The comparison of checkpoints with the script. It is None in local training."""
+
+    def record_setup(self, *, is_trained: bool) -> None:
+        """Record how the script has set up its models, before any state is received.
+
+        `is_trained` means that the script has loaded a checkpoint of its own.
+        """
+        self.layout = self._registry.parameter_layout()
+        if self.local is None:
+            self.edits = Edits(self._registry, is_trained=is_trained)
 
     @contextmanager
     def collect(self, *, with_inner: bool = False) -> Iterator[dict[str, object]]:
@@ -102,7 +114,10 @@ class Contents:
         (invariant H5).
         """
         if self.local is None:
-            yield self._registry.save()
+            state: dict[str, Any] = self._registry.save()
+            if self.edits is not None and STRUCTURE in state:
+                state[STRUCTURE] |= self.edits.record
+            yield state
             return
         inner = {INNER: self.local.copy_inner()} if with_inner else {}
         try:
@@ -126,10 +141,20 @@ class Contents:
         """Return whether loading `state` changes the structure of the models or optimizers."""
         return self._registry.is_rebuild(state)
 
-    def load(self, state: object, *, is_rebuild: bool) -> None:
-        """Load a checkpoint's state into the script's objects, as if a peer had sent that state."""
+    def destination(self, checkpoint: Checkpoint, live: object, rank: int) -> object:
+        """Return the part of the script's state `live` that the state of a saved rank can be read into."""
+        if self.edits is None or checkpoint.manifest is None:
+            return live
+        stored = checkpoint.manifest.ranks[rank]
+        return destination(live, stored.tree, stored.tensors)
+
+    def load(self, state: object, live: object, *, is_rebuild: bool) -> None:
+        """Load a checkpoint's state into the script's objects, whose own state is `live`."""
         inner = state.pop(INNER, None) if isinstance(state, dict) else None
-        self._registry.load(state, is_rebuild=is_rebuild)
+        if self.edits is None:
+            self._registry.load(state, is_rebuild=is_rebuild)
+        else:
+            self.edits.load(state, live, is_rebuild=is_rebuild)
         if self.local is not None and inner is not None:
             self.local.load_inner(inner)
 
@@ -169,9 +194,11 @@ class Contents:
 
     def check(self, checkpoint: Checkpoint, url: str) -> None:
         """Raise an error if a checkpoint belongs to another model."""
-        layout = tuple(checkpoint.info.get("layout", ()))
-        if layout and self.layout and layout != self.layout:
-            difference = first_difference(self.layout, layout, where="the checkpoint")
+        own, saved = self.layout or (), tuple(checkpoint.info.get("layout", ()))
+        if self.edits is not None:
+            own, saved = comparable(own, saved), comparable(saved, own)
+        if own and saved and own != saved:
+            difference = first_difference(own, saved, where="the checkpoint")
             if difference is not None:
                 raise mismatch(checkpoint, url, difference)
 

@@ -198,7 +198,7 @@ class Resumer:
             is_rebuild = self._agree(self._contents.is_rebuild(state))
             self.may_overshoot = self._agree(self._contents.may_overshoot(checkpoint))
             try:
-                self._contents.load(state, is_rebuild=is_rebuild)
+                self._contents.load(state, live, is_rebuild=is_rebuild)
             except FtkitError as error:
                 raise mismatch(checkpoint, store.url, error.__cause__ or error) from error
         self.loaded, self._saver.saved = checkpoint, version_of(checkpoint)
@@ -210,6 +210,10 @@ class Resumer:
         text += ", not from resume_from" if self._source not in (None, store) else ""
         text += _ADVICE if self._contents.local is None else ""
         logger.warning(text, checkpoint.step, checkpoint.name, store.url, checkpoint.nbytes / 1e6, seconds)
+        edits, is_first = self._contents.edits, rank.plan is None or rank.plan.replica_rank == 0
+        may_differ = self._agree(edits is not None and edits.adds_tensors)
+        if may_differ and self._settings.init_sync and not is_first:
+            rank.begin_heal()  # As at the start of a job, the first replica's initial values count.
         return checkpoint
 
     def _read(self, store: CheckpointStore, checkpoint: Checkpoint, live: object) -> object:
@@ -221,8 +225,9 @@ class Resumer:
         self._contents.check(checkpoint, store.url)
         rank, ranks = self._settings.group_rank, self._settings.group_world_size
         self._quorums.rank.begin_heal()
+        into = self._contents.destination(checkpoint, live, rank if checkpoint.ranks == ranks else 0)
         try:
-            return store.read(checkpoint, live, rank=rank, ranks=ranks)
+            return store.read(checkpoint, into, rank=rank, ranks=ranks)
         except StateMismatch as error:
             if checkpoint.ranks != ranks:  # Only live tensors tell which slices this rank needs.
                 raise

@@ -11,6 +11,7 @@ import logging
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from typing import Any
 
 import torch
 from torch.distributed.tensor import DTensor
@@ -38,13 +39,13 @@ Load = Callable[[object], None]
 Save = Callable[[], object]
 CreateState = Callable[[torch.optim.Optimizer], None]
 
-_STRUCTURE = "ftkit structure"
+STRUCTURE = "ftkit structure"
 """The state dict key for a description of the models' and optimizers' structure.
 
 A replica that loads the state uses the description to reproduce changes such as pruning.
 """
 
-_PLACES = {"last_epoch", "base_values"}
+SCHEDULER_KEYS = {"last_epoch", "base_values"}
 """The keys that identify a state dict as that of a torch or timm learning rate scheduler."""
 _MISFITS = (LookupError, TypeError, ValueError, AttributeError)
 """The exception types that a load callback raises if a received state does not fit its object.
@@ -70,6 +71,13 @@ class StateRegistry:
         self._parts: dict[str, tuple[Load, Save]] = {}
         self.objects = StateObjects()
         """The objects that the script has passed as `state=` or to `register_state`."""
+        self.objects_part = ""
+        """The name of the part that holds `objects`."""
+        self.edits: list[str] | None = None
+        """While a checkpoint is loaded, the list in which a part notes how the script differs from it.
+
+        The value is None at other times, because a peer's state must fit exactly.
+        """
         self._in_models: set[torch.Tensor] = set()
         """The parameters of all models that were passed to `declare_model`."""
         self._in_optimizers: set[torch.Tensor] = set()
@@ -129,8 +137,8 @@ class StateRegistry:
         if objects and not self.objects.by_name:
             if self.beside_training:
                 raise ConfigError("register the state before you create LocalSGD or DiLoCo")
-            name = "objects" if "user" in self.names else "user"
-            self.register(name, self.objects.load, self.objects.save)
+            self.objects_part = "objects" if "user" in self.names else "user"
+            self.register(self.objects_part, self.objects.load, self.objects.save)
         self.objects.add(objects)
 
     def declare_objects(self) -> None:
@@ -177,8 +185,12 @@ class StateRegistry:
             self._has_looked = True
             self._look_for_schedules(state)
         if (self._models or self._optimizers) and not self.beside_training:
-            state[_STRUCTURE] = Description(self._declared, self._optimizers).as_state()
+            state[STRUCTURE] = self.structure()
         return state
+
+    def structure(self) -> dict[str, Any]:
+        """Return the description of the models and optimizers that `save` adds to the state."""
+        return Description(self._declared, self._optimizers).as_state()
 
     def _look_for_schedules(self, state: object) -> None:
         """Warn if a learning rate scheduler is in use but is missing from `state`.
@@ -186,7 +198,7 @@ class StateRegistry:
         A joining replica would otherwise restart the schedule.
         """
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
-        if any("initial_lr" in group for group in groups) and not _has_key(state, _PLACES):
+        if any("initial_lr" in group for group in groups) and not _has_key(state, SCHEDULER_KEYS):
             logger.warning(
                 "the learning rate follows a schedule, but the scheduler is not in the replicated state. "
                 "A replica that rejoins would train with a different rate and diverge. Pass the scheduler to "
@@ -207,33 +219,35 @@ class StateRegistry:
         return restoration is not None and restoration.is_rebuild()
 
     def _restoration(self, state: object) -> Restoration | None:
-        if not isinstance(state, Mapping) or _STRUCTURE not in state:
+        if not isinstance(state, Mapping) or STRUCTURE not in state:
             return None
-        return Restoration(state[_STRUCTURE], self._declared, self._optimizers)
+        return Restoration(state[STRUCTURE], self._declared, self._optimizers)
 
-    def load(self, state: object, *, is_rebuild: bool | None = None) -> None:
+    def load(self, state: object, *, is_rebuild: bool | None = None, edits: list[str] | None = None) -> None:
         """Restore the structure of the models and optimizers, then pass each part its received state.
 
         `is_rebuild` says whether the received state has different modules, parameters or parameter groups. If
         so, the load callbacks run twice. The callbacks may use collectives, so all ranks of a replica group
         must pass the same value (invariant H5). By default, this rank computes the value on its own.
 
+        Pass a list as `edits` if the state comes from a checkpoint. See the attribute of that name.
+
         Raises:
             JobMismatch: the state does not fit this replica's objects. A retry would fail too.
         """
-        if not isinstance(state, Mapping) or set(state) - {_STRUCTURE} != set(self._parts):
-            have = sorted(set(state) - {_STRUCTURE}) if isinstance(state, Mapping) else type(state).__name__
+        if not isinstance(state, Mapping) or set(state) - {STRUCTURE} != set(self._parts):
+            have = sorted(set(state) - {STRUCTURE}) if isinstance(state, Mapping) else type(state).__name__
             raise JobMismatch(
                 f"the received state has the parts {have}, but this trainer has {sorted(self._parts)}; "
                 "all replicas must register the same parts"
             )
         if self.is_rebuild(state) if is_rebuild is None else is_rebuild:
             state = self._detached(state)
-            self._let_script_rebuild(state)
+            self._let_script_rebuild(state, edits)
         restoration = self._restoration(state)
         if restoration is not None:
             restoration.restore()
-        with self._calling():
+        with self._calling(edits):
             for name in sorted(self._parts):
                 try:
                     self._parts[name][0](state[name])
@@ -260,7 +274,7 @@ class StateRegistry:
 
         return {name: map_tensors(part, detach) for name, part in state.items()}
 
-    def _let_script_rebuild(self, state: Mapping[str, object]) -> None:
+    def _let_script_rebuild(self, state: Mapping[str, object], edits: list[str] | None) -> None:
         """Give the script a chance to change the model's structure itself, by calling its `load_state_dict`.
 
         Some scripts make structural changes while loading, including changes that ftkit cannot reproduce.
@@ -269,7 +283,7 @@ class StateRegistry:
         If the script makes no such changes, loading fails at this point, so errors are ignored. The callbacks
         get copies of the state's dicts and lists, because they may remove entries.
         """
-        with self._calling():
+        with self._calling(edits):
             for name in sorted(self._parts):
                 try:
                     self._parts[name][0](map_tensors(state[name], lambda tensor: tensor))
@@ -282,12 +296,12 @@ class StateRegistry:
                     )
 
     @contextmanager
-    def _calling(self) -> Iterator[None]:
-        self.in_callback = True
+    def _calling(self, edits: list[str] | None = None) -> Iterator[None]:
+        self.in_callback, self.edits = True, edits
         try:
             yield
         finally:
-            self.in_callback = False
+            self.in_callback, self.edits = False, None
 
     def declare_model(
         self, module: torch.nn.Module, name: str = "", *, any_cut: bool = False, sent: str = ""
@@ -344,10 +358,13 @@ class StateRegistry:
         """Return the parameters that the models have at the moment."""
         return [p for model in self._models.values() for p in model.parameters()]
 
+    def optimized(self) -> list[torch.Tensor]:
+        """Return the parameters of the declared optimizers."""
+        return [p for optimizer in self._optimizers for p in parameters_of(optimizer)]
+
     def unsharded_weights(self) -> list[torch.Tensor]:
         """Return the trainable parameters that must be equal on all replicas, or none if any is a DTensor."""
-        stepped = (p for o in self._optimizers for group in o.param_groups for p in group["params"])
-        found = dict.fromkeys([*self._parameters(), *stepped])
+        found = dict.fromkeys([*self._parameters(), *self.optimized()])
         if any(isinstance(parameter, DTensor) for parameter in found):
             return []
         return [p for p in found if p.requires_grad and p not in self.divergence.exempt]
@@ -442,7 +459,7 @@ def map_tensors(state: object, function: Callable[[torch.Tensor], torch.Tensor])
 
 def _structure_of(state: object) -> object:
     """Return the text that describes the structure of a state's models and optimizers, or None."""
-    description = state.get(_STRUCTURE) if isinstance(state, Mapping) else None
+    description = state.get(STRUCTURE) if isinstance(state, Mapping) else None
     return description.get("structure") if isinstance(description, Mapping) else None
 
 

@@ -4,5 +4,6 @@ A state dict holds only values. Loading it fails if the sender has pruned a laye
 parameter group. It also does not say which parameters are frozen.
 
 The sending replica therefore adds a description of the structure (`describe`). The joining replica changes
-its own objects to match that description (`restore`).
+its own objects to match that description (`restore`). A resume first applies the script's edits to the
+description in the checkpoint (`edits`).
 """

@@ -17,6 +17,7 @@ from ftkit.errors import JobMismatch
 from ftkit.runtime.state.structure import blueprints, derived
 from ftkit.runtime.state.structure.describe import Declared, Description
 from ftkit.runtime.state.structure.specs import (
+    COMPILED,
     ModuleSpec,
     OptimizerSpec,
     Structure,
@@ -24,6 +25,7 @@ from ftkit.runtime.state.structure.specs import (
     is_plain,
     join,
     spec_of,
+    uncompiled,
 )
 
 
@@ -37,6 +39,8 @@ class Restoration:
         self._theirs = msgspec.json.decode(state["structure"], type=Structure)
         self._values, self._blueprints, self._options = state["values"], state["blueprints"], state["options"]
         self._models, self._optimizers = models, optimizers
+        self._ignores_compile = state.get("ignores_compile", False)
+        """Whether the two sides may apply `torch.compile` to different modules, as after a resume."""
         self._parameters: dict[int, torch.Tensor] = {}
         """The local parameter for each parameter index of the sending replica."""
         self._taken: set[int] = set()
@@ -98,6 +102,10 @@ class Restoration:
         model, specs = declared.model, self._theirs.models[name]
         self._device = next((p.device for p in model.parameters()), self._device)
         originals = dict(declared.modules)
+        if self._ignores_compile:
+            own = {uncompiled(path): module for path, module in reversed(originals.items())}
+            origins = {spec.origin: uncompiled(spec.origin) for spec in specs if spec.origin is not None}
+            originals = {origin: own[path] for origin, path in origins.items() if path in own}
         packages = {blueprints.package_of(blueprints.kind_of(module)) for module in model.modules()}
         # A source in eval mode may be in the middle of an evaluation, which says nothing about training.
         copies_modes = model.training and specs[0].training
@@ -106,6 +114,11 @@ class Restoration:
             module = modules.get(number)
             if module is None:
                 continue
+            if self._ignores_compile:
+                module = getattr(module, COMPILED, module)
+                if (inner := spec.children.get(COMPILED)) is not None:
+                    modules[inner] = module
+                    continue
             derived.match(module, spec.hooks, spec.parametrized)
             children = dict(module._modules.items())
             for key, index in spec.children.items():

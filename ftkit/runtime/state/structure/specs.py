@@ -9,6 +9,9 @@ import msgspec
 import torch
 from torch import nn
 
+COMPILED = "_orig_mod"
+"""The attribute under which the wrapper that `torch.compile` returns holds the original module."""
+
 
 class TensorSpec(msgspec.Struct, array_like=True):
     """A parameter or buffer without its values."""
@@ -93,6 +96,11 @@ def spec_of(tensor: torch.Tensor) -> TensorSpec:
     dtype = str(tensor.dtype).removeprefix("torch.")
     on_host = tensor.device.type == "cpu"
     return TensorSpec(shape_of(tensor), dtype, tensor.requires_grad, on_host, is_plain(tensor))
+
+
+def uncompiled(path: str) -> str:
+    """Return the path that a module or tensor would have without `torch.compile`."""
+    return ".".join(name for name in path.split(".") if name != COMPILED)
 
 
 def join(*names: str) -> str:
