@@ -5,12 +5,16 @@ from __future__ import annotations
 import json
 import logging
 import shutil
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from transformers.trainer import TRAINER_STATE_NAME
 
+from ftkit.checkpoint.store import CheckpointStore
+from ftkit.errors import FtkitError
 from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.saving import UNFINISHED, copy_missing, numbered, unfinished, with_older
 
@@ -110,6 +114,35 @@ def candidates(given: Any, output_dir: str) -> list[Path]:
             "there is no checkpoint to resume from, so this replica will receive the training state from a "
             "peer or start at step 0"
         )
+    return found
+
+
+def stamp(checkpoint_dir: str | None) -> dict[str, Any]:
+    """Return the entries of the position by which `newer_than_own` recognizes this job's checkpoints."""
+    if checkpoint_dir is None:
+        return {}
+    return {"checkpoint_dir": CheckpointStore(checkpoint_dir).location, "time": time.time()}
+
+
+def newer_than_own(checkpoint_dir: str | None, args: Any) -> list[Path]:
+    """Return the Trainer's checkpoints that this job has written since the newest one in `checkpoint_dir`.
+
+    `output_dir` may also hold the checkpoints of other trainings, which must not be resumed unasked. None is
+    returned after a final checkpoint, because the next call of `train` has written them, or after NaN.
+    """
+    if checkpoint_dir is None or args.save_only_model:
+        return []
+    found: list[Path] = []
+    with suppress(FtkitError, OSError, ValueError):  # The manager reports a storage that fails.
+        store = CheckpointStore(checkpoint_dir)
+        own = next((one for one in store.checkpoints() if not one.problem), None)
+        if own is None or own.non_finite or own.info.get("reason") == "final":
+            return []
+        for folder in numbered(Path(args.output_dir), _PREFIX).values():
+            position = (read_position(folder) if is_finished(folder) else None) or {}
+            is_ours = position.get("checkpoint_dir") == store.location and position["time"] > own.time
+            if is_ours and position["manager"]["step"] > own.step:
+                found.append(folder)
     return found
 
 

@@ -80,11 +80,15 @@ class Run:
         """Call `train` with the newest checkpoint that can be loaded, or with None if none can be."""
         args = self._trainer.args
         divide_generation_batch(args, self._manager.planned_replicas())
+        if resume is None:
+            folders = checkpoints.newer_than_own(self._manager.settings.checkpoint_dir, args)
+        else:
+            folders = checkpoints.candidates(resume, args.output_dir)
         args.ignore_data_skip = True  # the loader continues by itself
         _TRAINER_LOG.addFilter(self._is_relevant)
         try:
             with routed(self._trainer, self._processes):
-                for folder in checkpoints.candidates(resume, args.output_dir):
+                for folder in folders:
                     try:
                         self._position = checkpoints.read_position(folder)
                         return train(str(folder))
@@ -337,6 +341,7 @@ class Run:
             is_writer = state.is_world_process_zero
             if is_writer:
                 position = {"manager": self._manager.state_dict(), "data": self._loader.batches.state_dict()}
+                position |= checkpoints.stamp(self._manager.settings.checkpoint_dir)
                 checkpoints.write(trainer, lambda: self.as_single_process(method, *args, **kwargs), position)
             if self._average({"saved": float(is_writer)})["saved"]:
                 break
