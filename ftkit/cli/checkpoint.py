@@ -47,6 +47,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     copy.add_argument("target", metavar="TARGET", help="the directory or URL that receives the folder")
     export.add_argument("output", metavar="FILE", help="the local file to write, such as model.safetensors")
     export.add_argument("--model", metavar="NAME", help="the model to export, if the state has several")
+    text = "write only the adapter of a PEFT model, or the one with this name, into the folder FILE"
+    export.add_argument("--adapter", nargs="?", const="default", metavar="NAME", help=text)
     text = "keep `module.` and `_orig_mod.`, which DDP and torch.compile add to the keys"
     export.add_argument("--keep-prefixes", action="store_true", help=text)
 
@@ -129,19 +131,28 @@ def _as_text(rows: list[dict[str, Any]], good: str) -> str:
 
 
 def _export(store: CheckpointStore, found: list[Checkpoint], args: argparse.Namespace) -> int:
+    from ftkit.checkpoint.adapters import export_adapter
     from ftkit.checkpoint.export import choose_model, export, find_models
     from ftkit.checkpoint.finite import describe
     from transport.errors import TransportError
 
     output = Path(args.output)
-    if "://" in args.output or output.is_dir() or not output.parent.is_dir():
-        raise ConfigError("the output must be a file in an existing local folder, such as model.safetensors")
+    is_taken = output.is_dir() if args.adapter is None else output.is_file()
+    if "://" in args.output or is_taken or not output.parent.is_dir():
+        raise ConfigError(
+            "the output must be a file in an existing local folder, such as model.safetensors; with "
+            "--adapter, it must be a folder"
+        )
     for checkpoint in sorted(found, key=lambda one: bool(one.non_finite)):
         try:
             reader = store.reader(checkpoint)
             models = find_models(reader.manifest)
             name = choose_model(models, args.model)
-            export(reader, models[name], output, keep_prefixes=args.keep_prefixes)
+            if args.adapter is None:
+                export(reader, models[name], output, keep_prefixes=args.keep_prefixes)
+                count, left_out = len(models[name].weights), sorted(models[name].others)
+            else:
+                count, left_out = export_adapter(reader, models[name], args.adapter, output), []
         except CheckpointDamaged as error:
             print(f"ftkit: skipping the damaged checkpoint {checkpoint.name}: {error}", file=sys.stderr)
             continue
@@ -149,7 +160,6 @@ def _export(store: CheckpointStore, found: list[Checkpoint], args: argparse.Name
             raise CheckpointError(f"cannot export the checkpoint {checkpoint.name}: {error}") from error
         if (newest := found[0]).non_finite:
             print(f"ftkit: the checkpoint {newest.name} has {describe(newest.non_finite)}", file=sys.stderr)
-        count, left_out = len(models[name].weights), sorted(models[name].others)
         if left_out:
             print(
                 f"ftkit: left out {', '.join(left_out)}, because safetensors holds only dense tensors; load "

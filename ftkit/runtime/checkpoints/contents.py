@@ -14,6 +14,7 @@ from typing import Any, Protocol
 
 import torch
 
+from ftkit.checkpoint.adapters import ADAPTERS, describe_adapters
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.core.model import BROKEN, Version
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch
@@ -96,6 +97,7 @@ class Contents:
         """
         self.edits: Edits | None = None
         """The comparison of checkpoints with the script. It is None in local training."""
+        self._adapters: dict[str, object] = {}
 
     def record_setup(self, *, is_trained: bool) -> None:
         """Record how the script has set up its models, before any state is received.
@@ -103,6 +105,7 @@ class Contents:
         `is_trained` means that the script has loaded a checkpoint of its own.
         """
         self.layout = self._registry.parameter_layout()
+        self._adapters = describe_adapters(self._registry.models())
         if self.local is None:
             self.edits = Edits(self._registry, is_trained=is_trained)
 
@@ -166,6 +169,7 @@ class Contents:
             "layout": list(self.layout or ()),
             "continues": self.loop.continues,
             PROVISIONAL: self.is_exit_unknown or reason is Reason.VALIDATION,
+            **({ADAPTERS: self._adapters} if self._adapters else {}),
         }
 
     def may_overshoot(self, checkpoint: Checkpoint) -> bool:
