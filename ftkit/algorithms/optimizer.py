@@ -24,6 +24,7 @@ from ftkit.algorithms.rollback import Rollback
 from ftkit.algorithms.torch_inside import creates_state
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, driver_of
+from ftkit.runtime.state.objects import load_object, save_object
 from ftkit.runtime.state.optimizer_state import (
     calls_closure_once,
     load_optimizer_state,
@@ -206,9 +207,9 @@ class Optimizer(torch.optim.Optimizer):
                 "that is the same on all replicas"
             )
 
-        load: Any = scheduler.load_state_dict
+        load, save = functools.partial(load_object, scheduler), functools.partial(save_object, scheduler)
         name = f"{self._name}.scheduler{self._num_schedulers}"
-        self._manager.register_state_dict_fn(name, load, scheduler.state_dict)
+        self._manager.register_state_dict_fn(name, load, save)
         self._num_schedulers += 1
         if every_step:
             self._schedulers.append(scheduler)

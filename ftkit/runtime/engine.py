@@ -38,6 +38,8 @@ from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.peers import Peers
 from ftkit.runtime.exit_code import before_thread_pools_close, has_crashed, has_run_to_its_end, running_script
 from ftkit.runtime.features.batch_check import BatchCheck
+from ftkit.runtime.features.final_check import PATIENCE_S, FinalCheck
+from ftkit.runtime.features.hyperparameter_check import HyperparameterCheck
 from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.features.rank_check import RankCheck
 from ftkit.runtime.quorum.connections import Connections
@@ -155,6 +157,9 @@ class Engine:
         if not self.settings.alone:
             driver.add_feature(self._batch_check)
         driver.add_feature(self.meter)
+        if self.settings.digest_every:
+            driver.add_feature(HyperparameterCheck(self.state, step.num_replicas))
+            driver.add_feature(FinalCheck(step.quorums, self.state))
         if self.checkpoints is not None:
             driver.add_feature(self.checkpoints)
         if num_ranks > 1:
@@ -349,7 +354,7 @@ class Engine:
         try:
             self.driver.finish_step(sys.exc_info()[1])  # The script's own update may have failed.
             if self.driver.joined and self.mailbox.fatal is None and not self.mailbox.gone:
-                self.step.close()
+                self.step.close(PATIENCE_S if ended and self.settings.digest_every else 0.0)
                 if ended or not has_crashed():
                     self._before_exit(ended=ended)
                 self.step.quorums.say_goodbye(finished=finished)

@@ -27,6 +27,8 @@ class Numbers(NamedTuple):
     """The integers that are reduced over the ranks of this replica group, if it has several."""
     position: int = 0
     """A number that identifies the step's samples. The step fails unless all members send the same number."""
+    digest: int = 0
+    """A hash of state that must be equal. If it differs, the step fails, and the members compare states."""
 
 
 class Feature:

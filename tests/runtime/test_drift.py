@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 
@@ -64,20 +65,62 @@ def test_a_bit_that_flips_in_one_of_three_replicas_is_noticed_healed_and_named(
 def test_the_state_of_the_replica_that_has_trained_longer_wins_a_tie(
     cluster: MakeCluster, etcd_url: str
 ) -> None:
-    """The script sets its learning rate from a step number that it read before the heal in `zero_grad`.
+    """A joiner changes a hyperparameter. No update uses the value, and the joiner gets the old one back."""
+    c = cluster(etcd_url, digest_every=10**6)
+    first = c.start("trainer-1")
+    c.wait(lambda: len(first.commits()) >= 5, "the first to train", [first])
+    groups = [c.start("trainer-0", "--decay-at", 0), first]
+    c.wait(lambda: all(g.events("drifted") for g in groups), "the difference to be noticed", groups)
+    [event] = groups[0].events("drifted")
+    assert event["detail"] == {"members": ["trainer-0"], "kept": ["trainer-1"]}
+    assert event["step"] == groups[0].events("healed")[0]["step"]
+    check_equal(c, groups)
+    c.check_versions()
+    assert all("weight_decay of parameter group 0" in g.stderr() for g in groups)
+    assert "0.25 on trainer-0" in first.stderr()
 
-    The joiner makes one wrong update, which is detected in the next step and not only at the next periodic
-    comparison.
-    """
+
+@pytest.mark.slow
+def test_a_rate_that_is_wrong_in_one_step_costs_that_step_and_no_heal(
+    cluster: MakeCluster, etcd_url: str
+) -> None:
+    """The script sets its learning rate from a step number that it read before the heal in `zero_grad`."""
     c = cluster(etcd_url, digest_every=10**6)
     first = c.start("trainer-1", "--early-rate")
     c.wait(lambda: len(first.commits()) >= 5, "the first to train", [first])
     groups = [c.start("trainer-0", "--early-rate"), first]
-    c.wait(lambda: all(g.events("drifted") for g in groups), "the difference to be noticed", groups)
-    [event] = groups[0].events("drifted")
-    assert event["detail"] == {"members": ["trainer-0"], "kept": ["trainer-1"]}
-    assert event["step"] == groups[0].events("healed")[0]["step"] + 1
-    check_equal(c, groups)
+    c.wait_together(groups)
+    c.finish(groups)
+    c.check_versions()
+    assert all("hyperparameters differ: lr of parameter group 0" in g.stderr() for g in groups)
+
+
+@pytest.mark.slow
+def test_a_replica_that_keeps_setting_its_own_rate_stops_and_names_it(
+    cluster: MakeCluster, etcd_url: str
+) -> None:
+    """A heal cannot help, and the other replicas must not repeat the step forever."""
+    c = cluster(etcd_url)
+    first = c.start("trainer-1", "--own-rate")
+    c.wait(lambda: len(first.commits()) >= 5, "the first to train", [first])
+    second = c.start("trainer-0", "--own-rate")
+    c.wait(lambda: not second.alive, "the second to give up", [first])
+    [end] = [row for row in second.rows() if "error" in row]
+    assert end["error"] == "StateDiffers"
+    assert "lr of parameter group 0" in end["message"]
+    assert not second.events("commit")
+
+
+@pytest.mark.slow
+def test_a_bit_that_flips_after_the_last_periodic_check_is_reported_at_the_end(
+    cluster: MakeCluster, etcd_url: str
+) -> None:
+    """Otherwise the job would end well, and nobody would know that one result is wrong."""
+    c = cluster(etcd_url, digest_every=10**6, min_replicas=2)
+    groups = [c.start("trainer-0", "--steps", 8), c.start("trainer-1", "--steps", 8, "--flip-weight-at", 5)]
+    c.wait_end(groups)
+    told = r"training has ended, but trainer-1 diverged from trainer-0 .* differ: 0\.weight"
+    assert all(re.search(told, g.stderr()) for g in groups)
 
 
 @pytest.mark.slow

@@ -97,6 +97,10 @@ def main() -> None:
     parser.add_argument("--flip-weight-at", type=int, default=-1, help="flip a bit of a weight in this step")
     parser.add_argument("--flip-moment-at", type=int, default=-1, help="the same in the optimizer's state")
     parser.add_argument("--flip-always", action="store_true", help="a bit of a weight, in each step")
+    parser.add_argument(
+        "--decay-at", type=int, default=-1, help="change weight_decay once, from this step on"
+    )
+    parser.add_argument("--own-rate", action="store_true", help="set by the process id in each step")
     parser.add_argument("--early-rate", action="store_true", help="set by a step read before zero_grad()")
     args = parser.parse_args()
     torch.set_num_threads(1)
@@ -154,7 +158,7 @@ def main() -> None:
         driver_of(manager).declare_model(model)
     optimizer = ftkit.Optimizer(manager, inner)
     once = {"fail": args.fail_at, "report": args.report_at, "gil": args.hold_gil_at}
-    once |= {"weight": args.flip_weight_at, "moment": args.flip_moment_at}
+    once |= {"weight": args.flip_weight_at, "moment": args.flip_moment_at, "decay": args.decay_at}
     while manager.current_step() < args.steps and not (args.until and os.path.exists(args.until)):
         before = manager.current_step()
         hold(args.until, before)
@@ -164,6 +168,10 @@ def main() -> None:
         step, buffers = manager.current_step(), digest(*model.buffers())
         if args.early_rate:
             inner.param_groups[0]["lr"] = 1e-3 / (1 + before)
+        if args.own_rate:
+            inner.param_groups[0]["lr"] = 1 / os.getpid()
+        if 0 <= once["decay"] <= step:
+            once["decay"], inner.param_groups[0]["weight_decay"] = -1, 0.25
         if args.flip_always or 0 <= once["weight"] <= step:
             once["weight"] = -1
             flip(model[0].weight)

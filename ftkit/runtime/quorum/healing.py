@@ -10,6 +10,7 @@ when all members may continue.
 
 from __future__ import annotations
 
+import json
 import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -25,6 +26,9 @@ from ftkit.errors import ConfigError, GroupError, HealError, JobMismatch
 from ftkit.groups.nccl import ProcessGroupNCCL
 from ftkit.runtime.quorum.connections import Connections, first_line
 from ftkit.runtime.quorum.transfer_report import TransferReport
+from ftkit.runtime.state.digest import WRAP
+from ftkit.runtime.state.divergence import first_few
+from ftkit.runtime.state.hyperparameters import differences
 from ftkit.runtime.state.registry import Save, StateRegistry
 from ftkit.runtime.state.unchanged.survey import Survey
 from transport import (
@@ -74,6 +78,8 @@ class Healer:
             self.survey = Survey(state, transport)
         self.show_progress: Callable[[int, int], None] = lambda done, total: None
         """A callback that receives the finished and the total bytes of a long transfer."""
+        self._hyperparameters = ""
+        """A description of the hyperparameters that differed before the last comparison."""
         self._lock = threading.Lock()
         self._name = ""
         """The name that identifies the running state transfer to the transport, or "" if there is none."""
@@ -116,7 +122,13 @@ class Healer:
         )
 
     def digest(self) -> int:
-        """Return a hash of this rank's part of the replicated state.
+        """Return a hash of this rank's tensors and hyperparameters; see `digest_tensors`."""
+        if self._state.beside_training:
+            return self.digest_tensors()
+        return (self.digest_tensors() + self._state.hash_hyperparameters(may_wait=True)) % WRAP or 1
+
+    def digest_tensors(self) -> int:
+        """Return a hash of this rank's part of the parameters and optimizer state.
 
         If the groups have different sharding layouts, the hash covers the whole group, and all ranks of all
         groups must call this method.
@@ -133,6 +145,7 @@ class Healer:
 
         The result is a list of integers that encodes the hashes. `Rank.compared` interprets it.
         """
+        self._hyperparameters = self._name_hyperparameters(rank)
         numbers = self._exchange_digests(rank)
         if len(set(numbers[::2]) - {0}) > 1 and self._connections.shard_table is None:
             highest = partial(self._connections.votes.highest, timeout_s=self._timeout_s)
@@ -140,9 +153,21 @@ class Healer:
             numbers = self._exchange_digests(rank)  # the members may have exempted more parameters
         return numbers
 
+    def _name_hyperparameters(self, rank: Rank) -> str:
+        """If the last vote has shown a difference, log and return the hyperparameters that differed in it."""
+        votes = self._connections.votes
+        if not votes.highest([rank.drift.found], timeout_s=self._timeout_s)[0]:
+            return ""
+        own = rank.replica_id, self._state.hyperparameters.named() if rank.is_up_to_date else {}
+        parts = votes.all_gather(json.dumps(own).encode(), timeout_s=self._timeout_s)
+        names = first_few(differences(map(json.loads, parts)))
+        if names:
+            logger.warning("the step is repeated, because the replicas' hyperparameters differ: %s", names)
+        return names
+
     def differing(self) -> str:
-        """Return the names of the tensors that last differed between replicas, or "" if they are unknown."""
-        return self._state.divergence.report()
+        """Return the names of the tensors and hyperparameters that last differed, or "" if none is known."""
+        return ", ".join(filter(None, [self._hyperparameters, self._state.divergence.report()]))
 
     def _exchange_digests(self, rank: Rank) -> list[int]:
         digest = 0

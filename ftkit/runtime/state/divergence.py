@@ -40,6 +40,8 @@ class Divergence:
 
         Model wrappers check whether the forward pass modifies these parameters.
         """
+        self.members: Sequence[str] = ()
+        """The ids of the replicas whose state had diverged when training ended. They write no checkpoint."""
         self._differing: list[str] = []
 
     def excuse(self, parameter: torch.Tensor) -> None:
@@ -53,8 +55,7 @@ class Divergence:
 
     def report(self) -> str:
         """Return the names of the tensors that last differed between replicas, or "" if they are unknown."""
-        more = len(self._differing) - _MAX_NAMES
-        return ", ".join(self._differing[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+        return first_few(self._differing)
 
     def examine(
         self,
@@ -95,6 +96,12 @@ class Divergence:
         value = checksum([parameter])
         state = checksum(t for optimizer in optimizers for t in state_tensors(optimizer, parameter))
         return [int(parameter in self.exempt), value, -value, state, -state]
+
+
+def first_few(names: Sequence[str]) -> str:
+    """Join the first few names for a message, and say how many more there are."""
+    more = len(names) - _MAX_NAMES
+    return ", ".join(names[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
 
 
 def highest_of_many(highest: Highest, values: Sequence[int]) -> list[int]:

@@ -6,11 +6,13 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Protocol
 
 import torch
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from ftkit.errors import ConfigError
 from ftkit.runtime.state.optimizer_state import load_optimizer_state, members_of
 
 _METHODS = ("state_dict", "load_state_dict")
+_HIDDEN = "ftkit schedulers"
 _EXAMPLE = 'state={"model": model, "optimizer": optimizer}'
 
 
@@ -43,6 +45,35 @@ def check_objects(objects: object) -> dict[str, Stateful]:
     return dict(objects)
 
 
+def save_object(item: Stateful) -> Any:
+    """Return an object's state dict, and add the state of any ReduceLROnPlateau that it hides.
+
+    For example, timm's PlateauLRScheduler wraps one, but does not save its count of bad epochs.
+    """
+    state = item.state_dict()
+    if type(state) is not dict:
+        return state
+    inner = {name: scheduler.state_dict() for name, scheduler in _schedulers_in(item).items()}
+    hidden = {name: part for name, part in inner.items() if name not in state and part.keys() - state.keys()}
+    return {**state, _HIDDEN: hidden} if hidden else state
+
+
+def load_object(item: Stateful, state: Any) -> None:
+    """Load a result of `save_object`."""
+    if isinstance(state, dict) and _HIDDEN in state:
+        state = dict(state)
+        hidden = state.pop(_HIDDEN)
+        for name, scheduler in _schedulers_in(item).items():
+            if name in hidden:
+                scheduler.load_state_dict(dict(hidden[name]))
+    item.load_state_dict(state)
+
+
+def _schedulers_in(item: object) -> dict[str, ReduceLROnPlateau]:
+    attributes = getattr(item, "__dict__", {})
+    return {name: value for name, value in attributes.items() if isinstance(value, ReduceLROnPlateau)}
+
+
 class StateObjects:
     """The objects that a script passes as `Manager(state=...)`, such as its model and optimizer.
 
@@ -60,7 +91,7 @@ class StateObjects:
 
     def save(self) -> dict[str, Any]:
         """Return the state of each object under its name."""
-        return {name: item.state_dict() for name, item in self.by_name.items()}
+        return {name: save_object(item) for name, item in self.by_name.items()}
 
     def load(self, state: Any) -> None:
         """Load the state of each object, in the order in which the objects were added."""
@@ -74,7 +105,7 @@ class StateObjects:
             if isinstance(item, torch.optim.Optimizer) and isinstance(saved, dict):
                 load_optimizer_state(item, saved)
             else:
-                item.load_state_dict(saved)
+                load_object(item, saved)
 
     def modules(self) -> dict[str, torch.nn.Module]:
         """Return the objects that are modules."""

@@ -20,6 +20,7 @@ from ftkit.errors import ConfigError, FtkitError, JobMismatch
 from ftkit.groups.recut import Part, ShardTable
 from ftkit.runtime.state.digest import digest, total
 from ftkit.runtime.state.divergence import Divergence, Highest
+from ftkit.runtime.state.hyperparameters import Hyperparameters
 from ftkit.runtime.state.objects import Stateful, StateObjects
 from ftkit.runtime.state.optimizer_state import parameters_of, prepare_optimizer_state
 from ftkit.runtime.state.sharding import boxes_of, is_elementwise, sharding_of
@@ -102,6 +103,7 @@ class StateRegistry:
         self.boxes: list[Box] = []
         """The offset and shape of this rank's shard of each parameter, in the order of `_numbers`."""
         self.divergence = Divergence()
+        self.hyperparameters = Hyperparameters()
         self.checksums = Checksums()
         """The remembered checksums of large tensors that do not change."""
         self._has_looked = False
@@ -342,6 +344,10 @@ class StateRegistry:
     def digest(self) -> int:
         """Return a hash of all declared state that must be equal on all replicas."""
         return digest(self._parameters(), self._optimizers, self.divergence.exempt, self.checksums.total)
+
+    def hash_hyperparameters(self, *, may_wait: bool) -> int:
+        """Return a hash of the optimizers' hyperparameters; see `Hyperparameters.hash`."""
+        return self.hyperparameters.hash(self._optimizers, self.divergence.exempt, may_wait=may_wait)
 
     def examine(self, highest: Highest, *, is_up_to_date: bool) -> None:
         """Find out which tensors differ between the replicas. All replicas must call this together."""

@@ -20,10 +20,13 @@ class FeatureBallot:
         """The integers for the first round."""
         self.position = 0
         """The sum of the features' data positions."""
+        self.digest = 0
+        """The combination of the features' hashes."""
         for _, part in self._parts:
             self.across += part.job
             self.across += part.plane
             self.position += part.position
+            self.digest ^= part.digest
 
     def within(self, across: Sequence[int]) -> list[int]:
         """Return the integers for the second round, given the result of the first."""
@@ -38,7 +41,7 @@ class FeatureBallot:
     def commit(self, across: Sequence[int], within: Sequence[int]) -> None:
         """Give each feature its part of the results of both rounds."""
         first = second = 0
-        for feature, (job, plane, group, position) in self._parts:
+        for feature, (job, plane, group, position, _) in self._parts:
             plane_at, group_at = first + len(job), second + len(job)
             of_job, first, second = within[second:group_at], plane_at + len(plane), group_at + len(group)
             feature.committed(Numbers(of_job, across[plane_at:first], within[group_at:second], position))

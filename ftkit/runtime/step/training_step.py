@@ -22,6 +22,7 @@ from ftkit.groups.ballots import ALL, BallotBox
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import LAST_WORD_S, Quorums
+from ftkit.runtime.state.digest import WRAP
 from ftkit.runtime.step.ballot import FeatureBallot
 from ftkit.runtime.step.collectives import Collective, Collectives
 from ftkit.runtime.step.passes import Passes
@@ -487,6 +488,7 @@ class TrainingStep:
         rank, fence = self.rank, self.quorums.fence()
         try:
             digest = self.quorums.digest() if rank.compares(finite=self.collectives.finite) else 0
+            digest = (digest + ballot.digest) % WRAP
             ready = self.quorums.enterable()
             own = rank.ballot(ok=fence is None, ready=ready, digest=digest, taken=ballot.position)
             self._connections.votes.reduced = self.collectives.num_begun
@@ -536,8 +538,11 @@ class TrainingStep:
         self._salvager.close()
         self.quorums.healer.close()
 
-    def close(self) -> None:
-        """Stop stepping, and wait until the peers know whether the last step was committed."""
+    def close(self, wait_s: float = 0.0) -> None:
+        """Stop stepping, and wait until the peers know whether the last step was committed.
+
+        `wait_s` raises the time limit for that.
+        """
         if self.committing:
             self.finish()
         self.stop()
@@ -545,4 +550,4 @@ class TrainingStep:
             # If a step had begun, the peers would wait for gradients and would not answer.
             with suppress(GroupError):
                 self._connections.votes.reduced = ALL  # Peers within a step then notice the exit quickly.
-                self._connections.votes.highest([0], timeout_s=LAST_WORD_S)
+                self._connections.votes.highest([0], timeout_s=max(wait_s, LAST_WORD_S))

@@ -1,0 +1,73 @@
+"""Compare the replicas' states when training has ended, because no periodic comparison will follow.
+
+The check repairs nothing. The script may have changed the model on purpose after its last step, for example
+by loading the best weights on one replica.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+import msgspec
+
+from ftkit.core.drift import Held, choose
+from ftkit.errors import GroupError
+from ftkit.runtime.feature import Feature
+from ftkit.runtime.quorum.connections import first_line
+from ftkit.runtime.quorum.quorums import Quorums
+from ftkit.runtime.state.registry import StateRegistry
+
+logger = logging.getLogger(__name__)
+
+PATIENCE_S = 5.0
+"""How long a replica that has finished training waits for its peers to finish too, in seconds."""
+_DIVERGED = (
+    "training has ended, but %s diverged from %s at version %s; tensors that differ: %s. Unless the script "
+    "has changed the model after its last step, use the result of %s"
+)
+
+
+class FinalCheck(Feature):
+    """Reports the replicas whose final state differs from the majority's."""
+
+    def __init__(self, quorums: Quorums, state: StateRegistry) -> None:
+        self._quorums, self._state = quorums, state
+
+    def before_exit(self, *, ended: bool) -> None:
+        """Compare the states if training is complete. Local training has a comparison of its own."""
+        quorums = self._quorums
+        if not ended or self._state.beside_training or quorums.quorum is None or len(quorums.members()) < 2:
+            return
+        try:
+            self._compare()
+        except GroupError as error:
+            text = "the final states were not compared, because the replicas did not finish together: %s"
+            logger.info(text, first_line(error))
+
+    def _compare(self) -> None:
+        quorums, connections = self._quorums, self._quorums.connections
+        highest = partial(connections.votes.highest, timeout_s=PATIENCE_S)
+        step = quorums.rank.version.step
+        if highest([step, -step]) != [step, -step]:
+            raise GroupError("they are at different steps")
+        held = self._gather()
+        if len({one.digest for one in held}) > 1 and connections.shard_table is None:
+            self._state.examine(connections.votes.highest, is_up_to_date=True)
+            held = self._gather()  # The members may have exempted more parameters.
+        digests = dict(zip(quorums.members(), (one.digest for one in held), strict=True))
+        right = choose(held)
+        kept = [member for member, digest in digests.items() if digest == right]
+        if drifted := [member for member in digests if member not in kept]:
+            tensors, version = self._state.divergence.report() or "unknown", quorums.rank.version
+            logger.error(_DIVERGED, ", ".join(drifted), ", ".join(kept), version, tensors, kept[0])
+            quorums.record("drifted", members=drifted, kept=kept)
+            self._state.divergence.members = drifted
+
+    def _gather(self) -> list[Held]:
+        """Return the hash of each member's parameters and optimizer state, in rank order."""
+        quorums = self._quorums
+        own = quorums.settings.replica_id, quorums.rank.drift.held(quorums.healer.digest_tensors())
+        parts = quorums.connections.votes.all_gather(msgspec.json.encode(own))
+        found = dict(msgspec.json.decode(part, type=tuple[str, Held]) for part in parts)
+        return [found[member] for member in quorums.members()]
