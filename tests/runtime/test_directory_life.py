@@ -33,11 +33,18 @@ from ftkit.checkpoint.lineage import Lineage
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.errors import CheckpointDamaged, CheckpointDirInUse, NoUsableCheckpoint
 from ftkit.runtime.checkpoints import resume
+from ftkit.runtime.checkpoints.contents import Contents
 from tests.checkpoint.helpers import flip, shards
 
 pytestmark = pytest.mark.slow
 
 RUNS = {"steps": st.integers(1, 3), "keep": st.integers(1, 2), "is_killed": st.booleans()}
+EDITS = {
+    "freeze": lambda model, state: model.bias.requires_grad_(False),
+    "buffer": lambda model, state: model.register_buffer("extra", torch.ones(2)),
+    "scale": lambda model, state: model.scale.fill_(3),
+    "object": lambda model, state: state.update(notes=Trail()),
+}
 
 
 class Killed(BaseException):
@@ -63,6 +70,11 @@ def good_trails(directory: Path) -> dict[str, list[int]]:
     return found
 
 
+def code_of(model: torch.nn.Module) -> tuple[bool, bool, float]:
+    """Return the properties of a model that must come from the script and not from a checkpoint."""
+    return model.bias.requires_grad, hasattr(model, "extra"), model.scale.item()
+
+
 @contextmanager
 def warnings() -> Iterator[list[logging.LogRecord]]:
     handler, logger = BufferingHandler(10**6), logging.getLogger("ftkit")
@@ -75,12 +87,13 @@ def warnings() -> Iterator[list[logging.LogRecord]]:
 
 
 class Life(RuleBasedStateMachine):
-    """An operator who trains, loses, damages, copies and branches one job's checkpoints."""
+    """An operator who edits and runs a script, and loses, damages, copies and branches its checkpoints."""
 
     def __init__(self) -> None:
         super().__init__()
         self.root, self.numbers = Path(tempfile.mkdtemp(prefix="ftkit-life-")), itertools.count()
         self.directory, self.job, self.source = self.new_path(), "first", None
+        self.edits: set[str] = set()
 
     def teardown(self) -> None:
         shutil.rmtree(self.root)
@@ -97,6 +110,12 @@ class Life(RuleBasedStateMachine):
 
     @rule(**RUNS, nan_at=st.none() | st.integers(0, 2))
     def train(self, **options: object) -> None:
+        self.run(**options)
+
+    @rule(**RUNS, which=st.sets(st.sampled_from(list(EDITS)), min_size=1))
+    def edit(self, which: set[str], **options: object) -> None:
+        """Make or undo some edits, and start the edited script."""
+        self.edits ^= which
         self.run(**options)
 
     @precondition(lambda self: self.directory.exists())
@@ -144,17 +163,22 @@ class Life(RuleBasedStateMachine):
         model.frozen = torch.nn.Parameter(torch.arange(256.0), requires_grad=False)
         options = {"checkpoint_dir": self.directory, "resume_from": self.source, "checkpoint_keep": keep}
         state, has_own = {"model": model, "trail": trail}, bool(self.checkpoints())
+        model.register_buffer("scale", torch.ones(1), persistent=False)
+        for name in sorted(self.edits):
+            EDITS[name](model, state)
+        written, trained = code_of(model), [one for one in model.parameters() if one.requires_grad]
         with (
             warnings() as said,
             suppress(Killed, CheckpointDirInUse, NoUsableCheckpoint),  # A refused start is not silent.
             ftkit.Manager(state=state, alone=True, job=self.job, **options) as manager,
         ):
             net = ftkit.DistributedDataParallel(manager, model)
-            optimizer = ftkit.Optimizer(manager, torch.optim.SGD([model.weight, model.bias], lr=0.1))
+            optimizer = ftkit.Optimizer(manager, torch.optim.SGD(trained, lr=0.1))
             manager.join()
             start, text = manager.current_step(), "\n".join(record.getMessage() for record in said)
             assert (f"resumed at step {start} " if start else "from step 0") in text, "silent start"
             assert not before or trail == max(before.values(), key=len), "did not resume from the best state"
+            assert code_of(model) == written, "undid an edit"
             assert has_own or self.source is None or start == int(self.source.name.split("-")[1])
             while (done := manager.current_step() - start) < steps:
                 optimizer.zero_grad()
@@ -206,6 +230,7 @@ BUGS = {
     "did not resume|lost the newest": (Checkpoint, "non_finite", ()),
     "saved an unusable": (CheckpointStore, "_is_intact", lambda *_: True),
     "silent start": (resume.logger, "disabled", True),
+    "undid an edit": (Contents, "record_setup", lambda *_, **__: None),
 }
 
 
