@@ -19,8 +19,9 @@ state. They stop when one of them succeeds, or when a new quorum excludes them (
 `min_replicas` members remain, they first form a smaller quorum, which only writes a checkpoint and commits no
 step.
 
-A resume loads the state as a heal would, and then requests another quorum (`resume.py`). The id of that
-quorum comes from the clock, so that it is higher than the ids from before the checkpoint (invariant I9).
-Members that have trained can be out of date too, for example after a suspension. If another quorum could have
-trained in the meantime, they check whether the newest checkpoint is ahead of their own state.
+A resume fits the state to the script's edits (`edits.py`), loads it as a heal would, and then requests
+another quorum (`resume.py`). The id of that quorum comes from the clock, so that it is higher than the ids
+from before the checkpoint (invariant I9). Members that have trained can be out of date too, for example after
+a suspension. If another quorum could have trained in the meantime, they check whether the newest checkpoint
+is ahead of their own state.
 """

@@ -4,5 +4,7 @@
   model's inputs in the first four steps of a quorum.
 * `meter.py` exchanges the step times that `activity/timer.py` measures, and the goodput totals. All members
   thus see the same stragglers, and a joiner receives the totals.
+* `hyperparameter_check.py` compares the optimizers' hyperparameters in every vote.
+* `final_check.py` compares the states when training ends.
 * `rank_check.py` notices when the ranks of a group train separate models.
 """

@@ -1,8 +1,8 @@
 """Run a training step: average the gradients, vote, and recover from a failure in between.
 
 * `training_step.py` runs the phases within a step. `core/vote.py` encodes its vote, `ballot.py` adds the
-  features' numbers, and `groups/ballots.py` sends it. Apart from the data position, those numbers never
-  affect whether the step is committed.
+  features' numbers, and `groups/ballots.py` sends it. Apart from the data position and the digest, those
+  numbers never affect whether the step is committed.
 * `passes.py` records the step's forward and backward passes. No other code assigns its fields.
 * `updates.py` lets several optimizers share one vote. The `on_commit` hooks run when all expected optimizers
   have stepped, or at the latest when the next step begins.
