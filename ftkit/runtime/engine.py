@@ -52,6 +52,7 @@ from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.watchdog import Watchdog
 from ftkit.runtime.telemetry import Timeline
+from ftkit.runtime.validation import ValidationSave
 from ftkit.runtime.warm_up import warm_up
 from transport import DistributedTransport, HTTPTransport, Transport
 
@@ -162,6 +163,10 @@ class Engine:
             driver.add_feature(FinalCheck(step.quorums, self.state))
         if self.checkpoints is not None:
             driver.add_feature(self.checkpoints)
+            saver = ValidationSave(driver, step.quorums, self.checkpoints, lambda: self.bootstrap.group_store)
+            driver.add_feature(saver)
+            driver.before_validation_batch = saver.before_batch
+            self.opened.callback(saver.stop)
         if num_ranks > 1:
             driver.add_feature(RankCheck(num_ranks, self._unsharded_weights))
 
@@ -389,6 +394,8 @@ def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None
     ended = has_run_to_its_end(script)
     if ended is None:
         ended = engine.exits_at_end()
+        if engine.checkpoints is not None and not engine.step.rank.leaving:
+            engine.checkpoints.contents.is_exit_unknown = True
     engine.leave(ended=ended)
 
 

@@ -59,6 +59,9 @@ class Run:
         if torch.is_grad_enabled():
             self.disturb(self.manager.current_step() + 1)
             self.samples += index.tolist()
+        elif self.args.slow_validation == self.manager.current_step():
+            say(event="validating")
+            time.sleep(2)
         inputs = self.inputs[index]
         return (net(inputs) - inputs.sum(1, keepdim=True).sin()).float().square().mean()
 
@@ -136,7 +139,7 @@ def with_lightning(run: Run, args: argparse.Namespace) -> dict[str, Any]:
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    model, everything = Model(), DataLoader(run.data, SAMPLES)
+    model, everything = Model(), DataLoader(run.data, args.eval_batch or SAMPLES)
     trainer.fit(model, run.loader, everything, ckpt_path="last" if args.own else None)
     if args.directory:
         nn.init.zeros_(run.net[0].bias)
@@ -252,6 +255,7 @@ def with_trainer(run: Run, args: argparse.Namespace) -> dict[str, Any]:
     arguments = TrainingArguments(
         str(args.own or Path(args.until).parent / "output"),
         per_device_train_batch_size=BATCH,
+        per_device_eval_batch_size=args.eval_batch or 8,
         gradient_accumulation_steps=2,
         num_train_epochs=args.epochs,
         learning_rate=0.02,
@@ -287,6 +291,8 @@ def main() -> None:
     parser.add_argument("--directory", help="Lightning: pass this checkpoint_dir, and fit twice")
     parser.add_argument("--sigterm-in", type=int, default=-1, help="receive SIGTERM in this step")
     parser.add_argument("--hold-in", type=int, default=-1, help="wait in this step to be killed")
+    parser.add_argument("--slow-validation", type=int, default=-1, help="validate slowly after this step")
+    parser.add_argument("--eval-batch", type=int, help="the default is one batch for each validation")
     parser.add_argument("--plateau", type=int, default=1, help="Lightning: 0 omits ReduceLROnPlateau")
     parser.add_argument("--shard", action="store_true")
     args = parser.parse_args()

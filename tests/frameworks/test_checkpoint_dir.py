@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable
 from pathlib import Path
 
@@ -162,6 +163,26 @@ def test_a_sharded_job_resumes_and_is_exported(job: Script) -> None:
     assert resumed_at(last) == {last_step(stopped)}
     assert result == expected
     assert job.exported_weights() == expected["weights"]
+
+
+@pytest.mark.parametrize(("framework", "ranks"), [("lightning", 0), ("lightning", 2), ("trainer", 0)])
+@pytest.mark.extended
+def test_replicas_that_are_killed_in_a_validation_repeat_it_together(job: Script, ranks: int) -> None:
+    """The repeated validation runs collectives, and is followed by the framework's own checkpoint."""
+    words = ("--epochs", 3, "--eval-batch", 1, *["--shard"] * bool(ranks))
+    per_epoch = 3 if ranks else 5
+    step = 2 * per_epoch
+    _, expected = job.finish(2, *words, ranks=ranks, checkpoint_dir="")
+    groups = job.begin(2, *words, *job.own, "--slow-validation", step, ranks=ranks)
+    job.cluster.wait(lambda: all(g.events("validating") for g in groups), "the validation", groups, 180)
+    for group in groups:
+        group.signal(signal.SIGTERM)
+    job.cluster.wait(lambda: job.steps() == [step], "the checkpoint", groups)
+    job.stop(groups)
+    assert job.store.checkpoints()[0].info["reason"] == "validation"
+    last, result = job.finish(2, *words, *job.own, ranks=ranks)
+    assert (trained(last), result) == ([*range(step + 1, step + per_epoch + 1)], expected)
+    assert "the end of the epoch failed" not in last[0].stderr()
 
 
 @pytest.mark.parametrize("framework", ["lightning"])

@@ -95,6 +95,12 @@ def synchronous(args: argparse.Namespace, model: torch.nn.Module, data: torch.Te
             say(ok=optimizer.committed, step=step, n=manager.num_participants(), t=time.monotonic())
             if optimizer.committed and step == args.save_at:
                 say(saved=manager.save_checkpoint(), step=step)
+            name, _, last = args.validate.partition(":")
+            while last == str(step) and manager.replica_id.startswith(name):
+                with torch.no_grad():
+                    net(data)
+                say(event="validating")
+                time.sleep(0.05)
         whole = [p.full_tensor() if mesh else p for p in model.parameters()]
         say_done(whole, manager.current_step(), inner, scale=scaler.get_scale(), samples=loader.num_trained)
 
@@ -144,6 +150,7 @@ def main() -> None:
     parser.add_argument("--period-ms", type=float, default=0)
     parser.add_argument("--slow-from", type=int, default=0)
     parser.add_argument("--save-at", type=int, default=-1)
+    parser.add_argument("--validate", default="", help="who validates forever, after which step, as in a:3")
     parser.add_argument("--hold-at", type=int, default=-1)
     parser.add_argument("--stall", default="", help="replica id and method of the store, as in a:write")
     parser.add_argument("--until", help="a stalled method continues when this file exists")

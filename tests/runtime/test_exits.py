@@ -3,14 +3,29 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 import ftkit
+from tests.runtime.cluster import Cluster
 from tests.runtime.test_resume import backward, build, stored, train
 
 CODES = [(1, False), ("loss is NaN", False), ("", False), (None, True), (75, True), (143, True)]
+
+WITHOUT_BLOCK = """
+import sys, torch, ftkit
+
+model = torch.nn.Linear(2, 2)
+manager = ftkit.Manager(state={"model": model}, alone=True, checkpoint_keep=1)
+optimizer = ftkit.Optimizer(manager, torch.optim.SGD(model.parameters()))
+for _ in range(2):
+    optimizer.zero_grad()
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+sys.exit(1)
+"""
 
 
 @pytest.mark.parametrize(("code", "saves"), CODES)
@@ -32,3 +47,17 @@ def test_only_a_graceful_exit_from_local_training_saves(tmp_path: Path, code: in
         sys.exit(code)
     manager._engine.leave(ended=False)  # as at the exit of the interpreter, where the code is unknown
     assert bool(stored(tmp_path)) == saves
+
+
+@pytest.mark.slow
+def test_an_exit_with_an_unknown_code_deletes_no_checkpoint(
+    cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
+) -> None:
+    """Without a `with` block, either the last state or the last checkpoint may be the good one."""
+    c = cluster(etcd_url)
+    c.train_with(WITHOUT_BLOCK)
+    for _ in range(2):
+        group = c.start("trainer-0", checkpoint_dir=tmp_path / "saved")
+        c.wait(lambda group=group: not group.alive, "the script to end")
+    assert stored(tmp_path / "saved") == [4, 2], group.stderr()
+    assert "may have failed" in group.stderr()

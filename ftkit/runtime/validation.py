@@ -1,0 +1,195 @@
+"""Save a checkpoint in the middle of a long validation, after this replica has been asked to leave.
+
+A replica normally saves when it leaves, at the next step. A validation may last longer than the time between
+SIGTERM and SIGKILL, so the replica saves before its next validation batch and then continues.
+
+The script's callbacks must run on the training thread. The adapters therefore report their validation
+batches, and forward hooks find those of other loops. The hooks exist only while the replica wants to leave.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import closing, nullcontext, suppress
+from functools import partial
+
+import torch
+from torch import nn
+from torch.distributed.tensor import DTensor
+from torch.utils.hooks import RemovableHandle
+
+from ftkit.core.model import BROKEN
+from ftkit.errors import GroupError
+from ftkit.groups.link import StoreLink
+from ftkit.runtime.checkpoints.checkpointer import Checkpointer
+from ftkit.runtime.checkpoints.contents import Reason
+from ftkit.runtime.drivers.driver import StepDriver
+from ftkit.runtime.feature import Feature
+from ftkit.runtime.quorum.quorums import Quorums
+from ftkit.runtime.state.digest import plain_tensors
+
+logger = logging.getLogger(__name__)
+
+PAUSE_S = 0.5
+"""For how many seconds a leaving replica must have been between two steps before it saves."""
+MEET_S, MEETINGS = 1.0, 8
+"""For how many seconds a rank waits for the other ranks of its group, and before how many batches."""
+_WATCHED, _ELEMENTS = 8, 32
+"""About how many parameters, and how many elements of each, are compared to notice replaced weights."""
+
+
+class _Hook(partial[None]):
+    """A module hook that does nothing in a copied or pickled module."""
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return getattr, (nullcontext(), "__exit__")
+
+
+class ValidationSave(Feature):
+    """Writes a checkpoint during a validation that keeps this replica from leaving."""
+
+    def __init__(
+        self, driver: StepDriver, quorums: Quorums, checkpoints: Checkpointer, store: Callable[[], str]
+    ) -> None:
+        """`store` returns the address of the rendezvous store of this replica group."""
+        self._driver, self._quorums, self._checkpoints, self._store = driver, quorums, checkpoints, store
+        self._num_ranks = quorums.settings.group_world_size
+        self._since = math.inf
+        """The time at which this replica was first seen between two steps although it wants to leave."""
+        self._tried, self._meetings = BROKEN, 0
+        self._hooks: list[RemovableHandle] = []
+        self._watched: list[torch.Tensor] = []
+        self._trained: list[torch.Tensor] = []
+        """Some elements of the watched parameters, as the last step has left them."""
+
+    def on_heal(self) -> None:
+        """Watch the received weights, and warn if they were saved in the middle of the script's own loop."""
+        self._watched = []
+        self.on_commit()
+        resumed, is_repeated = self._checkpoints.resumed, self._driver.reports_validation
+        if resumed and resumed.info.get("reason") == Reason.VALIDATION.value and not is_repeated:
+            logger.warning(
+                "the checkpoint %s was written during a validation. Whatever the script does between that "
+                "validation and the next step, such as scheduler.step(), may be skipped once",
+                resumed.name,
+            )
+
+    def on_commit(self) -> None:
+        """Remember a sample of the weights. This does not wait for the GPU."""
+        if self._driver.is_local:
+            return
+        if not self._watched or self._driver.compares_states():  # The script may unfreeze parameters.
+            trained = [one for one in self._checkpoints.contents.learned() if isinstance(one, nn.Parameter)]
+            self._watched = [*trained[:: len(trained) // _WATCHED + 1]]
+        self._trained = self._sample()
+        self.stop()
+
+    def _sample(self) -> list[torch.Tensor]:
+        """Copy some elements of the middle row of each watched parameter."""
+        parts = (part.detach() for part in plain_tensors(self._watched))
+        rows = (part[tuple(length // 2 for length in part.shape[:-1])] for part in parts)
+        return [row.reshape(-1)[:_ELEMENTS].clone(memory_format=torch.contiguous_format) for row in rows]
+
+    def _are_weights_replaced(self) -> bool:
+        """Return whether the model holds other weights than after the step, such as a moving average."""
+        pairs = zip(self._sample(), self._trained, strict=False)
+        is_equal = all(now.cpu().view(torch.uint8).equal(old.cpu().view(torch.uint8)) for now, old in pairs)
+        return not (is_equal and set(self._driver.state.trained()).issuperset(self._watched))
+
+    @property
+    def _is_idle(self) -> bool:
+        """Whether all updates are applied and no gradients are being computed.
+
+        A step may have begun, because a script may call `zero_grad()` before it validates.
+        """
+        driver, passes = self._driver, self._driver.passes
+        computes = driver.in_step and passes.num_forwards + passes.num_begun > 0
+        return not (computes or driver.is_committing or passes.turns.following or driver.in_state_callback())
+
+    def on_tick(self) -> None:
+        """Notice a long pause of a leaving replica, and hook the models."""
+        if not (self._quorums.rank.leaving and self._watched and self._is_idle) or self._driver.closed:
+            self._since = math.inf
+            return
+        self._since = min(self._since, time.monotonic())
+        if self._is_due and not (self._hooks or self._driver.reports_validation):
+            is_sharded = self._num_ranks > 1 or any(isinstance(one, DTensor) for one in self._watched)
+            hook = _Hook(self._before_forward, is_sharded)
+            for model in self._driver.state.models():
+                with suppress(RuntimeError):  # TorchScript modules do not accept hooks.
+                    for module in [model] if is_sharded else [*model.modules()]:
+                        self._hooks.append(module.register_forward_pre_hook(hook, prepend=True))
+
+    @property
+    def _is_due(self) -> bool:
+        return time.monotonic() > self._since + PAUSE_S and self._tried != self._driver.version
+
+    def stop(self) -> None:
+        """Remove the hooks."""
+        self._since, self._meetings = math.inf, 0
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def _before_forward(self, is_sharded: bool, module: nn.Module, _: object) -> None:
+        if torch.compiler.is_compiling() or not self._is_due or (module.training and torch.is_grad_enabled()):
+            return
+        # FSDP2 must not free its weights in the middle of a forward pass, and one model may call another.
+        frames = (frame for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "forward")
+        callers = {id(frame.f_locals.get("self")) for frame in frames if is_sharded}
+        if not any(id(part) in callers for model in self._driver.state.models() for part in model.modules()):
+            self.before_batch()
+
+    def before_batch(self) -> None:
+        """Save if the replica has been kept from leaving. Call this outside of any forward pass."""
+        quorums = self._quorums
+        is_trainer = quorums.timer.thread == threading.get_ident()
+        # The lock keeps the salvager from using the group's connection, and from changing the quorum.
+        if not (self._is_due and self._is_idle and is_trainer and quorums.driving.acquire(blocking=False)):
+            return
+        try:
+            self._meetings += 1
+            if self._meet():
+                self._tried = self._driver.version
+                with torch.inference_mode(False), suppress(GroupError):  # The next step notices a lost rank.
+                    self._save()
+            elif self._meetings >= MEETINGS:
+                self._tried = self._driver.version
+                logger.warning("cannot save during the validation, because not all ranks take part in it")
+        finally:
+            quorums.driving.release()
+
+    def _save(self) -> None:
+        if self._quorums.connections.agree([self._are_weights_replaced()])[0]:
+            logger.warning(
+                "cannot save during the validation, because the weights have changed since the last step, "
+                "for example to a moving average. The checkpoint is written when the next step begins"
+            )
+        else:
+            self._checkpoints.save(Reason.VALIDATION)
+
+    def _meet(self) -> bool:
+        """Return whether all ranks of the group have stopped before a batch. All get the same result (H5).
+
+        The ranks may notice the signal at different batches, and some may not validate at all. They therefore
+        meet at the store, where a rank can give up without disturbing the order of the group's votes.
+        """
+        settings = self._quorums.settings
+        if self._num_ranks == 1:
+            return True
+        if (gpu := self._driver.state.gpu()) is not None:  # This rank may be a batch ahead of its GPU.
+            torch.cuda.current_stream(gpu).synchronize()
+        name = f"validation/{self._driver.version}"
+        with closing(StoreLink(self._store())) as link, suppress(GroupError):
+            link.join(name, settings.group_rank, self._num_ranks, time.monotonic() + settings.timeout)
+            if link.wait_all(time.monotonic() + MEET_S):
+                link.set(str(settings.group_rank), b"")  # Another rank may just have given up.
+                for rank in range(self._num_ranks):
+                    link.get(str(rank))
+                link.finish()
+                return True
+        return False

@@ -1,0 +1,145 @@
+"""A replica that receives SIGTERM during a long validation saves before it is killed."""
+
+from __future__ import annotations
+
+import copy
+import os
+import pickle
+import signal
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import torch
+
+import ftkit
+from ftkit.checkpoint.store import CheckpointStore
+from ftkit.runtime import validation
+from tests.runtime.cluster import Cluster
+from tests.runtime.test_checkpoints import Job, resumed_at
+from tests.runtime.test_resume import backward, build, plain_torch, stored, train
+
+
+class Killed(BaseException):
+    """Stands for SIGKILL: ftkit saves nothing after an exception."""
+
+
+@pytest.fixture(autouse=True)
+def short_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(validation, "PAUSE_S", 0.0)
+
+
+def validate_until(model: torch.nn.Module, is_done: Callable[[], object]) -> None:
+    os.kill(os.getpid(), signal.SIGTERM)
+    model.eval()
+    deadline = time.monotonic() + 20
+    while not is_done():
+        assert time.monotonic() < deadline
+        with torch.inference_mode():
+            pickle.loads(pickle.dumps(copy.deepcopy(model)))(torch.ones(2, 4))
+            model(torch.ones(2, 4))
+        time.sleep(0.01)
+    model.train()
+
+
+def reasons(folder: Path) -> list[tuple[int, str]]:
+    return [(one.step, one.info["reason"]) for one in CheckpointStore(folder).checkpoints()]
+
+
+@pytest.mark.parametrize("begins_step", [False, True])
+def test_a_loop_that_is_killed_in_a_validation_resumes_exactly(
+    tmp_path: Path, begins_step: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Many loops call `zero_grad()` before they validate, which begins the next step."""
+
+    def after(manager: ftkit.Manager, model: torch.nn.Module) -> None:
+        if manager.current_step() == 3:
+            if begins_step:
+                manager.start_step()
+            validate_until(model, lambda: 3 in stored(tmp_path))
+            raise Killed
+
+    train(tmp_path, 1)
+    with pytest.raises(Killed):
+        train(tmp_path, 5, after=after, checkpoint_keep=1)
+    assert reasons(tmp_path) == [(3, "validation"), (1, "final")]
+    torch.testing.assert_close(train(tmp_path, 5), plain_torch(5), rtol=0, atol=0)
+    assert "was written during a validation" in caplog.text
+
+
+def test_the_checkpoint_at_the_exit_replaces_the_one_from_the_validation(tmp_path: Path) -> None:
+    """The script steps its scheduler after the validation."""
+    for is_preempted in (True, False):
+        model, inner = build()
+        schedule = torch.optim.lr_scheduler.ExponentialLR(inner, 0.5)
+        state = {"model": model, "optimizer": inner, "schedule": schedule}
+        with ftkit.Manager(state=state, alone=True, checkpoint_dir=tmp_path) as manager:
+            optimizer = ftkit.Optimizer(manager, inner)
+            backward(model, optimizer.zero_grad())
+            optimizer.step()
+            if is_preempted:
+                validate_until(model, lambda: stored(tmp_path))
+            schedule.step()
+            if is_preempted:
+                with pytest.raises(ftkit.Left):
+                    optimizer.zero_grad()
+                assert reasons(tmp_path) == [(1, "exit"), (1, "validation")]
+        assert not any(module._forward_pre_hooks for module in model.modules())
+    assert schedule.last_epoch == 2
+
+
+def copy_into(model: torch.nn.Module) -> None:
+    model[0].weight.data.mul_(0.999)
+
+
+def assign_data(model: torch.nn.Module) -> None:
+    model[0].weight.data = model[0].weight.data * 0.999
+
+
+def replace_layer(model: torch.nn.Module) -> None:
+    model[0] = copy.deepcopy(model[0])
+
+
+@pytest.mark.parametrize("swap", [copy_into, assign_data, replace_layer])
+def test_weights_that_were_swapped_in_for_the_validation_are_not_saved(
+    tmp_path: Path, swap: Callable[[torch.nn.Module], None], caplog: pytest.LogCaptureFixture
+) -> None:
+    """A resumed job would otherwise continue from the moving average."""
+
+    def after(_: object, model: torch.nn.Module) -> None:
+        swap(model)
+        validate_until(model, lambda: "weights have changed" in caplog.text or stored(tmp_path))
+        raise Killed
+
+    with pytest.raises(Killed):
+        train(tmp_path, 2, after=after)
+    assert stored(tmp_path) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "validating"),
+    [("hsdp", "trainer"), pytest.param("plain", "trainer-0", marks=pytest.mark.extended)],
+)
+def test_replicas_that_are_killed_in_a_validation_resume_exactly(
+    cluster: Callable[..., Cluster], etcd_url: str, kind: str, validating: str
+) -> None:
+    """The ranks get the signal at different batches. A replica that does not validate waits in a step."""
+    run = Job(cluster(etcd_url), etcd_url)
+    arguments = ("--kind", kind, "--epochs", 1)
+    expected = run.cluster.wait_end(run.start(2, *arguments, min_replicas=2, checkpoint_dir=""))[0]
+    run.empty_etcd()
+
+    first = run.start(2, *arguments, "--validate", f"{validating}:3", min_replicas=2)
+    run.cluster.wait(lambda: first[0].events("validating"), "the validation", first)
+    for group in first:
+        group.signal(signal.SIGTERM)
+        time.sleep(0.3)
+    run.cluster.wait(lambda: run.steps() == [3], "the checkpoint", first)
+    run.stop(first)
+    run.empty_etcd()
+
+    second = run.start(2, *arguments, min_replicas=2)
+    assert run.cluster.wait_end(second)[0] == expected
+    assert resumed_at(second) == {3}
