@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -297,19 +298,24 @@ class Batches(LoaderProxy):
         if self._received is not None and self._received[0] is not self._source:
             self._source.load_state_dict(self._received[1])  # the peers use the loader that was built since
         self._received = None
-        for _ in range(self._first_epoch if self._next_unseen is None else self._next_unseen, number):
-            self._source.skip_epoch()
+        replaying = nullcontext if self._source.is_shared else self._driver.state.replaying
+        with replaying():
+            for _ in range(self._first_epoch if self._next_unseen is None else self._next_unseen, number):
+                self._source.skip_epoch()
         self._next_unseen = number + 1
         sharding.set_epoch(self._loader, number if self._framework_epoch is None else self._framework_epoch)
         begun = self._begun if is_committed and self._place.within.position else {}
         world_size = begun.get("world_size") or self._agreed_world_size or self._world_size()
-        self._open[number] = epoch = self._source.open(number, world_size)
-        if is_committed:
-            self._begun = {"world_size": world_size, "batch_size": batch_size_of(self._loader)}
-            self._begun["total"] = epoch.total
-            self._convert_position(begun)
-            first = self._place.first_needed
-        epoch.seek(first)
+        with replaying() if begun else nullcontext():
+            self._open[number] = epoch = self._source.open(number, world_size)
+            if is_committed:
+                self._begun = {"world_size": world_size, "batch_size": batch_size_of(self._loader)}
+                self._begun["total"] = epoch.total
+                self._convert_position(begun)
+                first = self._place.first_needed
+            epoch.seek(first)
+            if begun:
+                epoch.length(first + 1)  # A stream skips its earlier batches only when it is read.
         return epoch
 
     def _convert_position(self, saved: dict[str, Any]) -> None:

@@ -41,6 +41,7 @@ from ftkit.runtime.features.batch_check import BatchCheck
 from ftkit.runtime.features.final_check import PATIENCE_S, FinalCheck
 from ftkit.runtime.features.hyperparameter_check import HyperparameterCheck
 from ftkit.runtime.features.meter import Meter
+from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.features.rank_check import RankCheck
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.quorum.healing import Healer
@@ -161,7 +162,10 @@ class Engine:
         if self.settings.digest_every:
             driver.add_feature(HyperparameterCheck(self.state, step.num_replicas))
             driver.add_feature(FinalCheck(step.quorums, self.state))
+        self._streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
+        driver.add_feature(self._streams)
         if self.checkpoints is not None:
+            self.checkpoints.contents.own = self._streams
             driver.add_feature(self.checkpoints)
             saver = ValidationSave(driver, step.quorums, self.checkpoints, lambda: self.bootstrap.group_store)
             driver.add_feature(saver)
@@ -301,6 +305,7 @@ class Engine:
             "batches_committed": self.step.batches_committed,
             "wrappers": wrappers,
             "batch_hashes": self._batch_check.seen,
+            "generators": self._streams.marks,
         }
 
     def _load_counters(self, state: object) -> None:
@@ -308,6 +313,7 @@ class Engine:
         self.step.batches_committed = int(state["batches_committed"])
         self.step.passes.receive(state.get("wrappers", []))
         self._batch_check.load(state.get("batch_hashes", ()))
+        self._streams.marks = dict(state.get("generators", self._streams.marks))
 
     def shutdown(self) -> None:
         """Leave the job gracefully, and record whether training has finished."""

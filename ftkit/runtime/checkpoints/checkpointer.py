@@ -10,6 +10,7 @@ import logging
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import compress
 
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.config import FIELDS, is_set
@@ -338,6 +339,9 @@ class Checkpointer(Feature):
                 is_unfit = not has_state or rank.version.step <= 0
                 if connections.agree([is_unfit], timeout_s=self._settings.heal_timeout)[0]:
                     return False
+                members = self._quorums.members()
+                flags = connections.agree([self.contents.has_diverged(one) for one in members])
+                saver.diverged = set(compress(members, flags))
                 saver.stop()
                 saver.wait(self._settings.timeout)
                 is_early = self._last[0] == rank.version and reason.replaces(self._last[1].value)

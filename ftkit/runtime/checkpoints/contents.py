@@ -8,7 +8,7 @@ that state.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol
 
@@ -74,6 +74,16 @@ class LocalTraining(Protocol):
         """
 
 
+class OwnState(Protocol):
+    """The state that each rank of each replica saves for itself, namely its random number generators."""
+
+    def save(self) -> bytes:
+        """Return this rank's state."""
+
+    def load(self, saved: Mapping[str, bytes], *, is_new_rank: bool) -> None:
+        """Load this rank's state, given the results of `save` by replica id."""
+
+
 class Contents:
     """The state of one rank, as it is written to checkpoints and read from them."""
 
@@ -81,6 +91,7 @@ class Contents:
         self._registry = registry
         self._job = job
         self.local: LocalTraining | None = None
+        self.own: OwnState | None = None
         self.loop = LoopWatch()
         self.is_exit_unknown = False
         """Whether the script has exited with a code that ftkit cannot see, so that it may have failed."""
@@ -139,6 +150,10 @@ class Contents:
     def learned(self) -> list[torch.Tensor]:
         """Return the tensors of `trained` without the frozen parameters."""
         return [one for one in self.trained() if one.requires_grad or not isinstance(one, torch.nn.Parameter)]
+
+    def has_diverged(self, replica_id: str) -> bool:
+        """Return whether this rank has found that a replica's final state differs from the majority's."""
+        return replica_id in self._registry.divergence.members
 
     def is_rebuild(self, state: object) -> bool:
         """Return whether loading `state` changes the structure of the models or optimizers."""

@@ -58,6 +58,8 @@ class Resumer:
         self._saver = saver
         self.loaded: Checkpoint | None = None
         """The checkpoint that this rank has loaded last."""
+        self._own: dict[str, bytes] = {}
+        """What each replica has saved for itself in the checkpoint that was read last."""
         self.may_overshoot = False
         """Whether the first step after resuming from `loaded` may be one step too many.
 
@@ -201,6 +203,8 @@ class Resumer:
                 self._contents.load(state, live, is_rebuild=is_rebuild)
             except FtkitError as error:
                 raise mismatch(checkpoint, store.url, error.__cause__ or error) from error
+        if self._contents.own is not None:
+            self._contents.own.load(self._own, is_new_rank=self._settings.group_rank >= checkpoint.ranks)
         self.loaded, self._saver.saved = checkpoint, version_of(checkpoint)
         rank.resume(version_of(checkpoint))
         seconds = time.monotonic() - began
@@ -225,6 +229,7 @@ class Resumer:
         self._contents.check(checkpoint, store.url)
         rank, ranks = self._settings.group_rank, self._settings.group_world_size
         self._quorums.rank.begin_heal()
+        self._own = store.reader(checkpoint).own(rank % checkpoint.ranks)
         into = self._contents.destination(checkpoint, live, rank if checkpoint.ranks == ranks else 0)
         try:
             return store.read(checkpoint, into, rank=rank, ranks=ranks)

@@ -56,6 +56,8 @@ class Saver:
 
         The rank reports the failure to the other replicas in the vote at the end of a step.
         """
+        self.diverged: set[str] = set()
+        """The ids of the replicas that must not write, because their final state differs from the others'."""
         self._attempt: Attempt | None = None
         self._thread: threading.Thread | None = None
         self._overdue_at = math.inf
@@ -90,6 +92,7 @@ class Saver:
         assert rank.plan is not None, "the rendezvous has made a plan"
         has_committed, sources = rank.version.epoch == quorum.id, set(rank.plan.sources)
         seats = [seat for seat in quorum.seats if has_committed or seat.replica_id in sources]
+        seats = [seat for seat in seats if seat.replica_id not in self.diverged] or seats[:1]
         shardings = self._contents.shardings
         return tuple(seat for seat in seats if shardings[seat.replica_id] == shardings[seats[0].replica_id])
 
@@ -125,6 +128,7 @@ class Saver:
             ranks=settings.group_world_size,
             private=[INNER],
             learned=self._contents.learned(),
+            own=None if self._contents.own is None else (settings.replica_id, self._contents.own.save()),
         )
         return Attempt(self._directory, assignment, share)
 

@@ -9,6 +9,7 @@ import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from ftkit.errors import ConfigError
+from ftkit.runtime.state.generators import RandomGenerator, is_generator
 from ftkit.runtime.state.optimizer_state import load_optimizer_state, members_of
 
 _METHODS = ("state_dict", "load_state_dict")
@@ -27,9 +28,13 @@ class Stateful(Protocol):
 
 
 def check_objects(objects: object) -> dict[str, Stateful]:
-    """Return a copy of `objects`, or raise a `ConfigError` if it does not map names to stateful objects."""
+    """Return a copy of `objects`, or raise a `ConfigError` if it does not map names to stateful objects.
+
+    A random number generator is wrapped in an object with the two methods.
+    """
     if not isinstance(objects, Mapping):
         raise ConfigError(f"state must map names to objects, as in {_EXAMPLE}; got {type(objects).__name__}")
+    objects = {name: RandomGenerator(item) if is_generator(item) else item for name, item in objects.items()}
     for name, item in objects.items():
         if not isinstance(name, str) or not name:
             raise ConfigError(f"the names in state must be non-empty strings; got {name!r}")
@@ -42,7 +47,7 @@ def check_objects(objects: object) -> dict[str, Stateful]:
                 f"Pass the objects themselves, as in {_EXAMPLE}, and not their state dicts. Register plain "
                 "values with manager.register_state_dict_fn(name, load, save)"
             )
-    return dict(objects)
+    return objects
 
 
 def save_object(item: Stateful) -> Any:

@@ -10,7 +10,7 @@ import hashlib
 import logging
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
 import torch
@@ -20,6 +20,7 @@ from ftkit.errors import ConfigError, FtkitError, JobMismatch
 from ftkit.groups.recut import Part, ShardTable
 from ftkit.runtime.state.digest import digest, total
 from ftkit.runtime.state.divergence import Divergence, Highest
+from ftkit.runtime.state.generators import RandomGenerator, find_generators
 from ftkit.runtime.state.hyperparameters import Hyperparameters
 from ftkit.runtime.state.objects import Stateful, StateObjects
 from ftkit.runtime.state.optimizer_state import parameters_of, prepare_optimizer_state
@@ -110,6 +111,8 @@ class StateRegistry:
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
         self.before_save: list[Callable[[], None]] = []
         """The callbacks that run before the training state is saved, to make its parts consistent."""
+        self.replaying: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Marks a block in which a loader repeats its random draws from before a checkpoint."""
         self.in_callback = False
         """Whether one of the script's callbacks is saving or loading a part of the training state."""
         self.received = False
@@ -164,6 +167,11 @@ class StateRegistry:
     def models(self) -> list[torch.nn.Module]:
         """Return the declared models."""
         return list(self._models.values())
+
+    def generators(self) -> dict[str, RandomGenerator]:
+        """Return the global random number generators and those that the parts of the state use."""
+        savers = {f"state.{name}": item.state_dict for name, item in self.objects.by_name.items()}
+        return find_generators({name: save for name, (_, save) in self._parts.items()} | savers, self.gpu)
 
     def take(self, name: str) -> tuple[Load, Save] | None:
         """Unregister a part of the state. Return its load and save functions, or None if it is unknown."""

@@ -1,0 +1,165 @@
+"""Give each rank its own stream of random numbers, across heals and resumes.
+
+A checkpoint holds the generators of every rank that has written a part of it. A rank gets its states back
+when its first step begins, which is where a periodic checkpoint has read them. The script's setup code
+therefore draws the same numbers in every run.
+
+The replicated state may contain a generator too. A script may want it to be equal on all replicas, or
+different. The replicas therefore compare their generators now and then. A generator that was equal is
+copied to a new replica, and one that differed gets a new seed there.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from zlib import crc32
+
+from ftkit.core.model import Quorum, Record
+from ftkit.core.rank import Rank
+from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.state.registry import StateRegistry
+
+logger = logging.getLogger(__name__)
+
+_EVERY = 256
+"""The generators are compared in the steps 0, 1, 2, 4 and so on, and in each multiple of this number."""
+_SLOTS = 16
+"""How many generators the vote tells apart. Any further ones share the last slot."""
+_DIFFERS = -1
+
+States = dict[str, str]
+
+
+class RandomStreams(Feature):
+    """Saves, restores and separates the random number generators of one rank."""
+
+    def __init__(self, state: StateRegistry, rank: Rank, group_rank: int) -> None:
+        self._state, self._rank, self._group_rank = state, rank, group_rank
+        self.marks: dict[str, int] = {}
+        """The generators that are not known to be equal on all replicas. This is replicated state.
+
+        The value is `_DIFFERS`, or before the first comparison, a hash of the first replica's initial state.
+        """
+        self._initial: dict[str, int] = {}
+        """A hash of each generator's state when this rank joined the job."""
+        self._before: States = {}
+        """The states before the last load of a peer's state or of a checkpoint."""
+        self._pending: States = {}
+        """The states from a checkpoint, until the next step begins."""
+        self._replaced: States = {}
+        """The states that those from a checkpoint have replaced, until a step is committed."""
+        self._has_trained = False
+        state.before_save.append(self._remember)  # Every load follows a save.
+        state.replaying = self.replaying
+
+    def _get(self) -> States:
+        return {name: generator.state_dict() for name, generator in self._state.generators().items()}
+
+    def _set(self, states: States) -> None:
+        for name, generator in self._state.generators().items():
+            try:
+                if name in states:
+                    generator.load_state_dict(states[name])
+            except (ValueError, TypeError, RuntimeError) as error:
+                logger.warning("could not restore the random generator %r: %s", name, error)
+
+    def _remember(self) -> None:
+        if not self._state.received:  # Otherwise `on_heal` has yet to look at an earlier load.
+            self._before = self._get()
+
+    def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
+        """Record how the script has seeded the generators, before the first state is loaded."""
+        if not self._initial:
+            self._initial = {name: crc32(state.encode()) for name, state in self._get().items()}
+            self.marks = dict(self._initial)
+
+    def _branch(self, name: str, state: str, salt: str = "") -> str:
+        """Return the beginning of a new stream for this replica, derived from another replica's `state`.
+
+        Ranks whose counterparts had equal states get equal streams, as tensor parallelism may require.
+        """
+        generator = self._state.generators()[name]
+        before = generator.state_dict()
+        generator.seed(crc32(f"{self._rank.replica_id}/{salt}/{name}/{state}".encode()))
+        found = generator.state_dict()
+        generator.load_state_dict(before)
+        return found
+
+    # -- checkpoints -----------------------------------------------------------------------------------
+
+    def save(self) -> bytes:
+        """Return this rank's states for a checkpoint."""
+        return json.dumps(self._pending or self._get()).encode()
+
+    def load(self, saved: Mapping[str, bytes], *, is_new_rank: bool) -> None:
+        """Choose this rank's states from a checkpoint's results of `save`, which are keyed by replica id.
+
+        `is_new_rank` means that the groups have grown, so that `saved` comes from another rank.
+        """
+        own, self._pending = self._rank.replica_id, {}
+        if saved:
+            self._pending = json.loads(saved.get(own) or saved[min(saved)])
+        if own not in saved or is_new_rank:
+            salt = str(self._group_rank) if is_new_rank else ""
+            for name in self._pending.keys() & self.marks.keys() & self._state.generators().keys():
+                self._pending[name] = self._branch(name, self._pending[name], salt)
+
+    def on_quorum(self) -> None:
+        """Restore the states from a checkpoint."""
+        if self._pending:
+            self._replaced = self._replaced or self._get()
+            self._set(self._pending)
+            self._pending = {}
+
+    @contextmanager
+    def replaying(self) -> Iterator[None]:
+        """Undo a restore within the block, in which a loader repeats the draws from before the checkpoint."""
+        restored = self._get() if self._replaced else {}
+        if restored:
+            self._set(self._replaced)
+        try:
+            yield
+        finally:
+            if restored:
+                self._replaced = self._get()
+                self._set(restored)
+
+    # -- heals -----------------------------------------------------------------------------------------
+
+    def on_heal(self) -> None:
+        """Make sure that a generator in the received state does not repeat another replica's numbers."""
+        if self._state.beside_training:  # The states were read while training went on.
+            self.on_quorum()
+            return
+        own: States = {}
+        for name, state in self._get().items():
+            mine = self._initial.get(name)
+            if self._before.get(name, state) != state and self.marks.get(name, mine) != mine:
+                keeps = self._has_trained or self._pending or self._rank.version.step == 0
+                own[name] = self._before[name] if keeps else self._branch(name, state)
+        self._set(own)
+
+    def ballot(self) -> Numbers | None:
+        """Return a hash of each generator, if a comparison is due."""
+        step, plan = self._rank.version.step, self._rank.plan
+        if (step.bit_count() > 1 and step % _EVERY) or self._state.beside_training:
+            return None
+        if plan is None or plan.num_replicas == 1:
+            return None
+        hashes = [0] * _SLOTS
+        for index, state in enumerate(self._get().values()):
+            hashes[min(index, _SLOTS - 1)] ^= crc32(state.encode())
+        return Numbers(plane=[*hashes, *(-number for number in hashes)])
+
+    def committed(self, reduced: Numbers) -> None:
+        """Record which generators differ between the replicas."""
+        slots = {name: min(index, _SLOTS - 1) for index, name in enumerate(self._state.generators())}
+        found = reduced.plane
+        self.marks = {name: _DIFFERS for name, at in slots.items() if found[at] != -found[_SLOTS + at]}
+
+    def on_commit(self) -> None:
+        """Record that this rank has drawn from a stream of its own."""
+        self._has_trained, self._replaced = True, {}

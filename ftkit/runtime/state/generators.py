@@ -1,0 +1,94 @@
+"""Find a rank's random number generators, and read and write their states as text."""
+
+from __future__ import annotations
+
+import base64
+import inspect
+import json
+import random
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import torch
+
+_KINDS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
+
+
+class RandomGenerator:
+    """A generator of torch, Python or NumPy, with one interface for all of them."""
+
+    def __init__(self, generator: Any) -> None:
+        self.generator = generator
+
+    def state_dict(self) -> str:
+        """Return the generator's state. For a GPU's generator, this does not wait for the device."""
+        generator = self.generator
+        if isinstance(generator, torch.Generator):
+            return base64.b64encode(generator.get_state().numpy().tobytes()).decode()
+        if isinstance(generator, random.Random):
+            return json.dumps(generator.getstate())
+        is_legacy = isinstance(generator, np.random.RandomState)
+        state = generator.get_state(legacy=False) if is_legacy else generator.bit_generator.state
+        return json.dumps(state, default=np.ndarray.tolist)
+
+    def load_state_dict(self, state: str) -> None:
+        """Load a result of `state_dict`."""
+        generator = self.generator
+        if isinstance(generator, torch.Generator):
+            generator.set_state(torch.frombuffer(bytearray(base64.b64decode(state)), dtype=torch.uint8))
+        elif isinstance(generator, random.Random):
+            version, words, gauss = json.loads(state)
+            generator.setstate((version, tuple(words), gauss))
+        elif isinstance(generator, np.random.RandomState):
+            generator.set_state(json.loads(state))
+        else:
+            generator.bit_generator.state = json.loads(state)
+
+    def seed(self, seed: int) -> None:
+        """Begin a new stream. `seed` must fit into 32 bits."""
+        generator = self.generator
+        if isinstance(generator, torch.Generator):
+            generator.manual_seed(seed)
+        elif isinstance(generator, np.random.Generator):
+            generator.bit_generator.state = type(generator.bit_generator)(seed).state
+        else:
+            generator.seed(seed)
+
+
+def find_generators(
+    savers: Mapping[str, Callable[[], object]], gpu: Callable[[], torch.device | None]
+) -> dict[str, RandomGenerator]:
+    """Return the global generators and those of the script's state, by names that are stable across runs.
+
+    `savers` are the functions that save the parts of the state. `gpu` returns the model's GPU, if known.
+    """
+    found: dict[str, object] = {"torch": torch.default_generator}
+    found["random"] = getattr(random.getstate, "__self__", None)
+    found["numpy"] = getattr(np.random.get_state, "__self__", None)
+    cuda: dict[str, object] = {}
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        device = gpu()
+        cuda["cuda"] = torch.cuda.default_generators[device.index if device else torch.cuda.current_device()]
+    for part, save in sorted(savers.items()):
+        for name, value in _used_by(save):
+            if is_generator(value) and all(value is not other for other in (found | cuda).values()):
+                found[f"{part}.{name}"] = value
+    # The GPU comes last, so that the others have the same places on a rank that does not use one.
+    return {name: RandomGenerator(value) for name, value in (found | cuda).items() if is_generator(value)}
+
+
+def is_generator(value: object) -> bool:
+    """Return whether `value` is a generator whose state ftkit can save."""
+    return isinstance(value, _KINDS) and not isinstance(value, random.SystemRandom)
+
+
+def _used_by(save: Callable[[], object]) -> Iterator[tuple[str, object]]:
+    """Yield the object of a method and its attributes, and the outer variables that a function names."""
+    owner = getattr(save, "__self__", None)
+    yield "self", owner
+    yield from getattr(owner, "__dict__", {}).items()
+    with suppress(TypeError, ValueError):  # It is no Python function, or a variable has no value yet.
+        variables = inspect.getclosurevars(save)
+        yield from sorted({**variables.globals, **variables.nonlocals}.items())
