@@ -12,7 +12,7 @@ from ftkit.core.rank import Rank
 
 
 class LockedRank(Rank):
-    """A `Rank` whose public methods all hold `lock`. Single attributes may be read without the lock."""
+    """A `Rank` whose changes all hold `lock`. Single attributes may be read without the lock."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.lock = threading.RLock()
@@ -30,5 +30,6 @@ def _locked(method: Callable[..., object]) -> Callable[..., object]:
 
 
 for _name, _method in inspect.getmembers(Rank, inspect.isfunction):
-    if not _name.startswith("_"):
+    # `leaves_now` only reads, and is called under the mailbox's lock, which a signal handler may need.
+    if not _name.startswith("_") and _name != "leaves_now":
         setattr(LockedRank, _name, _locked(_method))
