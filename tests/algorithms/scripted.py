@@ -13,6 +13,7 @@ from collections.abc import Callable
 from ftkit.config import Settings
 from ftkit.errors import FtkitError
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.passes import Passes
 
 _names = itertools.count()
@@ -32,6 +33,7 @@ class ScriptedManager:
         self._begun_by: tuple[str, ...] = ()
         self._begun_in = 0
         self.passes = Passes()
+        self.state = StateRegistry()
         self._driver = self
         self.weight: float | None = None
         self.no_weight = False
