@@ -9,9 +9,9 @@ import time
 
 import numpy as np
 import torch
+from trainer import run, say
 
 import ftkit
-from tests.runtime.trainer import run, say
 
 NOISE = torch.Generator()
 
