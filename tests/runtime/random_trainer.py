@@ -9,7 +9,6 @@ import time
 
 import numpy as np
 import torch
-from trainer import run, say
 
 import ftkit
 
@@ -72,4 +71,6 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    from trainer import run, say  # Only the script finds it; the tests import this module too.
+
     run(main)
