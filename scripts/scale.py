@@ -144,10 +144,10 @@ class Workers:
         if "trouble" in news:
             self.trouble.append(news["trouble"])
         elif "epoch" in news:
-            by = self._quorums.setdefault((news["epoch"], news["seats"]), {})
+            by = self._quorums.setdefault((news["epoch"], news["size"]), {})
             count, at = by.get(index, (0, 0.0))
             by[index] = (max(count, news["members"]), max(at, news["at"]))
-            ready = sum(count for count, _ in by.values()) == news["seats"]
+            ready = sum(count for count, _ in by.values()) == news["size"]
             if ready and news["epoch"] > self._switched:
                 # Emulate the trainers' vote: all members learn at the same step boundary that they can enter
                 # the quorum.
@@ -158,8 +158,8 @@ class Workers:
         """Wait until one quorum has all members. Return its id and when the last member learned of it."""
         wanted = sum(len(names) for names in self.members)
         for _, news in self.wait("epoch", timeout_s):
-            by = self._quorums[(news["epoch"], news["seats"])]
-            if news["seats"] == wanted == sum(count for count, _ in by.values()):
+            by = self._quorums[(news["epoch"], news["size"])]
+            if news["size"] == wanted == sum(count for count, _ in by.values()):
                 return news["epoch"], max(at for _, at in by.values())
         raise AssertionError("unreachable")
 

@@ -107,11 +107,11 @@ class Crowd:
         now = time.monotonic()
         with self._lock:
             if quorum.id not in self._own:
-                self._own[quorum.id] = sum(seat.replica_id in self.members for seat in quorum.seats)
+                self._own[quorum.id] = sum(entry.replica_id in self.members for entry in quorum.members)
             self._known[quorum.id] += 1
             count = self._known[quorum.id]
         if count == self._own[quorum.id]:
-            self.tell(epoch=quorum.id, seats=len(quorum.seats), members=count, at=now)
+            self.tell(epoch=quorum.id, size=len(quorum.members), members=count, at=now)
 
 
 class Simulated:
@@ -207,7 +207,7 @@ class Simulated:
         elif rank.phase is Phase.MEETING and rank.quorum is not None:
             newest = max(rank.quorum.newest(), rank.version)
             rank.version = newest
-            rank.met([1, 0, 0, 0, *rank.loop.greeting(), *len(rank.quorum.seats) * (*newest, 0)])
+            rank.met([1, 0, 0, 0, *rank.loop.greeting(), *len(rank.quorum.members) * (*newest, 0)])
             rank.phase = Phase.READY
             entered = rank.quorum.id
             self._step(None)

@@ -156,7 +156,7 @@ def holders_of_state(job: Job) -> list[str]:
     if job.quorum is None:
         return []
     newest, holders = job.quorum.newest(), []
-    for name, life, version in job.quorum.seats:
+    for name, life, version in job.quorum.members:
         record, stats = job.members.get(name), job.stats.get(name)
         has_stepped = stats is not None and stats.incarnation == life and stats.epoch >= job.quorum.id
         if record is not None and record.incarnation == life and (version == newest or has_stepped):

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
-from ftkit.core.model import FRESH, Quorum, Seat, Version
+from ftkit.core.model import FRESH, Quorum, QuorumMember, Version
 from ftkit.core.quorum import View, is_live
 
 RETRY_S = 60.0
@@ -117,10 +117,10 @@ def can_tell(view: View, quorum_id: int) -> bool:
     return view.quorum is not None and view.quorum.id >= quorum_id
 
 
-def remaining(view: View, quorum_id: int, seats: Iterable[Seat]) -> list[str]:
+def remaining(view: View, quorum_id: int, entries: Iterable[QuorumMember]) -> list[str]:
     """Return the ids of the given replicas that are still part of the job.
 
-    `seats` lists the replicas to check, which are members of the quorum `quorum_id`. The result omits
+    `entries` lists the replicas to check, which are members of the quorum `quorum_id`. The result omits
     replicas that have died or that a later quorum has excluded. A replica that is leaving gracefully stays in
     the result, so that it can finish its checkpoint.
 
@@ -128,8 +128,10 @@ def remaining(view: View, quorum_id: int, seats: Iterable[Seat]) -> list[str]:
     """
     newest = view.quorum
     later = newest if newest is not None and quorum_id not in (newest.id, newest.after) else None
-    kept = None if later is None else {seat[:2] for seat in later.seats}
-    return [seat.replica_id for seat in seats if is_live(view, seat) and (kept is None or seat[:2] in kept)]
+    kept = None if later is None else {entry[:2] for entry in later.members}
+    return [
+        entry.replica_id for entry in entries if is_live(view, entry) and (kept is None or entry[:2] in kept)
+    ]
 
 
 def is_proven(*, remains: bool, known_age_s: float, lease_ttl: float, is_last: bool) -> bool:

@@ -60,8 +60,10 @@ def without_drifted(made: Plan, quorum: Quorum, replica_id: str, held: Sequence[
     order. See invariant I10.
     """
     right = choose(held)
-    whole = {seat.replica_id for seat, state in zip(quorum.seats, held, strict=True) if state.digest == right}
-    ids = [seat.replica_id for seat in quorum.seats]
+    whole = {
+        entry.replica_id for entry, state in zip(quorum.members, held, strict=True) if state.digest == right
+    }
+    ids = [entry.replica_id for entry in quorum.members]
     return msgspec.structs.replace(
         made,
         sources=tuple(r for r in ids if r in whole),

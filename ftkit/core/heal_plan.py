@@ -58,10 +58,10 @@ def plan(
     Raises:
         KeyError: `replica_id` is not a member of the quorum.
     """
-    ids = [s.replica_id for s in quorum.seats]
+    ids = [s.replica_id for s in quorum.members]
     if replica_id not in ids:
         raise KeyError(f"{replica_id} is not a member of quorum {quorum.id}")
-    held = [s.version for s in quorum.seats] if versions is None else versions
+    held = [s.version for s in quorum.members] if versions is None else versions
     highest = max(held)
     sources = [r for r, version in zip(ids, held, strict=True) if version == highest]
     is_initial_sync = highest == FRESH and init_sync

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from ftkit.core import events as ev
 from ftkit.core.model import FRESH, Abort, Finished, Quorum, Run, Ticket, Version
-from ftkit.core.quorum import is_live, obituary, standing_ticket
+from ftkit.core.quorum import exit_reason, is_live, pending_ticket
 from ftkit.core.seen import Seen
 
 
@@ -16,16 +16,16 @@ def objection(seen: Seen, replica_id: str, want: ev.Want, quorum: Quorum, *, fro
 
     For example, the quorum may already be aborted, or one of its members may be dead.
     """
-    seat = seen.seat(replica_id)
+    entry = seen.entry(replica_id)
     if frozen:
         return "it is frozen"
     if 0 < quorum.after <= want.left:
         return f"it has left quorum {quorum.after}"
-    if seat is None or seat.version != want.version:
+    if entry is None or entry.version != want.version:
         return "the quorum is based on a stale view of its version"
     if seen.abort is not None and seen.abort.epoch >= quorum.id:
         return seen.abort.why or "the quorum was aborted"
-    dead = [s.replica_id for s in seen.in_doubt(quorum) if obituary(seen, s) is not None]
+    dead = [s.replica_id for s in seen.in_doubt(quorum) if exit_reason(seen, s) is not None]
     return f"{dead[0]} is dead" if dead else None
 
 
@@ -52,15 +52,15 @@ def end_of(
     """
     newest = seen.quorum
     if newest is not None and is_superseded(
-        quorum, newest, goes_on=leaving or newest.seat(replica_id) is not None
+        quorum, newest, goes_on=leaving or newest.entry(replica_id) is not None
     ):
         return f"superseded by quorum {newest.id}"
     if seen.abort is not None and seen.abort.epoch >= quorum.id:
         return seen.abort.why or f"aborted by {seen.abort.by}"
-    for seat in seen.in_doubt(quorum):
-        how = None if seat.replica_id == replica_id else obituary(seen, seat)
-        if how is not None and (following is None or following.names(seat.replica_id, seat.incarnation)):
-            return f"{seat.replica_id} is gone: {how}"
+    for entry in seen.in_doubt(quorum):
+        how = None if entry.replica_id == replica_id else exit_reason(seen, entry)
+        if how is not None and (following is None or following.names(entry.replica_id, entry.incarnation)):
+            return f"{entry.replica_id} is gone: {how}"
     return None
 
 
@@ -79,7 +79,7 @@ def is_left_out(seen: Seen, replica_id: str, quorum: Quorum) -> bool:
     """Return whether the other members have replaced `quorum` with a quorum that excludes this replica."""
     newest = seen.quorum
     gone_on = newest is not None and newest.id > quorum.id and newest.after != quorum.id
-    return gone_on and seen.seat(replica_id) is None
+    return gone_on and seen.entry(replica_id) is None
 
 
 def is_held_elsewhere(seen: Seen, replica_id: str, version: Version) -> bool:
@@ -95,12 +95,12 @@ def is_held_elsewhere(seen: Seen, replica_id: str, version: Version) -> bool:
     # All members of the quorum that committed `version` hold it, whatever they held when the quorum formed.
     needed = None if quorum is None or quorum.id == version.epoch else min(version, quorum.newest())
     for name in seen.members.keys() - {replica_id}:
-        ticket, seat = standing_ticket(seen, name), seen.seat(name)
+        ticket, entry = pending_ticket(seen, name), seen.entry(name)
         if ticket is not None:
             has_missed_vote = ticket.version >= FRESH and ticket.version.step == version.step - 1
             if not ticket.leaving and (ticket.version >= version or has_missed_vote):
                 return True
-        elif seat is not None and is_live(seen, seat) and (needed is None or seat.version >= needed):
+        elif entry is not None and is_live(seen, entry) and (needed is None or entry.version >= needed):
             return True
     return False
 
@@ -113,7 +113,7 @@ def has_job_restarted(seen: Seen, last: Quorum | None) -> bool:
     newest = seen.quorum
     if last is None or newest is None or newest.id > last.id or seen.is_current(last):
         return False
-    return len(seen.gone_since) < len(newest.seats)
+    return len(seen.gone_since) < len(newest.members)
 
 
 def has_finished(seen: Seen, replica_id: str, want: ev.Want, run: Run) -> bool:
@@ -134,9 +134,9 @@ def has_finished(seen: Seen, replica_id: str, want: ev.Want, run: Run) -> bool:
     if want.left >= finished.version.epoch:
         return False
     for name in seen.members.keys() - {replica_id}:
-        ticket = standing_ticket(seen, name)
-        seat = seen.seat(name)  # a restarted replica has the name of a member, but not its incarnation
-        at_work = ticket is None and seat is not None and is_live(seen, seat)
+        ticket = pending_ticket(seen, name)
+        entry = seen.entry(name)  # a restarted replica has the name of a member, but not its incarnation
+        at_work = ticket is None and entry is not None and is_live(seen, entry)
         if at_work or (ticket is not None and ticket.version.step >= finished.version.step):
             return False
     return run.has_ended(finished)
@@ -152,7 +152,7 @@ def final_step(seen: Seen, run: Run) -> int | None:
     if finished is None or not run.has_ended(finished):
         return None
     for name in seen.tickets:
-        ticket = standing_ticket(seen, name)
+        ticket = pending_ticket(seen, name)
         if ticket is None or ticket.leaving:
             continue
         if seen.members[name].training > finished.training or _may_train_on(ticket, finished, run):
@@ -180,5 +180,5 @@ def suspects(seen: Seen, replica_id: str, quorum: Quorum) -> tuple[str, ...]:
 
     These peers may have lost only their connection to etcd, and may still be training (invariant I7).
     """
-    doubtful = [seat for seat in seen.in_doubt(quorum) if seat.replica_id != replica_id]
-    return tuple(seat.replica_id for seat in doubtful if not is_live(seen, seat))
+    doubtful = [entry for entry in seen.in_doubt(quorum) if entry.replica_id != replica_id]
+    return tuple(entry.replica_id for entry in doubtful if not is_live(seen, entry))

@@ -511,7 +511,7 @@ class Member:
             return False
         last = msgspec.structs.replace(last, after=0, restored=True)  # readers may know another predecessor
         if seen is not None and seen.id == last.id:
-            if seen.seats == last.seats:
+            if seen.members == last.members:
                 return False
             # Joining replicas were faster, and their quorum has the same id as ours. Continue with a higher
             # id.
@@ -594,7 +594,7 @@ class Member:
     def _why_waiting(self, order: tuple[str, ...]) -> str:
         """Explain why this replica is waiting for a quorum. `order` lists the peers that may form one."""
         quorum, limit = self.seen.quorum, self.policy.max_replicas
-        if quorum is not None and 0 < limit <= len(quorum.seats) and not self.seen.seat(self.replica_id):
+        if quorum is not None and 0 < limit <= len(quorum.members) and not self.seen.entry(self.replica_id):
             return f"waiting as a spare, because the quorum already has max_replicas={limit} members"
         return "waiting for the next quorum" + (f" to be formed by {order[0]}" if order else "")
 

@@ -54,7 +54,7 @@ all others. No peer therefore copies such a state (I5).
 """
 
 
-class Seat(NamedTuple):
+class QuorumMember(NamedTuple):
     """One replica's entry in the member list of a quorum.
 
     `incarnation` identifies one start of the replica, so it changes with each restart. `version` tells how
@@ -69,12 +69,12 @@ class Seat(NamedTuple):
 class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The set of replicas that train together.
 
-    A new quorum with a higher `id` is formed when replicas join or leave. `seats` lists the members, sorted
-    by replica id. A member's index in that list is its replica rank.
+    A new quorum with a higher `id` is formed when replicas join or leave. `members` is sorted by
+    replica id. A member's index in that list is its replica rank.
     """
 
     id: int
-    seats: tuple[Seat, ...]
+    members: tuple[QuorumMember, ...] = msgspec.field(name="seats")  # the name in released versions
     proposer: str = ""
     time: float = 0.0
     reason: str = ""
@@ -101,19 +101,19 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def newest(self) -> Version:
         """Return the newest state version that any member had when the quorum was formed."""
-        return max(seat.version for seat in self.seats)
+        return max(entry.version for entry in self.members)
 
-    def seat(self, replica_id: str) -> Seat | None:
+    def entry(self, replica_id: str) -> QuorumMember | None:
         """Return this quorum's entry for a replica id, or None if the replica is not a member."""
-        return next((s for s in self.seats if s.replica_id == replica_id), None)
+        return next((s for s in self.members if s.replica_id == replica_id), None)
 
     def names(self, replica_id: str, incarnation: str) -> bool:
         """Return whether this replica is a member of the quorum.
 
         Both the replica id and the incarnation must match. An incarnation identifies one start of a replica.
         """
-        seat = self.seat(replica_id)
-        return seat is not None and seat.incarnation == incarnation
+        entry = self.entry(replica_id)
+        return entry is not None and entry.incarnation == incarnation
 
 
 _TIME_ZERO = 1_735_689_600

@@ -43,7 +43,7 @@ class Plane(msgspec.Struct, frozen=True, kw_only=True):
 
 def plane_of(quorum: Quorum, records: Mapping[str, Record], replica_id: str, group_rank: int) -> Plane:
     """Return the set of ranks (plane) with which the given rank all-reduces across replica groups."""
-    ids = [seat.replica_id for seat in quorum.seats]
+    ids = [entry.replica_id for entry in quorum.members]
     own = ids.index(replica_id)
     if len({records[name].sharding for name in ids}) == 1:
         return Plane(name=str(group_rank), rank=own, size=len(ids))

@@ -10,8 +10,8 @@ training.
 
 from __future__ import annotations
 
-from ftkit.core.model import Policy, Quorum, Seat, Ticket, Version
-from ftkit.core.quorum import Propose, View, Wait, describe, is_live, next_id, obituary, standing_ticket
+from ftkit.core.model import Policy, Quorum, QuorumMember, Ticket, Version
+from ftkit.core.quorum import Propose, View, Wait, describe, exit_reason, is_live, next_id, pending_ticket
 
 UNSEEN_S = 1.0
 """How many seconds a joining replica's etcd key may be missing before the job stops waiting for it.
@@ -37,7 +37,7 @@ def restarts_pause(previous: Quorum | None, running: Quorum) -> bool:
     rejoin at once. The result is True if members were added, or if both quorums have the same members. The
     members stay the same when a joining replica dies while it receives the state.
     """
-    return previous is None or not {s[:2] for s in running.seats} < {s[:2] for s in previous.seats}
+    return previous is None or not {s[:2] for s in running.members} < {s[:2] for s in previous.members}
 
 
 def follow(
@@ -54,18 +54,18 @@ def follow(
     current = view.quorum
     if current is None or current.id < running.id:
         return Wait(reason="the running quorum is not in etcd yet")
-    asking = {r: t for r in view.tickets_seen if (t := standing_ticket(view, r)) is not None}
+    asking = {r: t for r in view.tickets_seen if (t := pending_ticket(view, r)) is not None}
     if not asking and not view.gone_since and current.after in (0, running.id):
         return Wait(reason="no replica is joining or leaving")
-    inside = {(s.replica_id, s.incarnation) for s in running.seats}
+    inside = {(s.replica_id, s.incarnation) for s in running.members}
     out = [r for r, t in asking.items() if (r, t.incarnation) in inside and not t.leaving]
-    missing = [s.replica_id for s in running.seats if not is_live(view, s)]
+    missing = [s.replica_id for s in running.members if not is_live(view, s)]
     if out or missing:  # the quorum has ended, or continues with a member whose key has vanished (I7)
         return Wait(reason=f"{[*out, *missing][0]} has left quorum {running.id}")
-    staying = [s._replace(version=version) for s in running.seats if not _leaves(view, s)]
-    waiting = [s for s in current.seats if s[:2] not in inside]
+    staying = [s._replace(version=version) for s in running.members if not _leaves(view, s)]
+    waiting = [s for s in current.members if s[:2] not in inside]
     kept = [s for s in waiting if _still_waits(view, s, now) and s.replica_id not in asking]
-    stands = len(kept) == len(waiting) and not any(_leaves(view, s) for s in current.seats)
+    stands = len(kept) == len(waiting) and not any(_leaves(view, s) for s in current.members)
     if current.after == running.id and stands:
         return Wait(reason=f"quorum {current.id} is about to be entered")
 
@@ -74,33 +74,40 @@ def follow(
     if saved >= version.step:  # a joiner has a checkpoint of this quorum, which has trained on since
         staying = [s._replace(version=Version(running.id, saved + 1)) for s in staying]
     room = policy.max_replicas - len(staying) if policy.max_replicas else len(kept) + len(joiners)
-    seats = tuple(sorted([*staying, *[*kept, *joiners][: max(room, 0)]]))
-    if not staying or len(seats) < policy.min_replicas:
+    entries = tuple(sorted([*staying, *[*kept, *joiners][: max(room, 0)]]))
+    if not staying or len(entries) < policy.min_replicas:
         return Wait(reason=f"too few members of quorum {running.id} would remain", until=until)
-    if until is not None or (current.id == running.id and len(staying) == len(seats) == len(running.seats)):
+    if until is not None or (
+        current.id == running.id and len(staying) == len(entries) == len(running.members)
+    ):
         return Wait(reason="no replica can join yet", until=until)
-    reason = describe({s.replica_id for s in running.seats}, {s.replica_id for s in seats})
-    return Propose(id=next_id(view, asking.values()), seats=seats, reason=reason, after=running.id)
+    reason = describe({s.replica_id for s in running.members}, {s.replica_id for s in entries})
+    return Propose(id=next_id(view, asking.values()), members=entries, reason=reason, after=running.id)
 
 
-def _still_waits(view: View, seat: Seat, now: float) -> bool:
+def _still_waits(view: View, entry: QuorumMember, now: float) -> bool:
     """Return whether a joining replica is still waiting to enter the quorum.
 
     A missing etcd key is tolerated for a short time, because the etcd watch may lag.
     """
-    if is_live(view, seat):
+    if is_live(view, entry):
         return True
-    return obituary(view, seat) is None and now < view.gone_since.get(seat.replica_id, now) + UNSEEN_S
+    return exit_reason(view, entry) is None and now < view.gone_since.get(entry.replica_id, now) + UNSEEN_S
 
 
-def _leaves(view: View, seat: Seat) -> bool:
-    ticket = view.tickets.get(seat.replica_id)
-    return ticket is not None and ticket.leaving and ticket.incarnation == seat.incarnation
+def _leaves(view: View, entry: QuorumMember) -> bool:
+    ticket = view.tickets.get(entry.replica_id)
+    return ticket is not None and ticket.leaving and ticket.incarnation == entry.incarnation
 
 
 def _admitted_joiners(
-    view: View, asking: dict[str, Ticket], staying: list[Seat], policy: Policy, now: float, begun: float
-) -> tuple[list[Seat], float | None]:
+    view: View,
+    asking: dict[str, Ticket],
+    staying: list[QuorumMember],
+    policy: Policy,
+    now: float,
+    begun: float,
+) -> tuple[list[QuorumMember], float | None]:
     """Choose the waiting replicas that may join the running job now.
 
     Return the chosen replicas' entries for the next quorum, and the time at which to check again, if any.
@@ -119,4 +126,4 @@ def _admitted_joiners(
     if now < until:
         return [], until
     able = {r: t for r, t in able.items() if not t.leaving}
-    return [Seat(r, able[r].incarnation, able[r].version) for r in sorted(able)], None
+    return [QuorumMember(r, able[r].incarnation, able[r].version) for r in sorted(able)], None

@@ -75,7 +75,7 @@ class Proposing:
             return Wait(reason="", until=turn)
         quorum = Quorum(
             id=decision.id,
-            seats=decision.seats,
+            members=decision.members,
             proposer=self._replica_id,
             reason=decision.reason,
             after=decision.after,

@@ -13,7 +13,18 @@ from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
-from ftkit.core.model import BROKEN, FRESH, Departed, Finished, Policy, Quorum, Record, Seat, Ticket, Version
+from ftkit.core.model import (
+    BROKEN,
+    FRESH,
+    Departed,
+    Finished,
+    Policy,
+    Quorum,
+    QuorumMember,
+    Record,
+    Ticket,
+    Version,
+)
 
 NUM_PROPOSERS = 3
 
@@ -62,10 +73,10 @@ class View(msgspec.Struct, kw_only=True):
 
 
 class Propose(msgspec.Struct, frozen=True, kw_only=True):
-    """The decision that the next quorum may form, with the members listed in `seats`."""
+    """The decision that the next quorum may form, with the given `members`."""
 
     id: int
-    seats: tuple[Seat, ...]
+    members: tuple[QuorumMember, ...]
     reason: str
     after: int = 0
     """The id of the quorum that keeps training while the proposed one is prepared, or 0 if none does."""
@@ -88,13 +99,13 @@ def quorum_id(view: View) -> int:
     return 0 if view.quorum is None else view.quorum.id
 
 
-def is_live(view: View, seat: Seat) -> bool:
+def is_live(view: View, entry: QuorumMember) -> bool:
     """Return whether a quorum member is still running: its etcd key exists, and it has not restarted."""
-    record = view.members.get(seat.replica_id)
-    return record is not None and record.incarnation == seat.incarnation
+    record = view.members.get(entry.replica_id)
+    return record is not None and record.incarnation == entry.incarnation
 
 
-def standing_ticket(view: View, replica_id: str) -> Ticket | None:
+def pending_ticket(view: View, replica_id: str) -> Ticket | None:
     """Return the request with which a replica is asking for a new quorum, or None.
 
     Outdated requests are ignored. A request is outdated if the replica has since disappeared or restarted. It
@@ -106,13 +117,13 @@ def standing_ticket(view: View, replica_id: str) -> Ticket | None:
     return ticket if ticket.epoch > quorum_id(view) else None
 
 
-def obituary(view: View, seat: Seat) -> str | None:
+def exit_reason(view: View, entry: QuorumMember) -> str | None:
     """Return how a member of the current quorum exited, or None if it is not known to have exited."""
-    departed = view.departed.get(seat.replica_id)
-    if departed is not None and departed.proves(seat.incarnation):
+    departed = view.departed.get(entry.replica_id)
+    if departed is not None and departed.proves(entry.incarnation):
         return departed.how or "ended"
-    record = view.members.get(seat.replica_id)
-    if record is not None and record.incarnation != seat.incarnation and seat.replica_id not in view.behind:
+    record = view.members.get(entry.replica_id)
+    if record is not None and record.incarnation != entry.incarnation and entry.replica_id not in view.behind:
         return "was started again"
     return None
 
@@ -124,8 +135,8 @@ def proposers(view: View, at_work: Quorum | None = None) -> tuple[str, ...]:
     members, and no replica that is waiting to join.
     """
     quorum = at_work or view.quorum
-    seats = () if quorum is None else quorum.seats
-    alive = (s.replica_id for s in seats if is_live(view, s))
+    entries = () if quorum is None else quorum.members
+    alive = (s.replica_id for s in entries if is_live(view, s))
     first = tuple(itertools.islice(alive, NUM_PROPOSERS))
     return first or tuple(heapq.nsmallest(NUM_PROPOSERS, view.members))
 
@@ -143,11 +154,11 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     5. No replica joins while a member asks for `shrink_only`.
     6. The new id is higher than the id of every quorum that a candidate has been in.
     """
-    tickets = {r: t for r in view.tickets if (t := standing_ticket(view, r)) is not None}
+    tickets = {r: t for r in view.tickets if (t := pending_ticket(view, r)) is not None}
     candidates = {r: t for r, t in tickets.items() if not t.leaving}
-    seats = () if view.quorum is None else view.quorum.seats
+    entries = () if view.quorum is None else view.quorum.members
     staying = [
-        s.replica_id for s in seats if is_live(view, s) and s.replica_id not in tickets.keys() - candidates
+        s.replica_id for s in entries if is_live(view, s) and s.replica_id not in tickets.keys() - candidates
     ]
     newest = BROKEN if view.quorum is None or not view.quorum.after else view.quorum.newest()
     # A replica that only waited to join the members of the quorum `after` has never been in the quorum.
@@ -156,7 +167,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
         return Wait(reason="no member asks for a new quorum")
     # If members have left gracefully, training may be over. A slower member may then begin a step that it
     # never completes.
-    has_ended = {obituary(view, s) for s in seats if not is_live(view, s)} == {"left"}
+    has_ended = {exit_reason(view, s) for s in entries if not is_live(view, s)} == {"left"}
     if old and (has_ended or all(candidates[r].few_will_do for r in old)):
         policy = msgspec.structs.replace(policy, min_replicas=1)  # such a quorum commits nothing
 
@@ -186,12 +197,12 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     newest = max((candidates[r].version for r in old), default=BROKEN)
     if not old or (view.quorum is not None and newest < view.quorum.newest()):  # rule 4
         asking = {(r, ticket.incarnation) for r, ticket in candidates.items()}
-        given_up = [s for s in seats if s[:2] not in asking and obituary(view, s) is None]
+        given_up = [s for s in entries if s[:2] not in asking and exit_reason(view, s) is None]
         begun = min((view.tickets_seen.get(r, now) for r in old), default=None)
         wait = _wait_to_replace(view, given_up, policy, now, begun)
         if wait is not None:
             return wait
-    reason = describe({s.replica_id for s in seats}, set(chosen), joined=set(chosen) - set(old))
+    reason = describe({s.replica_id for s in entries}, set(chosen), joined=set(chosen) - set(old))
     if not old:
         wait = _wait_to_lead(view, candidates, chosen, policy, now)
         is_first = all(candidates[r].trains_since is None for r in chosen)
@@ -203,7 +214,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
             return wait
     return Propose(
         id=next_id(view, candidates.values()),
-        seats=tuple(Seat(r, candidates[r].incarnation, candidates[r].version) for r in chosen),
+        members=tuple(QuorumMember(r, candidates[r].incarnation, candidates[r].version) for r in chosen),
         reason=reason,
         absent=tuple(s.replica_id for s in given_up if s.replica_id not in view.members)[:MAX_ABSENT],
     )
@@ -284,7 +295,7 @@ def _wait_for_last_holder(view: View, asking: Collection[str], best: Version) ->
 
 
 def _wait_to_replace(
-    view: View, unproven: list[Seat], policy: Policy, now: float, begun: float | None
+    view: View, unproven: list[QuorumMember], policy: Policy, now: float, begun: float | None
 ) -> Wait | None:
     """Decide whether to wait before forming a quorum without members that may still be alive.
 
@@ -316,10 +327,10 @@ def _wait_to_replace(
     return Wait(reason=f"{why}; {then}", until=until)
 
 
-def _missing_since(view: View, seat: Seat, begun: float | None, now: float) -> float:
-    if begun is not None and is_live(view, seat):
+def _missing_since(view: View, entry: QuorumMember, begun: float | None, now: float) -> float:
+    if begun is not None and is_live(view, entry):
         return begun
-    return view.gone_since.get(seat.replica_id, now)
+    return view.gone_since.get(entry.replica_id, now)
 
 
 def _wait_to_lead(

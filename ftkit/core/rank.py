@@ -252,8 +252,8 @@ class Rank:
         The result decides what happens if connecting to `following` fails. If the result is True, the current
         quorum ends too. Otherwise training continues, and the new replicas ask to join again.
         """
-        inside = set() if self.quorum is None else {seat[:2] for seat in self.quorum.seats}
-        return all(seat[:2] in inside for seat in following.seats)
+        inside = set() if self.quorum is None else {entry[:2] for entry in self.quorum.members}
+        return all(entry[:2] in inside for entry in following.members)
 
     def _enter(self, quorum: Quorum) -> None:
         self.quorum, self.phase = quorum, Phase.MEETING
@@ -267,8 +267,8 @@ class Rank:
 
         See invariant I9.
         """
-        seat = quorum.seat(self.replica_id)
-        return seat is not None and seat.version == BROKEN < self.version
+        entry = quorum.entry(self.replica_id)
+        return entry is not None and entry.version == BROKEN < self.version
 
     # -- between two steps ---------------------------------------------------------------------------
 
@@ -340,7 +340,7 @@ class Rank:
         """
         if not self.leaving or self.quorum is None:
             return False
-        return len(self.quorum.seats) == 1 or now >= self._leaving_since + LEAVE_S
+        return len(self.quorum.members) == 1 or now >= self._leaving_since + LEAVE_S
 
     def leave_quorum(self, why: str) -> None:
         """Leave the current quorum after it has ended, so that this rank can request a new one."""
@@ -384,12 +384,12 @@ class Rank:
         No peer is blamed if a failure repeats among the same healthy replicas, as with a bug in the script.
         """
         assert self.quorum is not None, "a quorum has failed"
-        seats, newest = self.quorum.seats, self.quorum.newest()
-        before, self._failed_with = self._failed_with, [seat[:2] for seat in seats]
+        entries, newest = self.quorum.members, self.quorum.newest()
+        before, self._failed_with = self._failed_with, [entry[:2] for entry in entries]
         if self.error_is_own or self.trains_since is None or self.version < newest:
             return False
         has_changed = self._failures > 0 and before != self._failed_with
-        return self.has_waited or has_changed or any(seat.version < newest for seat in seats)
+        return self.has_waited or has_changed or any(entry.version < newest for entry in entries)
 
     def want(self, *, offered: int, unreached: tuple[str, ...] = (), unsaved: bool = False) -> Want:
         """Build the message with which this rank asks for a new quorum.
@@ -422,8 +422,8 @@ class Rank:
         numbers = [int(not self.resumes), int(self.drift.found), self.question, -self.question]
         numbers += self.loop.greeting()
         own = (*self.version, _NEW if self.trains_since is None else self.trains_since)
-        for seat in self.quorum.seats:
-            numbers += own if seat.replica_id == self.replica_id else (*BROKEN, _NEW)
+        for entry in self.quorum.members:
+            numbers += own if entry.replica_id == self.replica_id else (*BROKEN, _NEW)
         return numbers
 
     def met(self, greetings: Sequence[int]) -> Plan:
@@ -441,7 +441,9 @@ class Rank:
         self.loop.met(numbers[:2])
         versions = [Version(*pair) for pair in zip(numbers[2::3], numbers[3::3], strict=True)]
         since = numbers[4::3]
-        new = {seat.replica_id for seat, step in zip(self.quorum.seats, since, strict=True) if step == _NEW}
+        new = {
+            entry.replica_id for entry, step in zip(self.quorum.members, since, strict=True) if step == _NEW
+        }
         made = plan(self.quorum, self.replica_id, versions=versions, new=new, init_sync=self._init_sync)
         self.plan = made
         if made.version < FRESH:
@@ -475,7 +477,7 @@ class Rank:
         too.
         """
         assert self.quorum is not None, "the rendezvous has succeeded"
-        if self.quorum.seats[0].replica_id in made.healing:
+        if self.quorum.members[0].replica_id in made.healing:
             writer_since = made.version.step
         since = self.trains_since
         self.outlasts_writer = made.replica_rank > 0 and since is not None and since < writer_since
@@ -526,7 +528,7 @@ class Rank:
 
         The value is False in the middle of a loop iteration, because no replica can join there.
         """
-        too_few = self.quorum is not None and len(self.quorum.seats) < self._min_replicas
+        too_few = self.quorum is not None and len(self.quorum.members) < self._min_replicas
         return too_few and not self._is_in_the_middle
 
     @property
@@ -544,7 +546,7 @@ class Rank:
         """
         assert self.quorum is not None, "there are members"
         own = self.drift.held(digest) if self.is_up_to_date else NOTHING
-        return [n for s in self.quorum.seats for n in (own if s.replica_id == self.replica_id else NOTHING)]
+        return [n for s in self.quorum.members for n in (own if s.replica_id == self.replica_id else NOTHING)]
 
     def compared(self, numbers: Sequence[int]) -> Plan:
         """Find the replicas whose training state is wrong, and return an updated plan.
@@ -648,7 +650,7 @@ class Rank:
         if reduced is None:
             self.fail("a vote failed")
             return [1, 0, 0, 0]
-        verdict = tally(reduced, participants=len(self.quorum.seats), min_replicas=self._min_replicas)
+        verdict = tally(reduced, participants=len(self.quorum.members), min_replicas=self._min_replicas)
         if not verdict.commit:
             final = self.quorum.finished_at
             self.fail(verdict.why if final is None else f"the job has finished at step {final}")
@@ -703,7 +705,7 @@ class Rank:
         assert self.quorum is not None, "the rank is in a quorum"
         self._left, self.failed = self.quorum.id, ""
         self.following = None
-        if following is None or following.seat(self.replica_id) is None:
+        if following is None or following.entry(self.replica_id) is None:
             self.quorum, self.phase, self.planned = None, Phase.LEAVING, True
         else:
             self._enter(following)

@@ -12,8 +12,8 @@ from typing import cast
 from msgspec import field
 
 from ftkit.core import events as ev
-from ftkit.core.model import Abort, Control, Quorum, Record, Seat, Ticket
-from ftkit.core.quorum import View, is_live, standing_ticket
+from ftkit.core.model import Abort, Control, Quorum, QuorumMember, Record, Ticket
+from ftkit.core.quorum import View, is_live, pending_ticket
 
 RETRY_S = 0.5
 """The seconds until an unconfirmed etcd write is first retried. The delay doubles with each retry."""
@@ -57,7 +57,7 @@ class Seen(View):
     An incarnation is an id that changes with each restart. When a replica appears in etcd with a new
     incarnation, its previous incarnation is added here.
     """
-    _seats: dict[str, Seat] = field(default_factory=dict)
+    _entries: dict[str, QuorumMember] = field(default_factory=dict)
     """The members' entries in the current quorum, by replica id."""
     _salvaging: set[str] = field(default_factory=set)
     """The replicas that have asked for a new quorum in the middle of a step.
@@ -110,7 +110,7 @@ class Seen(View):
             self.emptied, self._highest = number < self._highest, max(number, self._highest)
         self.quorum = quorum
         self.quorum_revision = 0 if quorum is None else revision
-        self._seats = {} if quorum is None else {s.replica_id: s for s in quorum.seats}
+        self._entries = {} if quorum is None else {s.replica_id: s for s in quorum.members}
 
     def _note(self, name: str, revision: int) -> None:
         self._revisions[name] = revision
@@ -123,8 +123,8 @@ class Seen(View):
 
     def _look_at_all(self, now: float) -> None:
         last = self._last
-        missing = sorted(self._seats.keys() - self.members.keys())
-        replaced = [name for name, seat in self._seats.items() if last.get(name) != seat.incarnation]
+        missing = sorted(self._entries.keys() - self.members.keys())
+        replaced = [name for name, entry in self._entries.items() if last.get(name) != entry.incarnation]
         noted = (self.tickets, self.gone_since, self.tickets_seen, self.behind)
         for name in dict.fromkeys(itertools.chain(missing, replaced, *noted)):
             self._look_at(name, now)
@@ -135,15 +135,15 @@ class Seen(View):
         One timer measures how long the replica has been asking for a new quorum. The other measures how long
         the replica has been missing from etcd.
         """
-        ticket = standing_ticket(self, name)
+        ticket = pending_ticket(self, name)
         if ticket is not None and ticket.salvages:
             self._salvaging.add(name)
         elif name in self._salvaging:  # its script begins to wait only now
             self._salvaging.discard(name)
             self.tickets_seen.pop(name, None)
         _date(self.tickets_seen, name, ticket is not None, now)
-        seat = self._seats.get(name)
-        empty = seat is not None and not is_live(self, seat)
+        entry = self._entries.get(name)
+        empty = entry is not None and not is_live(self, entry)
         _date(self.gone_since, name, empty, now)
         (self.behind.add if empty and self._is_behind(name) else self.behind.discard)(name)
 
@@ -155,7 +155,7 @@ class Seen(View):
         """
         return (
             name in self.members
-            and (name, self._seats[name].incarnation) not in self._past
+            and (name, self._entries[name].incarnation) not in self._past
             and self._revisions.get(name, 0) <= self.quorum_revision
         )
 
@@ -188,20 +188,20 @@ class Seen(View):
         self.gone_since.clear()
         self._look_at_all(now)
 
-    def seat(self, replica_id: str) -> Seat | None:
+    def entry(self, replica_id: str) -> QuorumMember | None:
         """Return a member's entry in the current quorum."""
-        return self._seats.get(replica_id)
+        return self._entries.get(replica_id)
 
     def is_current(self, quorum: Quorum) -> bool:
         """Return whether `quorum` is the current quorum, or has exactly the same member list."""
-        return quorum is self.quorum or (self.quorum is not None and quorum.seats == self.quorum.seats)
+        return quorum is self.quorum or (self.quorum is not None and quorum.members == self.quorum.members)
 
     def records(self, quorum: Quorum) -> dict[str, Record]:
         """Return the etcd entries of a quorum's members, by replica id. All members must be alive."""
         members = self.members
-        if len(members) == len(quorum.seats):
+        if len(members) == len(quorum.members):
             return dict(members)
-        return {seat.replica_id: members[seat.replica_id] for seat in quorum.seats}
+        return {entry.replica_id: members[entry.replica_id] for entry in quorum.members}
 
     def earlier(self, name: str, incarnation: str) -> str:
         """Return a restarted replica's previous incarnation if the quorum still lists it, and otherwise "".
@@ -209,20 +209,20 @@ class Seen(View):
         An incarnation is an id that changes with each restart. The argument `incarnation` is the replica's
         new id. The result is also "" if the replica's etcd key does not show the new id.
         """
-        own, seat = self.members.get(name), self._seats.get(name)
+        own, entry = self.members.get(name), self._entries.get(name)
         holds = own is not None and own.incarnation == incarnation
-        return seat.incarnation if holds and seat is not None and seat.incarnation != incarnation else ""
+        return entry.incarnation if holds and entry is not None and entry.incarnation != incarnation else ""
 
-    def in_doubt(self, quorum: Quorum) -> list[Seat]:
+    def in_doubt(self, quorum: Quorum) -> list[QuorumMember]:
         """Return the members of `quorum` that may be missing or dead, in rank order.
 
         The caller checks only these members, and so saves time in a large job. The cache tracks missing
         members only for the current quorum. For any other quorum, all members are returned.
         """
         if not self.is_current(quorum):
-            return list(quorum.seats)
-        proven = self.departed.keys() & self._seats.keys()
-        return [self._seats[name] for name in sorted({*self.gone_since, *proven})]
+            return list(quorum.members)
+        proven = self.departed.keys() & self._entries.keys()
+        return [self._entries[name] for name in sorted({*self.gone_since, *proven})]
 
 
 def _date(times: dict[str, float], name: str, holds: bool, now: float) -> None:

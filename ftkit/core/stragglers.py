@@ -19,7 +19,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from ftkit.core.model import Seat
+from ftkit.core.model import QuorumMember
 
 WINDOW = 8
 """The minimum number of steps over which a replica's timings are summarized. Such a run is a window."""
@@ -240,7 +240,7 @@ class OwnTimes:
         return numbers
 
 
-def read_window(reduced: Sequence[int], seats: Sequence[Seat]) -> Window | None:
+def read_window(reduced: Sequence[int], entries: Sequence[QuorumMember]) -> Window | None:
     """Decode the step timings of all replicas from the all-reduced result of `OwnTimes.numbers`.
 
     The result is None if a replica has measured too few steps.
@@ -254,7 +254,7 @@ def read_window(reduced: Sequence[int], seats: Sequence[Seat]) -> Window | None:
     for at in range(_HEAD, len(reduced), width):
         low, high, word, data, fraction = reduced[at : at + width]
         mean, rank = divmod(word, 1 << _RANK_BITS)
-        summaries[seats[rank][:2]] = Summary(low / 1e6, high / 1e6, mean / 1e6, data / 1e6, fraction / 1e6)
+        summaries[entries[rank][:2]] = Summary(low / 1e6, high / 1e6, mean / 1e6, data / 1e6, fraction / 1e6)
     middle = max(0, len(summaries) - 2) // 2
     typical = Summary(*(sorted(values)[middle] for values in zip(*summaries.values(), strict=True)))
     means = sorted(summary.mean for summary in summaries.values())
@@ -271,13 +271,13 @@ class Detector:
         """Whether a slow replica makes its peers wait. This is False for asynchronous LocalSGD and DiLoCo."""
         self._windows: deque[Window] = deque(maxlen=_BURSTS[-1][0])
 
-    def keep(self, seats: Sequence[Seat]) -> None:
+    def keep(self, entries: Sequence[QuorumMember]) -> None:
         """Forget the stragglers that have left the job.
 
-        `seats` lists the replicas that now train together. If only one replica remains, it no longer counts
+        `entries` lists the replicas that now train together. If only one replica remains, it no longer counts
         as a straggler either.
         """
-        members = {seat[:2] for seat in seats} if len(seats) > 1 else set()
+        members = {entry[:2] for entry in entries} if len(entries) > 1 else set()
         self.named = {member: found for member, found in self.named.items() if member in members}
 
     def add(self, window: Window) -> None:

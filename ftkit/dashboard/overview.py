@@ -55,8 +55,8 @@ def overview(etcd: Etcd, job: str) -> Overview:
     live, quorum, finished = count_keys(etcd, keys.members), get(keys.quorum, Quorum), None
     reports: list[tuple[Version, float]] = []
     stats = None
-    if quorum is not None and quorum.seats:
-        first = quorum.seats[0]
+    if quorum is not None and quorum.members:
+        first = quorum.members[0]
         stats = get(keys.stats_of(first.replica_id), Stats)
         if stats is not None and stats.incarnation == first.incarnation:
             reports = [(quorum.newest(), quorum.time), (Version(stats.epoch, stats.step), stats.time)]
@@ -67,7 +67,9 @@ def overview(etcd: Etcd, job: str) -> Overview:
     if not any(live or count_keys(etcd, prefix) for prefix in signs_of_life(keys)):
         finished = get(keys.finished, Finished)
         state = "stopped" if finished is None else "finished"
-    elif quorum is None or live < len(quorum.seats) or (get(keys.abort, Abort) or _NEVER).epoch >= quorum.id:
+    elif (
+        quorum is None or live < len(quorum.members) or (get(keys.abort, Abort) or _NEVER).epoch >= quorum.id
+    ):
         state = "waiting"
     else:
         state = "stalled" if stats is not None and stats.stalled_s else "training"

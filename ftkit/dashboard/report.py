@@ -10,7 +10,6 @@ Terms:
 
 * To heal is to receive the live training state from a peer.
 * A ticket is a request to join the next quorum.
-* A seat is a member's entry in a quorum.
 * An incarnation is one run of a replica group between restarts.
 """
 
@@ -20,8 +19,8 @@ import msgspec
 
 from ftkit.core.goodput import Goodput, Totals
 from ftkit.core.heal_plan import Plan, plan
-from ftkit.core.model import Policy, Quorum, Seat, Version
-from ftkit.core.quorum import Propose, View, decide, is_live, standing_ticket
+from ftkit.core.model import Policy, Quorum, QuorumMember, Version
+from ftkit.core.quorum import Propose, View, decide, is_live, pending_ticket
 from ftkit.core.stragglers import Straggler
 from ftkit.dashboard.job import Job
 from ftkit.etcd.keys import NewestCheckpoint, Stats
@@ -171,7 +170,7 @@ class Dater:
         no longer holds the same quorum or a later one, because the job has then been deleted or wiped.
         """
         before, self._newest, quorum = self._newest, None, job.quorum
-        if quorum is None or not quorum.seats:
+        if quorum is None or not quorum.members:
             return None, 0.0
         known = _reports(job, quorum)
         if before is not None and (quorum.id > before[0].id or quorum == before[0]):
@@ -194,14 +193,14 @@ class Dater:
         )
         since = now - policy.gather_window if self._first else now
         self._first = False
-        seats = () if job.quorum is None else job.quorum.seats
-        standing = {(r, t.incarnation, t.epoch): r for r in job.tickets if (t := standing_ticket(bare, r))}
-        gone = [s.replica_id for s in seats if not is_live(bare, s)]
-        self._tickets = {key: self._tickets.get(key, since) for key in standing}
+        entries = () if job.quorum is None else job.quorum.members
+        pending = {(r, t.incarnation, t.epoch): r for r in job.tickets if (t := pending_ticket(bare, r))}
+        gone = [s.replica_id for s in entries if not is_live(bare, s)]
+        self._tickets = {key: self._tickets.get(key, since) for key in pending}
         self._gone = {r: self._gone.get(r, now) for r in gone}
         return msgspec.structs.replace(
             bare,
-            tickets_seen={standing[key]: at for key, at in self._tickets.items()},
+            tickets_seen={pending[key]: at for key, at in self._tickets.items()},
             gone_since=self._gone,
         )
 
@@ -302,7 +301,7 @@ def _state(job: Job, view: View, policy: Policy, now: float) -> tuple[str, str]:
         return "stalled" if stall else "training", stall
     decision = decide(view, policy, now)
     if isinstance(decision, Propose):
-        names = ", ".join(s.replica_id for s in decision.seats)
+        names = ", ".join(s.replica_id for s in decision.members)
         return "forming", f"quorum {decision.id} may form with {names} ({decision.reason})"
     return "waiting", f"{over}; {decision.reason}" if over else decision.reason
 
@@ -312,8 +311,8 @@ def _why_stalled(job: Job, quorum: Quorum) -> str:
 
     Training is stuck if no step was committed within the job's `timeout`.
     """
-    found = [(seat, job.stats.get(seat.replica_id)) for seat in quorum.seats]
-    known = [stats for seat, stats in found if stats is not None and stats.incarnation == seat.incarnation]
+    found = [(entry, job.stats.get(entry.replica_id)) for entry in quorum.members]
+    known = [stats for entry, stats in found if stats is not None and stats.incarnation == entry.incarnation]
     newest = max(((stats.epoch, stats.step) for stats in known), default=None)
     stalled_s = max((s.stalled_s for s in known if (s.epoch, s.step) == newest), default=0.0)
     if not stalled_s:
@@ -341,10 +340,10 @@ def _why_over(job: Job, quorum: Quorum | None, view: View) -> str:
     if job.abort is not None and job.abort.epoch >= quorum.id:
         by = f" by {job.abort.by}" if job.abort.by else ""
         return f"quorum {quorum.id} was aborted{by} ({job.abort.why or 'no reason given'})"
-    gone = [s.replica_id for s in quorum.seats if not is_live(view, s)]
+    gone = [s.replica_id for s in quorum.members if not is_live(view, s)]
     if gone:
         return f"quorum {quorum.id} has lost {', '.join(gone)}"
-    tickets = [(s.replica_id, standing_ticket(view, s.replica_id)) for s in quorum.seats]
+    tickets = [(s.replica_id, pending_ticket(view, s.replica_id)) for s in quorum.members]
     out = [r for r, ticket in tickets if ticket is not None and not ticket.leaving]
     return f"{', '.join(out)} stopped training in quorum {quorum.id}" if out else ""
 
@@ -372,30 +371,30 @@ def _reports(job: Job, quorum: Quorum) -> list[tuple[Version, float]]:
     enough, because all members are at the same step.
     """
     known = lasting_reports(quorum, job.spent, job.checkpoint)
-    for seat in quorum.seats:
-        gone, stats = job.departed.get(seat.replica_id), job.stats.get(seat.replica_id)
-        if gone is not None and gone.proves(seat.incarnation):
+    for entry in quorum.members:
+        gone, stats = job.departed.get(entry.replica_id), job.stats.get(entry.replica_id)
+        if gone is not None and gone.proves(entry.incarnation):
             known.append((gone.version, 0.0))
-        if stats is not None and stats.incarnation == seat.incarnation:
+        if stats is not None and stats.incarnation == entry.incarnation:
             known.append((Version(stats.epoch, stats.step), stats.time))
     return known
 
 
 def _members(job: Job, view: View, policy: Policy, step: int | None) -> tuple[Member, ...]:
     """Describe the quorum's members in rank order, followed by the other live groups."""
-    seats = () if job.quorum is None else job.quorum.seats
+    entries = () if job.quorum is None else job.quorum.members
     # All members share one heal plan. Computing it per member would take quadratic time.
-    part = plan(job.quorum, seats[0].replica_id) if job.quorum is not None and seats else None
+    part = plan(job.quorum, entries[0].replica_id) if job.quorum is not None and entries else None
     healing = frozenset(() if part is None else part.healing)
     inside = [
         _member(job, view, s.replica_id, s, rank, part if s.replica_id in healing else None, step)
-        for rank, s in enumerate(seats)
+        for rank, s in enumerate(entries)
     ]
-    outside = sorted(set(job.members) - {seat.replica_id for seat in seats if is_live(view, seat)})
-    full = 0 < policy.max_replicas <= len(seats)
+    outside = sorted(set(job.members) - {entry.replica_id for entry in entries if is_live(view, entry)})
+    full = 0 < policy.max_replicas <= len(entries)
     hung = [
         Member(replica_id=name, state="hung", live=False, note=note)
-        for name in sorted(job.stats.keys() - {seat.replica_id for seat in seats})
+        for name in sorted(job.stats.keys() - {entry.replica_id for entry in entries})
         if (note := _hang(job, name))
     ]
     return (*inside, *(_member(job, view, replica_id, full=full) for replica_id in outside), *hung)
@@ -405,7 +404,7 @@ def _member(
     job: Job,
     view: View,
     replica_id: str,
-    seat: Seat | None = None,
+    entry: QuorumMember | None = None,
     rank: int | None = None,
     heals: Plan | None = None,
     step: int | None = None,
@@ -417,15 +416,15 @@ def _member(
     The group is either a member of the current quorum, or a running group outside the quorum. A quorum member
     may have exited since the quorum was formed.
     """
-    if seat is not None and not is_live(view, seat):
-        state, note = _end(job, seat)
+    if entry is not None and not is_live(view, entry):
+        state, note = _end(job, entry)
         return Member(
             replica_id=replica_id,
             state=state,
             rank=rank,
             live=False,
-            incarnation=seat.incarnation,
-            entered_with=str(seat.version),
+            incarnation=entry.incarnation,
+            entered_with=str(entry.version),
             note=note,
         )
     record, stats = job.members[replica_id], job.stats.get(replica_id)
@@ -435,8 +434,8 @@ def _member(
     # The metrics are a few seconds old. If they predate the quorum, the member still has to heal.
     if heals is not None and healed and (stats.epoch, stats.step) >= heals.version:
         heals = None
-    state, note = _standing(
-        job, view, replica_id, inside=seat is not None, heals=heals is not None, full=full
+    state, note = _activity(
+        job, view, replica_id, inside=entry is not None, heals=heals is not None, full=full
     )
     has_times = bool(stats.data_s or stats.compute_s or stats.wait_s)
     return Member(
@@ -447,7 +446,7 @@ def _member(
         address=host_of(record.rendezvous),
         pid=record.pid,
         incarnation=record.incarnation,
-        entered_with="" if seat is None else str(seat.version),
+        entered_with="" if entry is None else str(entry.version),
         step=None if heals is not None else step,
         num_ranks=max(1, len(record.transports)),
         behind=stats.behind,
@@ -471,23 +470,23 @@ def _member(
     )
 
 
-def _end(job: Job, seat: Seat) -> tuple[str, str]:
+def _end(job: Job, entry: QuorumMember) -> tuple[str, str]:
     """Describe a quorum member whose process has disappeared from etcd.
 
     Return a status and a note for the user. The status is `gone` if the process is known to have ended, and
     `hung` if it was removed for hanging. Otherwise the status is `suspect`.
     """
-    gone = job.departed.get(seat.replica_id)
-    if gone is not None and gone.proves(seat.incarnation):
+    gone = job.departed.get(entry.replica_id)
+    if gone is not None and gone.proves(entry.incarnation):
         return "gone", f"gone: {gone.how or 'ended'}"
-    if seat.replica_id in job.members:
+    if entry.replica_id in job.members:
         return "gone", "was restarted"
-    if hang := _hang(job, seat.replica_id):
+    if hang := _hang(job, entry.replica_id):
         return "hung", hang
     return "suspect", "lease expired, but the process may still be running"
 
 
-def _standing(
+def _activity(
     job: Job, view: View, replica_id: str, *, inside: bool, heals: bool, full: bool
 ) -> tuple[str, str]:
     """Describe what a running replica group is doing.
@@ -495,7 +494,7 @@ def _standing(
     Return a status, such as `starting` or `waiting`, and a note for the user. The note may be empty.
     """
     asked = [what for what in ("drain", "evict") if f"{what}/{replica_id}" in job.control]
-    ticket = standing_ticket(view, replica_id)
+    ticket = pending_ticket(view, replica_id)
     held, stats = job.members[replica_id].last_holder_of, job.stats.get(replica_id)
     if ticket is None and held is not None:
         state = "hung" if stats is not None and stats.hang else "waiting"

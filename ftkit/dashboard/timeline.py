@@ -157,7 +157,7 @@ class Timeline:
         if quorum == self._last:  # The `epoch` key and its copy under `timeline` are the same event.
             return None
         self._last = quorum
-        names = [seat.replica_id for seat in quorum.seats]
+        names = [entry.replica_id for entry in quorum.members]
         self.spans.append(
             Span(
                 epoch=quorum.id,
@@ -169,9 +169,9 @@ class Timeline:
         )
         text = f"quorum {quorum.id}: {count(len(names), 'replica group')} ({_some(names)})"
         text += f", {quorum.reason}" if quorum.reason else ""
-        if quorum.seats:
+        if quorum.members:
             highest = quorum.newest()
-            behind = [seat.replica_id for seat in quorum.seats if seat.version != highest]
+            behind = [entry.replica_id for entry in quorum.members if entry.version != highest]
             if not quorum.after:  # Otherwise the version is outdated, because the members kept training.
                 text += f", version {highest}"
             text += f", {_some(behind)} must heal" if behind else ""

@@ -49,7 +49,7 @@ class ShardTable:
         """
         self.plane = plane
         self._boxes = boxes
-        self._speaks: list[list[bool]] = []
+        self._contributes: list[list[bool]] = []
         """For each rank and tensor, whether the rank sends its slice of the tensor.
 
         If several ranks of a replica group hold the same slice, only the first of them sends it.
@@ -61,7 +61,7 @@ class ShardTable:
             size = [0] * len(boxes[0])
             for rank in group:
                 held = list(enumerate(boxes[rank]))
-                self._speaks.append([item not in seen for item in held])
+                self._contributes.append([item not in seen for item in held])
                 for number, box in set(held) - seen:
                     size[number] += box.size
                 seen.update(held)
@@ -77,7 +77,7 @@ class ShardTable:
         Several ranks of a replica group may hold the same slice. Only the first of them sends it, so that it
         is not added twice.
         """
-        return self._speaks[self.plane.rank][number]
+        return self._contributes[self.plane.rank][number]
 
     def box(self, number: int) -> Box:
         """Return the slice (box) of tensor `number` that this rank holds."""
@@ -94,7 +94,7 @@ class ShardTable:
             found = [
                 (at, intersect(self._boxes[source][number], self._boxes[target][number]))
                 for at, number in enumerate(numbers)
-                if self._speaks[source][number]
+                if self._contributes[source][number]
             ]
             self._common[key] = [(at, box) for at, box in found if box is not None]
         return self._common[key]

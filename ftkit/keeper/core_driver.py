@@ -205,7 +205,7 @@ class CoreDriver:
         age_s = self.etcd_age()
         if age_s is None or not can_tell(self._core.seen, question.quorum_id):
             return None
-        names = remaining(self._core.seen, question.quorum_id, question.seats)
+        names = remaining(self._core.seen, question.quorum_id, question.members)
         return Remaining(question.number, tuple(names), age_s)
 
     @property

@@ -342,8 +342,8 @@ class EtcdWriter:
         if seen is not None and not (isinstance(seen.value, Abort) and seen.value.epoch >= abort.epoch):
             return Unchanged(self._keys.abort, seen.revision)
         found = self._etcd.get(self._keys.abort)
-        standing = None if found is None else decode("abort", found.key, found.value)
-        if standing is not None and standing.epoch >= abort.epoch:
+        stored = None if found is None else decode("abort", found.key, found.value)
+        if stored is not None and stored.epoch >= abort.epoch:
             return None
         return Unchanged(self._keys.abort, _revision(found))
 

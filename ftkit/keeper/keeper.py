@@ -252,8 +252,8 @@ class Keeper:
             self._reach.offered(effect)
             if self._totals() is None:
                 self._goodput.read(lambda totals: self._soon(self._tell_stored, totals))
-            self._is_first = effect.quorum.seats[0].replica_id == self._name
-            self._launcher.quorum_formed(effect.quorum.id, tuple(s.replica_id for s in effect.quorum.seats))
+            self._is_first = effect.quorum.members[0].replica_id == self._name
+            self._launcher.quorum_formed(effect.quorum.id, tuple(s.replica_id for s in effect.quorum.members))
             self._checkpoints.offered(effect.quorum)
         elif isinstance(effect, ev.Waiting):
             self._waiting = effect.reason

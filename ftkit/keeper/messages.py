@@ -16,7 +16,7 @@ import msgspec
 from ftkit.config import Settings
 from ftkit.core.events import RankEffect, RankEvent
 from ftkit.core.goodput import Totals
-from ftkit.core.model import Quorum, Run, Seat
+from ftkit.core.model import Quorum, QuorumMember, Run
 from ftkit.core.stragglers import Straggler
 
 
@@ -191,12 +191,12 @@ class Gone(msgspec.Struct, frozen=True, kw_only=True, tag="gone"):
 class WhoRemains(msgspec.Struct, frozen=True, tag="who_remains"):
     """A rank's request to find out which replicas are still in the job.
 
-    `seats` lists the replicas to check. They are members of the quorum `quorum_id`.
+    `members` lists the replicas to check. They are members of the quorum `quorum_id`.
     """
 
     number: int
     quorum_id: int
-    seats: tuple[Seat, ...]
+    members: tuple[QuorumMember, ...] = msgspec.field(name="seats")  # the name in released versions
 
 
 class Remaining(msgspec.Struct, frozen=True, tag="remaining"):

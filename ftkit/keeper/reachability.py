@@ -183,8 +183,10 @@ class Reachability:
             if not (is_direct and _is_neighbor(own, record))
         ]
         random.shuffle(peers)
-        seated = set() if self._view.quorum is None else {seat.replica_id for seat in self._view.quorum.seats}
-        peers.sort(key=lambda r: (_is_neighbor(own, r), r.replica_id not in seated))
+        in_quorum = (
+            set() if self._view.quorum is None else {entry.replica_id for entry in self._view.quorum.members}
+        )
+        peers.sort(key=lambda r: (_is_neighbor(own, r), r.replica_id not in in_quorum))
         return {record.replica_id: record for record in peers[:NUM_ASKED]}
 
     def _check(self, own: Record, peers: dict[str, Record]) -> None:

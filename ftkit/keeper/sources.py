@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import heapq
 
-from ftkit.core.model import Record, Seat
+from ftkit.core.model import QuorumMember, Record
 from ftkit.core.quorum import View, is_live
 from ftkit.keeper.messages import Source, Sources
 
@@ -27,17 +27,17 @@ def choose_sources(view: View, own: Record, rank: int) -> Sources:
         return Sources(0, ())
     newest = view.quorum.newest()
 
-    def order(seat: Seat) -> tuple[bool, bool, int]:
-        is_new = seat.version < newest  # it has joined with this quorum, and may offer nothing yet
+    def order(entry: QuorumMember) -> tuple[bool, bool, int]:
+        is_new = entry.version < newest  # it has joined with this quorum, and may offer nothing yet
         return (
-            view.members[seat.replica_id].sharding != own.sharding,
+            view.members[entry.replica_id].sharding != own.sharding,
             is_new,
-            hash((own.replica_id, seat.replica_id)),
+            hash((own.replica_id, entry.replica_id)),
         )
 
-    seats = [s for s in view.quorum.seats if is_live(view, s) and s.replica_id != own.replica_id]
-    seats = [s for s in seats if view.members[s.replica_id].training == own.training]
-    records = (view.members[seat.replica_id] for seat in heapq.nsmallest(MAX_SOURCES, seats, key=order))
+    entries = [s for s in view.quorum.members if is_live(view, s) and s.replica_id != own.replica_id]
+    entries = [s for s in entries if view.members[s.replica_id].training == own.training]
+    records = (view.members[entry.replica_id] for entry in heapq.nsmallest(MAX_SOURCES, entries, key=order))
     sources = (
         Source(r.replica_id, r.transports[rank % len(r.transports)], r.sharding == own.sharding)
         for r in records

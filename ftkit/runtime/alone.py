@@ -12,7 +12,7 @@ import uuid
 
 from ftkit.core import events as ev
 from ftkit.core.goodput import Totals
-from ftkit.core.model import Quorum, Record, Seat, number_by_time
+from ftkit.core.model import Quorum, QuorumMember, Record, number_by_time
 from ftkit.keeper import messages as msg
 from ftkit.keeper.client import KeeperAddress, KeeperClient
 
@@ -53,9 +53,9 @@ class LoneKeeper(KeeperClient):
             if message.resumed or (number > 1 and not message.left):
                 number = max(number, number_by_time(time.time()))
             name = self._settings.replica_id
-            seat = Seat(name, self._incarnation, message.version)
+            entry = QuorumMember(name, self._incarnation, message.version)
             record = Record(replica_id=name, incarnation=self._incarnation)  # no peer needs an address
-            quorum = Quorum(id=number, seats=(seat,), proposer=name, reason="alone")
+            quorum = Quorum(id=number, members=(entry,), proposer=name, reason="alone")
             self._on_message(ev.Offer(quorum=quorum, records={name: record}))
         elif isinstance(message, msg.WhoRemains):
             self._on_message(msg.Remaining(message.number, (self._settings.replica_id,), 0.0))

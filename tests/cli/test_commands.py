@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from ftkit.cli.control import holders_of_state
-from ftkit.core.model import Control, Finished, JobConfig, Quorum, Record, Seat, Ticket, Version
+from ftkit.core.model import Control, Finished, JobConfig, Quorum, QuorumMember, Record, Ticket, Version
 from ftkit.dashboard.job import Job
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
@@ -52,8 +52,8 @@ def record(name: str) -> Record:
 def test_status_shows_the_job(start: Start, put: Put, where: tuple[str, ...]) -> None:
     put("config", JobConfig(min_replicas=1))
     put("members/t0", record("t0"))
-    put("epoch", Quorum(id=3, seats=(Seat("t0", "i", Version(2, 40)),), time=time.time()))
-    put("timeline/0000000003", Quorum(id=3, seats=()))
+    put("epoch", Quorum(id=3, members=(QuorumMember("t0", "i", Version(2, 40)),), time=time.time()))
+    put("timeline/0000000003", Quorum(id=3, members=()))
     put("stats/t0", Stats(replica_id="t0", incarnation="i", time=time.time(), epoch=3, step=44))
     run = start("status", *where)
     assert run.wait() == 0
@@ -101,7 +101,7 @@ def test_watch_prints_each_event(
     put("members/t0", record("t0"))
     run = start("watch", "--json", *where)
     run.says('"event":"joined"')
-    put("epoch", Quorum(id=1, seats=(Seat("t0", "i", Version(0, 0)),)))
+    put("epoch", Quorum(id=1, members=(QuorumMember("t0", "i", Version(0, 0)),)))
     run.says('"event":"epoch"')
     etcd.delete(f"/ftkit/{job}/members/t0")
     run.says('"event":"vanished"')
@@ -166,12 +166,12 @@ def test_a_rolling_restart_waits_until_the_group_trains_again(
     run = start("drain", "t0", "--wait-back", "--json", *where)
     eventually(lambda: etcd.get(f"/ftkit/{job}/control/drain/t0"), "the request")
     etcd.delete(f"/ftkit/{job}/control/drain/t0")
-    put("epoch", Quorum(id=1, seats=(Seat("t0", "i", Version(0, 4)),)))
+    put("epoch", Quorum(id=1, members=(QuorumMember("t0", "i", Version(0, 4)),)))
     put("members/t0", msgspec.structs.replace(record("t0"), incarnation="j"))
     time.sleep(0.5)
     assert run.process.poll() is None
     for quorum_id in (2, 4):  # The other groups trained in quorum 3 without t0.
-        put("epoch", Quorum(id=quorum_id, seats=(Seat("t0", "j", Version(0, 0)),)))
+        put("epoch", Quorum(id=quorum_id, members=(QuorumMember("t0", "j", Version(0, 0)),)))
         time.sleep(0.3)
     put("stats/t0", Stats(replica_id="t0", incarnation="j", epoch=3, step=7))  # t0 has healed.
     time.sleep(0.5)
@@ -201,8 +201,8 @@ def test_only_live_and_up_to_date_members_hold_the_state() -> None:
 
     names = ("ahead", "behind", "healed", "restarted", "gone")
     versions = {"behind": Version(3, 5), "healed": Version(3, 5)}
-    seats = tuple(Seat(name, "i", versions.get(name, Version(4, 8))) for name in names)
-    job = Job("j", quorum=Quorum(id=5, seats=seats), stats={"behind": stats("behind", 4)})
+    entries = tuple(QuorumMember(name, "i", versions.get(name, Version(4, 8))) for name in names)
+    job = Job("j", quorum=Quorum(id=5, members=entries), stats={"behind": stats("behind", 4)})
     job.stats["healed"] = stats("healed", 5)
     job.members = {name: record(name) for name in names[:3]}
     job.members["restarted"] = msgspec.structs.replace(record("restarted"), incarnation="j")
@@ -215,7 +215,7 @@ def test_the_last_group_that_trains_is_kept_until_another_one_does(
     """Draining it would lose the state. In a rolling restart, the previous group may not be back yet."""
     put("members/t0", record("t0"))
     put("members/t1", record("t1"))
-    put("epoch", Quorum(id=1, seats=(Seat("t0", "i", Version(0, 4)),)))
+    put("epoch", Quorum(id=1, members=(QuorumMember("t0", "i", Version(0, 4)),)))
     run = start("drain", "t0", "--timeout", "0.3", *where)
     assert run.wait() == 1
     assert "t0 alone holds the state of the training" in run.text
@@ -229,7 +229,7 @@ def test_the_last_group_that_trains_is_kept_until_another_one_does(
     run.says("waiting until another replica group trains")
     assert etcd.get(f"/ftkit/{job}/control/drain/t0") is None
     put("control/drain/t1", Control(what="drain", replica_id="t1"))
-    put("epoch", Quorum(id=2, seats=tuple(Seat(name, "i", Version(0, 4)) for name in ("t0", "t1"))))
+    put("epoch", Quorum(id=2, members=tuple(QuorumMember(name, "i", Version(0, 4)) for name in ("t0", "t1"))))
     time.sleep(0.5)
     assert etcd.get(f"/ftkit/{job}/control/drain/t0") is None, "the other one is about to leave, too"
     etcd.delete(f"/ftkit/{job}/control/drain/t1")

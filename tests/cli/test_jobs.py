@@ -6,7 +6,7 @@ import pytest
 
 from ftkit.cli.main import main
 from ftkit.core.goodput import Totals
-from ftkit.core.model import Abort, Departed, Finished, JobConfig, Quorum, Record, Seat, Version
+from ftkit.core.model import Abort, Departed, Finished, JobConfig, Quorum, QuorumMember, Record, Version
 from ftkit.etcd.channel import Channel
 from ftkit.etcd.client import Etcd, EtcdSettings, Put
 from ftkit.etcd.keys import Stats, encode
@@ -20,7 +20,9 @@ def write_job(etcd, job, size=2, live=None, **more):
     names = [f"t{i}" for i in range(size)]
     values = {
         "config": JobConfig(),
-        "epoch": Quorum(id=3, seats=tuple(Seat(name, "i", Version(2, 40)) for name in names), time=100.0),
+        "epoch": Quorum(
+            id=3, members=tuple(QuorumMember(name, "i", Version(2, 40)) for name in names), time=100.0
+        ),
     }
     for name in names[:live]:
         values[f"members/{name}"] = Record(replica_id=name, incarnation="i")

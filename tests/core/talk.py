@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 from ftkit.core import events as ev
 from ftkit.core.machine import Member
-from ftkit.core.model import FRESH, Policy, Quorum, Record, Seat, Ticket, Version
+from ftkit.core.model import FRESH, Policy, Quorum, QuorumMember, Record, Ticket, Version
 
 POLICY = Policy(gather_window=1.0, join_timeout=10.0, takeover_after=30.0, outage_grace=20.0)
 E = TypeVar("E")
@@ -21,7 +21,7 @@ def ticket(name: str, quorum_id: int, version: Version = FRESH) -> Ticket:
 
 
 def quorum(id: int, names: str, version: Version = FRESH, **more: Any) -> Quorum:
-    return Quorum(id=id, seats=tuple(Seat(r, f"{r}1", version) for r in sorted(names)), **more)
+    return Quorum(id=id, members=tuple(QuorumMember(r, f"{r}1", version) for r in sorted(names)), **more)
 
 
 class Talk:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ftkit.core.drift import Held, choose, digest_of
-from ftkit.core.model import Quorum, Seat, Version
+from ftkit.core.model import Quorum, QuorumMember, Version
 from ftkit.core.rank import Phase, Rank
 
 NOW = Version(7, 100)
@@ -38,10 +38,10 @@ def test_the_hash_of_a_group_changes_when_one_rank_diverges() -> None:
 
 def meet(number: int, digests: dict[str, int], ranks: dict[str, Rank]) -> None:
     """Let the members enter a quorum, and exchange their hashes if that is the next phase."""
-    seats = tuple(Seat(name, name, rank.version) for name, rank in ranks.items())
+    entries = tuple(QuorumMember(name, name, rank.version) for name, rank in ranks.items())
     for rank in ranks.values():
         rank.apply_group_status(rank.group_status(0.0), 0.0)
-        assert rank.offer(Quorum(id=number, seats=seats))
+        assert rank.offer(Quorum(id=number, members=entries))
     greetings = highest([rank.greeting() for rank in ranks.values()])
     for rank in ranks.values():
         rank.met(greetings)

@@ -6,10 +6,10 @@ import msgspec
 import pytest
 
 from ftkit.core import events as ev
-from ftkit.core.model import FRESH, Departed, Finished, Quorum, Run, Seat, Version
+from ftkit.core.model import FRESH, Departed, Finished, Quorum, QuorumMember, Run, Version
 from tests.core.talk import Talk, none_of, only, record, ticket
 
-LAST = Quorum(id=2, seats=(Seat("b", "b1", FRESH), Seat("c", "c1", FRESH)), time=2000.0)
+LAST = Quorum(id=2, members=(QuorumMember("b", "b1", FRESH), QuorumMember("c", "c1", FRESH)), time=2000.0)
 END = Finished(version=Version(2, 99), by="b", time=3000.0)
 BEFORE, SINCE = Run(launched=1000.0), Run(launched=4000.0)
 

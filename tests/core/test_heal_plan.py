@@ -7,11 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ftkit.core.heal_plan import plan
-from ftkit.core.model import BROKEN, FRESH, Quorum, Seat, Version
+from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version
 
 
 def quorum(**versions: Version) -> Quorum:
-    return Quorum(id=9, seats=tuple(Seat(r, f"{r}1", v) for r, v in sorted(versions.items())))
+    return Quorum(id=9, members=tuple(QuorumMember(r, f"{r}1", v) for r, v in sorted(versions.items())))
 
 
 def test_members_with_the_highest_version_are_sources_and_the_others_heal() -> None:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from ftkit.core import events as ev
 from ftkit.core.machine import RECORD_GRACE_S
-from ftkit.core.model import BROKEN, FRESH, Abort, Control, Departed, Record, Seat, Version
+from ftkit.core.model import BROKEN, FRESH, Abort, Control, Departed, QuorumMember, Record, Version
 from ftkit.core.proposing import PROPOSE_STAGGER_S
 from ftkit.core.seen import RETRY_S
 from tests.core.talk import POLICY, Talk, none_of, only, quorum, record, ticket
@@ -96,8 +96,8 @@ def test_a_replica_that_exits_before_its_first_quorum_proves_its_earlier_incarna
     talk.hear(ev.Want(version=FRESH))
     talk.hold()
     found = quorum(5, "ab")
-    seats = tuple(Seat(name, f"{name}0", FRESH) for name in "ab")
-    talk.change("epoch", "", msgspec.structs.replace(found, seats=seats))
+    entries = tuple(QuorumMember(name, f"{name}0", FRESH) for name in "ab")
+    talk.change("epoch", "", msgspec.structs.replace(found, members=entries))
     departed = only(talk.hear(ev.Died("SIGINT", FRESH)), ev.Depart).departed
     assert departed.proves("a0")
     assert not departed.proves("b0")
@@ -177,7 +177,7 @@ def test_an_unrelated_quorum_with_the_same_id_is_superseded() -> None:
     talk = Talk()
     running = talk.run_in(1, "ab").quorum
     put = only(talk.change("epoch", "", quorum(1, "n")), ev.PutQuorum)
-    assert (put.quorum.id, put.quorum.seats, put.quorum.restored) == (2, running.seats, True)
+    assert (put.quorum.id, put.quorum.members, put.quorum.restored) == (2, running.members, True)
     end = only(talk.change("epoch", "", put.quorum), ev.AbortWork)
     assert "superseded" in end.why
     assert not end.left_out
@@ -207,7 +207,10 @@ def test_a_member_counts_its_own_ticket_before_etcd_has_it() -> None:
     talk.hear(ev.Want(version=Version(2, 7)))
     talk.change("tickets", "b", ticket("b", 1))
     proposal = only(talk.tick(5.0), ev.PutQuorum)
-    assert [(s.replica_id, s.version) for s in proposal.quorum.seats] == [("a", Version(2, 7)), ("b", FRESH)]
+    assert [(s.replica_id, s.version) for s in proposal.quorum.members] == [
+        ("a", Version(2, 7)),
+        ("b", FRESH),
+    ]
 
 
 def test_a_proposal_is_guarded_by_the_revision_that_it_was_based_on() -> None:
@@ -293,8 +296,8 @@ def test_an_operators_request_is_passed_on_once_and_acknowledged_until_it_is_del
 names = st.sampled_from("abc")
 versions = st.sampled_from([FRESH, Version(1, 2), Version(2, 2)])
 some_quorums = st.builds(
-    lambda id, seats, before: quorum(
-        id, "".join(sorted(seats)), FRESH, after=max(id - before, 0) if before else 0
+    lambda id, entries, before: quorum(
+        id, "".join(sorted(entries)), FRESH, after=max(id - before, 0) if before else 0
     ),
     st.integers(1, 5),
     st.sets(names, min_size=1),
@@ -338,7 +341,7 @@ def test_a_member_keeps_its_promises_for_any_sequence_of_events(story: list[tupl
                 assert effect.quorum.id > entered
                 assert effect.quorum.id >= promised
                 assert effect.quorum.names("a", "a1")
-                assert set(effect.records) == {s.replica_id for s in effect.quorum.seats}
+                assert set(effect.records) == {s.replica_id for s in effect.quorum.members}
                 entered = effect.quorum.id
             elif isinstance(effect, ev.PutQuorum) and talk.machine.seen.quorum is not None:
                 assert effect.quorum.id > talk.machine.seen.quorum.id

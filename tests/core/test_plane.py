@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftkit.core.model import FRESH, Quorum, Record, Seat
+from ftkit.core.model import FRESH, Quorum, QuorumMember, Record
 from ftkit.core.plane import plane_of
 
 
@@ -11,7 +11,7 @@ def record(name: str, ranks: int, sharding: str) -> Record:
 
 
 def quorum(records: dict[str, Record]) -> Quorum:
-    return Quorum(id=7, seats=tuple(Seat(name, "i", FRESH) for name in records))
+    return Quorum(id=7, members=tuple(QuorumMember(name, "i", FRESH) for name in records))
 
 
 def test_ranks_are_paired_with_their_counterparts_if_the_groups_have_the_same_layout() -> None:

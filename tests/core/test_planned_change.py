@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ftkit.core import events as ev
-from ftkit.core.model import FRESH, Abort, Departed, Policy, Quorum, Seat, Ticket, Version
+from ftkit.core.model import FRESH, Abort, Departed, Policy, Quorum, QuorumMember, Ticket, Version
 from ftkit.core.planned_change import PAUSE_S, UNSEEN_S, follow, restarts_pause
 from ftkit.core.quorum import Propose, View, Wait, decide
 from tests.core.talk import POLICY, Talk, none_of, only, record, ticket
@@ -13,13 +13,15 @@ from tests.core.talk import POLICY, Talk, none_of, only, record, ticket
 FIRST = Version(1, 1)
 """The version after the first step of the running quorum."""
 
-RUNNING = Quorum(id=1, seats=(Seat("a", "a1", FRESH), Seat("b", "b1", FRESH)))
+RUNNING = Quorum(id=1, members=(QuorumMember("a", "a1", FRESH), QuorumMember("b", "b1", FRESH)))
 
 
 def next_quorum(*others: str, number: int = 2) -> Quorum:
     """Return the planned successor of the running quorum, with `a`, `b` and joining replicas."""
-    seats = [Seat(r, f"{r}1", FIRST) for r in "ab"] + [Seat(r, f"{r}1", FRESH) for r in others]
-    return Quorum(id=number, seats=tuple(seats), after=1)
+    entries = [QuorumMember(r, f"{r}1", FIRST) for r in "ab"] + [
+        QuorumMember(r, f"{r}1", FRESH) for r in others
+    ]
+    return Quorum(id=number, members=tuple(entries), after=1)
 
 
 def at_work(name: str = "a") -> Talk:
@@ -41,7 +43,7 @@ def test_a_quorum_with_a_joiner_is_proposed_while_the_members_keep_training() ->
     talk = at_work()
     assert none_of(ask(talk, "c"), ev.PutQuorum)
     put = only(talk.tick(max(POLICY.gather_window, PAUSE_S)), ev.PutQuorum).quorum
-    assert (put.id, put.seats, put.after) == (2, next_quorum("c").seats, 1)
+    assert (put.id, put.members, put.after) == (2, next_quorum("c").members, 1)
 
 
 def test_a_planned_quorum_is_offered_to_its_members_and_aborts_nothing() -> None:
@@ -98,14 +100,14 @@ def test_a_leaving_member_is_offered_the_quorum_that_excludes_it() -> None:
     leaving = only(talk.hear(ev.Leaving()), ev.Hold).ticket
     assert leaving is not None
     assert leaving.leaving
-    without = Quorum(id=2, seats=(Seat("a", "a1", FIRST),), after=1)
+    without = Quorum(id=2, members=(QuorumMember("a", "a1", FIRST),), after=1)
     assert only(talk.change("epoch", "", without), ev.Offer).quorum == without
     assert only(talk.hear(ev.Goodbye(planned=True)), ev.Depart).abort is None
 
     other = at_work("a")
     ask(other, "b", leaving=True)
     put = only(other.tick(POLICY.gather_window), ev.PutQuorum).quorum
-    assert (put.seats, put.after) == (without.seats, 1)
+    assert (put.members, put.after) == (without.members, 1)
     other.change("epoch", "", without)
     gone = other.change("departed", "b", Departed(replica_id="b", incarnation="b1", how="left"))
     assert none_of(gone, ev.AbortWork)
@@ -134,7 +136,7 @@ def view(quorum: Quorum, *tickets: Ticket, live: str = "abc", **more: object) ->
 
 
 def names(answer: Propose | Wait) -> str:
-    return "".join(s.replica_id for s in answer.seats) if isinstance(answer, Propose) else ""
+    return "".join(s.replica_id for s in answer.members) if isinstance(answer, Propose) else ""
 
 
 def test_only_one_planned_quorum_exists_at_a_time() -> None:
@@ -198,7 +200,7 @@ def test_a_joiner_with_a_checkpoint_of_the_running_quorum_is_not_counted_as_its_
     talk = at_work()
     ask(talk, "c", version=Version(1, 40))
     put = only(talk.tick(max(POLICY.gather_window, PAUSE_S)), ev.PutQuorum).quorum
-    assert {s.replica_id: s.version for s in put.seats}["a"] > Version(1, 40)
+    assert {s.replica_id: s.version for s in put.members}["a"] > Version(1, 40)
 
 
 def test_a_planned_quorum_does_not_advance_the_version_of_members_that_have_not_committed() -> None:

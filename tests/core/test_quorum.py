@@ -10,8 +10,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twin import twin
 
-from ftkit.core.model import BROKEN, FRESH, Departed, Finished, Policy, Quorum, Record, Seat, Ticket, Version
-from ftkit.core.quorum import Propose, View, Wait, decide, obituary, proposers
+from ftkit.core.model import (
+    BROKEN,
+    FRESH,
+    Departed,
+    Finished,
+    Policy,
+    Quorum,
+    QuorumMember,
+    Record,
+    Ticket,
+    Version,
+)
+from ftkit.core.quorum import Propose, View, Wait, decide, exit_reason, proposers
 
 POLICY = Policy(join_timeout=10.0, gather_window=1.0, takeover_after=30.0)
 V = Version
@@ -27,8 +38,8 @@ def ticket(
     return Ticket(replica_id=name, incarnation=incarnation, epoch=quorum_id, version=version, **more)
 
 
-def quorum(id: int, seats: dict[str, Version], **more: Any) -> Quorum:
-    return Quorum(id=id, seats=tuple(Seat(r, "1", v) for r, v in seats.items()), **more)
+def quorum(id: int, entries: dict[str, Version], **more: Any) -> Quorum:
+    return Quorum(id=id, members=tuple(QuorumMember(r, "1", v) for r, v in entries.items()), **more)
 
 
 def view(live: str, tickets: list[Ticket], current: Quorum | None = None, **more: Any) -> View:
@@ -41,7 +52,7 @@ def view(live: str, tickets: list[Ticket], current: Quorum | None = None, **more
 def names(decision: Propose | Wait) -> str:
     """Return the letters of the proposed members, and fail if there is no proposal."""
     assert isinstance(decision, Propose), decision
-    return "".join(s.replica_id for s in decision.seats)
+    return "".join(s.replica_id for s in decision.members)
 
 
 def reason(decision: Propose | Wait) -> str:
@@ -222,12 +233,12 @@ def test_proposers_are_the_first_live_members_of_the_quorum_or_else_the_lowest_n
 
 
 def test_proof_of_death_must_name_this_incarnation_or_its_successor() -> None:
-    seat = Seat("a", "1", FRESH)
+    entry = QuorumMember("a", "1", FRESH)
     other = {"a": Departed(replica_id="a", incarnation="0", how="exit 1")}
-    assert obituary(view("a", [], departed=other), seat) is None
+    assert exit_reason(view("a", [], departed=other), entry) is None
     later = {"a": Departed(replica_id="a", incarnation="2", how="left", earlier="1")}
-    assert obituary(view("a", [], departed=later), seat) == "left"
-    assert obituary(View(members={"a": record("a", "2")}), seat) == "was started again"
+    assert exit_reason(view("a", [], departed=later), entry) == "left"
+    assert exit_reason(View(members={"a": record("a", "2")}), entry) == "was started again"
 
 
 versions = st.sampled_from([BROKEN, FRESH, V(1, 3), V(2, 3), V(2, 4)])
@@ -239,7 +250,7 @@ tokens = st.sampled_from("111122")
 def views(draw: st.DrawFn) -> View:
     """Draw arbitrary views, including inconsistent ones. Both implementations must agree on all of them."""
     some = st.lists(st.sampled_from("abcd"), unique=True)
-    live, asking, seated = draw(some), draw(some), draw(some)
+    live, asking, in_quorum = draw(some), draw(some), draw(some)
     tickets = {
         r: Ticket(
             replica_id=r,
@@ -253,7 +264,7 @@ def views(draw: st.DrawFn) -> View:
         )
         for r in asking
     }
-    seats = tuple(Seat(r, draw(tokens), draw(versions)) for r in sorted(seated))
+    entries = tuple(QuorumMember(r, draw(tokens), draw(versions)) for r in sorted(in_quorum))
     times = st.dictionaries(st.sampled_from("abcd"), st.integers(0, 40).map(float))
     return View(
         members={r: record(r, draw(tokens)) for r in live},
@@ -264,11 +275,11 @@ def views(draw: st.DrawFn) -> View:
         },
         quorum=Quorum(
             id=draw(st.integers(1, 4)),
-            seats=seats,
+            members=entries,
             restored=draw(flags),
             after=draw(st.sampled_from([0, 0, 1])),
         )
-        if seats
+        if entries
         else None,
         tickets_seen=draw(times),
         gone_since=draw(times),
@@ -293,7 +304,7 @@ def test_the_reference_implementation_makes_the_same_decision(seen: View, policy
     """If the two implementations differ, one of them is wrong."""
     decision = decide(seen, policy, now)
     if isinstance(decision, Propose):
-        assert twin(seen, policy, now) == ("propose", decision.id, (decision.seats, decision.absent))
+        assert twin(seen, policy, now) == ("propose", decision.id, (decision.members, decision.absent))
     else:
         assert twin(seen, policy, now) == ("wait", decision.until, None)
         assert decision.reason
@@ -322,15 +333,15 @@ def test_every_proposal_is_valid(seen: View, policy: Policy, now: float) -> None
     decision = decide(seen, policy, now)
     if isinstance(decision, Wait):
         return
-    ids = [s.replica_id for s in decision.seats]
+    ids = [s.replica_id for s in decision.members]
     assert ids == sorted(set(ids))
     has_left = any(gone.how == "left" for gone in seen.departed.values())
     assert len(ids) >= policy.min_replicas or has_left or any(t.few_will_do for t in seen.tickets.values())
     assert not policy.max_replicas or len(ids) <= policy.max_replicas
-    assert all(seen.members[s.replica_id].incarnation == s.incarnation for s in decision.seats)
+    assert all(seen.members[s.replica_id].incarnation == s.incarnation for s in decision.members)
     assert all(decision.id >= seen.tickets[r].epoch > seen.tickets[r].version.epoch - 6 for r in ids)
     assert seen.quorum is None or decision.id > seen.quorum.id
-    assert max(s.version for s in decision.seats) >= FRESH
+    assert max(s.version for s in decision.members) >= FRESH
 
 
 def parted(versions: dict[str, Version], apart: dict[str, str], **policy: Any) -> Propose | Wait:

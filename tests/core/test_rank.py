@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from ftkit.core.loop import Loop
-from ftkit.core.model import BROKEN, FRESH, Quorum, Seat, Version
+from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version
 from ftkit.core.rank import ALL_LEAVE, LEAVE_S, SERVES_AGAIN, Phase, Rank
 
 MINE = Version(6, 99)
 
 
 def quorum(number: int, names: str = "ab", after: int = 0) -> Quorum:
-    return Quorum(id=number, seats=tuple(Seat(r, f"{r}1", MINE) for r in names), after=after)
+    return Quorum(id=number, members=tuple(QuorumMember(r, f"{r}1", MINE) for r in names), after=after)
 
 
 def go_on(rank: Rank, now: float = 0.0) -> Phase:

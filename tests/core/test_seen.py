@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ftkit.core import events as ev
-from ftkit.core.model import FRESH, Departed, Quorum, Record, Seat, Ticket, Version
-from ftkit.core.quorum import is_live, obituary, standing_ticket
+from ftkit.core.model import FRESH, Departed, Quorum, QuorumMember, Record, Ticket, Version
+from ftkit.core.quorum import exit_reason, is_live, pending_ticket
 from ftkit.core.seen import RETRY_S, Repeater, Seen
 
 
@@ -25,8 +25,8 @@ def gone(name: str, revision: int) -> ev.Changed:
 
 
 def quorum(id: int, revision: int, **incarnations: str) -> ev.Changed:
-    seats = tuple(Seat(r, i, FRESH) for r, i in sorted(incarnations.items()))
-    return ev.Changed("epoch", "", Quorum(id=id, seats=seats), revision)
+    entries = tuple(QuorumMember(r, i, FRESH) for r, i in sorted(incarnations.items()))
+    return ev.Changed("epoch", "", Quorum(id=id, members=entries), revision)
 
 
 def seen(*events: ev.Listed | ev.Changed) -> Seen:
@@ -80,22 +80,22 @@ def test_a_ticket_is_dated_only_while_it_is_valid() -> None:
 def test_a_record_older_than_the_quorum_is_no_proof_that_its_member_was_replaced() -> None:
     """The quorum names a2. The watch of the members still shows a1 only because it lags."""
     made = seen(put("a", "a1", 1), quorum(2, 9, a="a2"))
-    assert obituary(made, Seat("a", "a2", FRESH)) is None
+    assert exit_reason(made, QuorumMember("a", "a2", FRESH)) is None
     made.absorb(put("a", "a2", 8), 3.0)
-    assert obituary(made, Seat("a", "a2", FRESH)) is None
+    assert exit_reason(made, QuorumMember("a", "a2", FRESH)) is None
 
 
 def test_a_record_newer_than_the_quorum_is_proof() -> None:
     made = seen(quorum(2, 5, a="a1"), put("a", "a2", 6))
-    assert obituary(made, Seat("a", "a1", FRESH)) == "was started again"
+    assert exit_reason(made, QuorumMember("a", "a1", FRESH)) == "was started again"
 
 
 def test_a_replaced_incarnation_counts_as_dead_regardless_of_revisions() -> None:
     """The proposer did not know of the replacement yet, and named the dead incarnation."""
     made = seen(put("a", "a1", 1), put("a", "a2", 2), quorum(2, 5, a="a1"))
-    assert obituary(made, Seat("a", "a1", FRESH)) == "was started again"
+    assert exit_reason(made, QuorumMember("a", "a1", FRESH)) == "was started again"
     made = seen(put("a", "a1", 1), gone("a", 2), put("a", "a2", 3), quorum(2, 5, a="a1"))
-    assert obituary(made, Seat("a", "a1", FRESH)) == "was started again"
+    assert exit_reason(made, QuorumMember("a", "a1", FRESH)) == "was started again"
 
 
 def test_an_effect_is_repeated_until_it_changes_or_is_cleared() -> None:
@@ -137,7 +137,9 @@ def news(draw: st.DrawFn) -> ev.Listed | ev.Changed:
             epoch=st.integers(1, 3),
         ),
         "epoch": st.builds(
-            lambda id, seats: Quorum(id=id, seats=tuple(Seat(r, i, FRESH) for r, i in sorted(seats.items()))),
+            lambda id, entries: Quorum(
+                id=id, members=tuple(QuorumMember(r, i, FRESH) for r, i in sorted(entries.items()))
+            ),
             st.integers(1, 3),
             st.dictionaries(st.sampled_from(NAMES), st.sampled_from(INCARNATIONS)),
         ),
@@ -161,17 +163,17 @@ def test_incremental_updates_give_the_same_view_as_a_full_scan(script: list) -> 
     for now, event in enumerate(script):
         before = 0 if made.quorum is None else made.quorum.id
         made.absorb(event, float(now))
-        seats = () if made.quorum is None else made.quorum.seats
+        entries = () if made.quorum is None else made.quorum.members
         new_quorum = made.quorum is None or made.quorum.id != before
         if new_quorum or (isinstance(event, ev.Listed) and event.section == "members"):
             since = {key: at for key, at in since.items() if key[0] != "empty"}
-        holds = {("stands", r) for r in made.tickets if standing_ticket(made, r) is not None}
-        holds |= {("empty", s.replica_id) for s in seats if not is_live(made, s)}
+        holds = {("stands", r) for r in made.tickets if pending_ticket(made, r) is not None}
+        holds |= {("empty", s.replica_id) for s in entries if not is_live(made, s)}
         since = {key: since.get(key, float(now)) for key in holds}
         assert made.tickets_seen == {r: at for (what, r), at in since.items() if what == "stands"}
         assert made.gone_since == {r: at for (what, r), at in since.items() if what == "empty"}
-        ended = [s for s in seats if obituary(made, s) is not None]
+        ended = [s for s in entries if exit_reason(made, s) is not None]
         if made.quorum is not None:
             doubted = made.in_doubt(made.quorum)
-            assert [s for s in doubted if obituary(made, s) is not None] == ended
+            assert [s for s in doubted if exit_reason(made, s) is not None] == ended
             assert set(made.gone_since) <= {s.replica_id for s in doubted}

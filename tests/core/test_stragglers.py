@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from ftkit.core.model import FRESH, Seat
+from ftkit.core.model import FRESH, QuorumMember
 from ftkit.core.stragglers import WINDOW, Detector, DrainPolicy, OwnTimes, read_window
 
 SEEDS = range(20)
@@ -23,18 +23,18 @@ class Job:
     def __init__(self, size, own, *, network_s=0.0, min_replicas=1, drains=False, shares=None, loads=False):
         self.own, self.network_s, self.min_replicas, self.drains = own, network_s, min_replicas, drains
         self.shares, self.loads = shares, loads
-        self.detector, self.policies, self.seats = Detector(), {}, []
+        self.detector, self.policies, self.members = Detector(), {}, []
         self.step, self.drained, self.history = 0, [], []
         for name in range(size):
             self.join(name)
 
     def join(self, name):
         self.policies[name] = DrainPolicy()
-        self.form([*self.seats, Seat(name, f"at {self.step}", FRESH)])
+        self.form([*self.members, QuorumMember(name, f"at {self.step}", FRESH)])
 
-    def form(self, seats):
-        self.seats = seats
-        self.detector.keep(seats)
+    def form(self, entries):
+        self.members = entries
+        self.detector.keep(entries)
         for policy in self.policies.values():
             policy.restart()
 
@@ -44,7 +44,7 @@ class Job:
         return self
 
     def window(self):
-        names, size = [seat.replica_id for seat in self.seats], len(self.seats)
+        names, size = [entry.replica_id for entry in self.members], len(self.members)
         times = [OwnTimes() for _ in names]
         for self.step in range(self.step + 1, self.step + 1 + WINDOW):  # noqa: B020
             own = [self.own(name, self.step) for name in names]
@@ -59,14 +59,14 @@ class Job:
             )
             for rank, (name, its) in enumerate(zip(names, times, strict=True))
         ]
-        window = read_window([max(numbers) for numbers in zip(*ballots, strict=True)], self.seats)
+        window = read_window([max(numbers) for numbers in zip(*ballots, strict=True)], self.members)
         self.detector.add(window)
         self.history.append(sorted(name for name, _ in self.detector.named))
         first, *others = (self.policies[name].add(window, size - self.min_replicas) for name in names)
         assert all(other == first for other in others), "all members decide alike"
         if first:
             self.drained += [name for name, _ in first]
-            self.form([seat for seat in self.seats if seat[:2] not in first])
+            self.form([entry for entry in self.members if entry[:2] not in first])
 
     @property
     def changes(self):
@@ -139,7 +139,7 @@ def test_a_borderline_straggler_is_named_once_and_released_when_it_recovers():
 
 def test_a_restarted_straggler_starts_with_a_clean_record():
     job = Job(3, lambda name, step: 2.0 if name == 2 and step <= 48 else 1.0).run(48)
-    job.form(job.seats[:2])
+    job.form(job.members[:2])
     job.join(2)
     assert job.run(8).changes == [[2], []]
 
@@ -179,5 +179,5 @@ def test_a_drained_replica_that_returns_is_not_drained_again():
 
 def test_draining_stops_if_the_slowness_moves_to_the_next_replica():
     """The first member of a quorum often has extra work, such as logging."""
-    job = Job(8, lambda name, _: 3.0 if name == job.seats[0].replica_id else 1.0, drains=True)
+    job = Job(8, lambda name, _: 3.0 if name == job.members[0].replica_id else 1.0, drains=True)
     assert job.run(800).drained == [0]

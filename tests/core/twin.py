@@ -1,4 +1,4 @@
-"""A naive reference implementation of `decide`: classify every seat, then apply each rule to the classes.
+"""A naive reference implementation of `decide`: classify every entry, then apply each rule to the classes.
 
 It is slow, gives no reasons, and was written from the design alone. The tests compare it with the real
 implementation.
@@ -8,27 +8,27 @@ from __future__ import annotations
 
 import msgspec
 
-from ftkit.core.model import FRESH, Policy, Seat, Ticket
+from ftkit.core.model import FRESH, Policy, QuorumMember, Ticket
 from ftkit.core.quorum import View
 
 Answer = tuple[str, object, object]
-"""Either ("propose", id, the seats and the members that must be absent) or ("wait", until, None)."""
+"""Either ("propose", id, the entries and the members that must be absent) or ("wait", until, None)."""
 
 
-def box(view: View, seat: Seat) -> str:
+def box(view: View, entry: QuorumMember) -> str:
     """Classify a member of the current quorum."""
-    record = view.members.get(seat.replica_id)
-    departed = view.departed.get(seat.replica_id)
-    if record is not None and record.incarnation == seat.incarnation:
-        ticket = asks(view, seat.replica_id)
+    record = view.members.get(entry.replica_id)
+    departed = view.departed.get(entry.replica_id)
+    if record is not None and record.incarnation == entry.incarnation:
+        ticket = asks(view, entry.replica_id)
         if ticket is not None and not ticket.leaving:
             return "asks"
-        if departed is not None and departed.incarnation == seat.incarnation:
+        if departed is not None and departed.incarnation == entry.incarnation:
             return "dead"
         return "works" if ticket is None else "leaves"
-    if departed is not None and departed.incarnation == seat.incarnation:
+    if departed is not None and departed.incarnation == entry.incarnation:
         return "dead"
-    if record is not None and seat.replica_id not in view.behind:
+    if record is not None and entry.replica_id not in view.behind:
         return "dead"
     return "missing"
 
@@ -45,25 +45,25 @@ def asks(view: View, name: str) -> Ticket | None:
 
 def twin(view: View, policy: Policy, now: float) -> Answer:
     """Apply the rules one after the other."""
-    seats = [] if view.quorum is None else list(view.quorum.seats)
-    boxes = {s.replica_id: box(view, s) for s in seats}
+    entries = [] if view.quorum is None else list(view.quorum.members)
+    boxes = {s.replica_id: box(view, s) for s in entries}
     live = {
         s.replica_id
-        for s in seats
+        for s in entries
         if s.replica_id in view.members and view.members[s.replica_id].incarnation == s.incarnation
     }
     tickets = {r: t for r in view.members if (t := asks(view, r)) is not None and not t.leaving}
     if not tickets:
         return "wait", None, None
-    newest_then = max([s.version for s in seats], default=FRESH)
+    newest_then = max([s.version for s in entries], default=FRESH)
     planned = view.quorum is not None and view.quorum.after > 0
     old = [
         s.replica_id
-        for s in seats
+        for s in entries
         if boxes[s.replica_id] == "asks"
         and (not planned or tickets[s.replica_id].version >= newest_then)  # otherwise it only waited to join
     ]
-    gone = {s[:2] for s in seats if s.replica_id not in live}
+    gone = {s[:2] for s in entries if s.replica_id not in live}
     left = {(d.replica_id, d.incarnation) for d in view.departed.values() if d.how == "left"}
     if old and (all(tickets[r].few_will_do for r in old) or (gone and gone <= left)):
         policy = msgspec.structs.replace(policy, min_replicas=1)
@@ -92,8 +92,8 @@ def twin(view: View, policy: Policy, now: float) -> Answer:
         return "wait", None, None
 
     absent: list[str] = []
-    if not old or max(tickets[r].version for r in old) < max(s.version for s in seats):
-        doubtful = [s.replica_id for s in seats if boxes[s.replica_id] in ("works", "missing", "leaves")]
+    if not old or max(tickets[r].version for r in old) < max(s.version for s in entries):
+        doubtful = [s.replica_id for s in entries if boxes[s.replica_id] in ("works", "missing", "leaves")]
         since = []
         for r in doubtful:
             if r in live:
@@ -117,5 +117,5 @@ def twin(view: View, policy: Policy, now: float) -> Answer:
     known = [0 if view.quorum is None else view.quorum.id]
     for ticket in tickets.values():
         known += [ticket.version.epoch, ticket.epoch - 1]
-    seating = tuple(Seat(r, tickets[r].incarnation, tickets[r].version) for r in chosen)
-    return "propose", max(known) + 1, (seating, tuple(absent))
+    proposed = tuple(QuorumMember(r, tickets[r].incarnation, tickets[r].version) for r in chosen)
+    return "propose", max(known) + 1, (proposed, tuple(absent))

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 import pytest
 
-from ftkit.core.model import JobConfig, Quorum, Record, Seat, Version
+from ftkit.core.model import JobConfig, Quorum, QuorumMember, Record, Version
 from ftkit.etcd.client import Etcd, EtcdSettings
 
 DEADLINE_S = 30.0
@@ -47,7 +47,7 @@ def training(put: Put) -> None:
     for number in (1, 2, 3):
         quorum = Quorum(
             id=number,
-            seats=(Seat("t0", "i", Version(2, 40)), Seat("t1", "i", Version(2, 40))),
+            members=(QuorumMember("t0", "i", Version(2, 40)), QuorumMember("t1", "i", Version(2, 40))),
             time=time.time() - 60 + number,
             reason=f"reason {number}",
         )

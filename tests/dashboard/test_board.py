@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ftkit.core.model import Abort, Departed, JobConfig, Policy, Quorum, Record, Seat, Ticket, Version
+from ftkit.core.model import Abort, Departed, JobConfig, Policy, Quorum, QuorumMember, Record, Ticket, Version
 from ftkit.dashboard import board as module
 from ftkit.dashboard.board import Board, Snapshot
 from ftkit.dashboard.health import NUM_FORMER
@@ -56,12 +56,12 @@ def record(name: str) -> Record:
     return Record(replica_id=name, incarnation="i", host="h", pid=7, transports=("h:1",), user_data=secret)
 
 
-def seats(*names: str, behind: tuple[str, ...] = ()) -> tuple[Seat, ...]:
-    return tuple(Seat(n, "i", Version(0, 0) if n in behind else Version(6, 50)) for n in names)
+def entries(*names: str, behind: tuple[str, ...] = ()) -> tuple[QuorumMember, ...]:
+    return tuple(QuorumMember(n, "i", Version(0, 0) if n in behind else Version(6, 50)) for n in names)
 
 
 def running(*names: str, **more: object) -> dict[str, object]:
-    quorum = Quorum(id=7, seats=seats(*names), time=4900.0, reason="joined: t1")
+    quorum = Quorum(id=7, members=entries(*names), time=4900.0, reason="joined: t1")
     return {"epoch": quorum, **{f"members/{n}": record(n) for n in names}, **more}
 
 
@@ -72,7 +72,7 @@ def states(snapshot: Snapshot) -> dict[str, str]:
 def test_each_member_has_a_state() -> None:
     scene = Scene()
     names = ("t0", "t1", "t2", "t3", "t4")
-    quorum = Quorum(id=7, seats=seats(*names, behind=("t1",)), time=4900.0)
+    quorum = Quorum(id=7, members=entries(*names, behind=("t1",)), time=4900.0)
     values = running(*names) | {"epoch": quorum, "members/t5": record("t5"), "members/t6": record("t6")}
     values["tickets/t6"] = Ticket(replica_id="t6", incarnation="i", epoch=8)
     values["tickets/t4"] = Ticket(replica_id="t4", incarnation="i", epoch=8, leaving=True)
@@ -132,7 +132,7 @@ def test_a_snapshot_contains_no_secrets() -> None:
 
 
 def past(number: int, *names: str) -> Key:
-    quorum = Quorum(id=number, seats=seats(*names), time=4000.0 + number)
+    quorum = Quorum(id=number, members=entries(*names), time=4000.0 + number)
     return Key(f"/ftkit/j/timeline/{number:010d}", msgspec.json.encode(quorum))
 
 
@@ -141,7 +141,7 @@ def test_past_quorums_come_from_the_history_and_new_ones_from_the_watch() -> Non
     shown = scene.list(running("t0", "t1"), history=(past(5, "t0"), past(6, "t0", "t2")))
     assert [s.epoch for s in shown.spans] == [5, 6, 7]
     assert [m.epoch for m in shown.moments if m.event == "epoch"] == [5, 6, 7]
-    shown = scene.put("epoch", Quorum(id=8, seats=seats("t0"), time=5000.0))
+    shown = scene.put("epoch", Quorum(id=8, members=entries("t0"), time=5000.0))
     assert [(s.epoch, s.members) for s in shown.spans][-1] == (8, ("t0",))
     assert [m.epoch for m in shown.moments if m.event == "epoch"] == [5, 6, 7, 8]
 
@@ -150,7 +150,7 @@ def test_quorums_missed_during_a_watch_gap_are_reported_once() -> None:
     scene = Scene()
     values = running("t0", "t1")
     scene.list(values, history=(past(6, "t0"),))
-    newest = scene.key("epoch", Quorum(id=10, seats=seats("t0"), time=5000.0))
+    newest = scene.key("epoch", Quorum(id=10, members=entries("t0"), time=5000.0))
     wanted = scene.board.untold([newest])
     assert wanted == ("/ftkit/j/timeline/0000000008", "/ftkit/j/timeline/0000000011")
     history = [past(8, "t0"), past(9, "t0"), Key("/ftkit/j/timeline/0000000010", newest.value)]

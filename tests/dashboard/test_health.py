@@ -3,11 +3,11 @@
 from ftkit.core.model import Departed, Finished, JobConfig, Quorum, Version
 from ftkit.dashboard.health import NUM_FORMER
 from ftkit.etcd.keys import Stats
-from tests.dashboard.test_board import Scene, past, record, running, seats
+from tests.dashboard.test_board import Scene, entries, past, record, running
 
 
 def regroup(scene, number, *names):
-    return scene.put("epoch", Quorum(id=number, seats=seats(*names), time=4000.0 + scene.at))
+    return scene.put("epoch", Quorum(id=number, members=entries(*names), time=4000.0 + scene.at))
 
 
 def depart(scene, name, how):

@@ -15,8 +15,8 @@ from ftkit.core.model import (
     JobConfig,
     Policy,
     Quorum,
+    QuorumMember,
     Record,
-    Seat,
     Ticket,
     Version,
 )
@@ -30,8 +30,8 @@ def member(i: int, incarnation: str = "i") -> Record:
     return Record(replica_id=f"t{i}", incarnation=incarnation, host=f"h{i}", pid=100 + i)
 
 
-def seat(i: int, quorum_id: int = 6, step: int = 50) -> Seat:
-    return Seat(f"t{i}", "i", Version(quorum_id, step))
+def entry(i: int, quorum_id: int = 6, step: int = 50) -> QuorumMember:
+    return QuorumMember(f"t{i}", "i", Version(quorum_id, step))
 
 
 def figures(published: Mapping[str, dict[str, object]]) -> dict[str, Stats]:
@@ -51,7 +51,7 @@ def describe(found: Job, now: float = 1000.0, dater: Dater | None = None) -> Rep
     return report(found, Policy(), now=now, wall=5000.0, dater=dater)
 
 
-QUORUM = Quorum(id=7, seats=(seat(0), seat(1)), time=4900.0, reason="joined: t1")
+QUORUM = Quorum(id=7, members=(entry(0), entry(1)), time=4900.0, reason="joined: t1")
 
 
 def test_a_job_with_a_healthy_quorum_is_training() -> None:
@@ -65,7 +65,7 @@ def test_members_share_one_step_and_metrics_show_their_age() -> None:
     """Members publish their metrics at different times, but commit each step together."""
     steps = {"t0": (1006, 4991.0), "t1": (933, 4984.0), "t2": (1015, 4992.0)}
     stats = {name: {"step": step, "epoch": 7, "time": time} for name, (step, time) in steps.items()}
-    quorum = Quorum(id=7, seats=(seat(0), seat(1), seat(2)), time=4900.0)
+    quorum = Quorum(id=7, members=(entry(0), entry(1), entry(2)), time=4900.0)
     shown = describe(job([member(i) for i in range(3)], quorum, stats=stats))
     assert (shown.step, [m.step for m in shown.members]) == (1015, [1015] * 3)
     text = render(shown).splitlines()
@@ -75,7 +75,7 @@ def test_members_share_one_step_and_metrics_show_their_age() -> None:
 
 def test_a_member_that_must_heal_has_no_step() -> None:
     """The member reports step 0, but it will never train at that step."""
-    quorum = Quorum(id=7, seats=(seat(0), seat(1, 0, 0)), time=4900.0)
+    quorum = Quorum(id=7, members=(entry(0), entry(1, 0, 0)), time=4900.0)
     stats = {"t0": {"step": 61, "epoch": 7}, "t1": {"step": 0, "phase": "healing", "time": 4990.0}}
     found = job([member(0), member(1)], quorum, stats=stats)
     assert [m.step for m in describe(found).members] == [61, None]
@@ -104,7 +104,7 @@ def test_ranks_inside_a_group_are_shown_where_there_are_several() -> None:
 
 def test_local_training_is_shown_in_rounds_and_inner_steps() -> None:
     stats = {"t0": {"step": 12, "epoch": 7, "inner_steps": 1240, "inner_steps_per_s": 45.25}}
-    quorum = Quorum(id=7, seats=(seat(0, 6, 11), seat(1, 6, 11)))
+    quorum = Quorum(id=7, members=(entry(0, 6, 11), entry(1, 6, 11)))
     shown = render(describe(job([member(0), member(1)], quorum, stats=stats))).splitlines()
     assert shown[0].endswith("round 12 (50 s ago)")
     assert shown[3].split()[:6] == ["rank", "replica", "round", "inner", "steps", "inner/s"]
@@ -132,10 +132,10 @@ def test_the_step_falls_when_the_job_has_gone_back_or_was_deleted() -> None:
     dater, spent = Dater(), Totals(version=Version(7, 220), time=4940.0)
     saved = NewestCheckpoint(step=222, time=4945.0)
     assert describe(job([], QUORUM, spent=spent), dater=dater).step == 220
-    resumed = Quorum(id=9, seats=(seat(0, 7, 100),), time=4990.0)
+    resumed = Quorum(id=9, members=(entry(0, 7, 100),), time=4990.0)
     found = job([member(0)], resumed, stats={"t0": {"step": 101, "epoch": 9}}, spent=spent, checkpoint=saved)
     assert describe(found, dater=dater).step == 101
-    assert describe(job([member(0)], Quorum(id=1, seats=(seat(0, 0, 0),))), dater=dater).step == 0
+    assert describe(job([member(0)], Quorum(id=1, members=(entry(0, 0, 0),))), dater=dater).step == 0
 
 
 def test_a_joining_replica_does_not_change_the_training_state() -> None:
@@ -215,7 +215,7 @@ def test_a_new_incarnation_is_not_the_member_of_the_quorum() -> None:
 
 
 def test_heal_sources_are_shown_until_the_heal_completes() -> None:
-    quorum = Quorum(id=7, seats=(seat(0), seat(1, 0, 0), seat(2)))
+    quorum = Quorum(id=7, members=(entry(0), entry(1, 0, 0), entry(2)))
     found = job([member(i) for i in range(3)], quorum)
     assert describe(found).members[1].heals_from == ("t0", "t2")
     found.stats = figures({"t1": {"step": 50, "epoch": 5}})

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import msgspec
 
-from ftkit.core.model import Abort, Control, Departed, Quorum, Record, Seat, Ticket, Version
+from ftkit.core.model import Abort, Control, Departed, Quorum, QuorumMember, Record, Ticket, Version
 from ftkit.dashboard.timeline import Timeline
 
 P = "/ftkit/j/"
 
 
 def quorum(number: int, *names: str, **more: object) -> bytes:
-    seats = tuple(Seat(n, "i", Version(number - 1, 10 * number)) for n in names or ("t0",))
-    return msgspec.json.encode(Quorum(id=number, seats=seats, time=1000.0 + number, **more))  # type: ignore[arg-type]
+    entries = tuple(QuorumMember(n, "i", Version(number - 1, 10 * number)) for n in names or ("t0",))
+    return msgspec.json.encode(Quorum(id=number, members=entries, time=1000.0 + number, **more))  # type: ignore[arg-type]
 
 
 def record(name: str, incarnation: str = "i") -> bytes:

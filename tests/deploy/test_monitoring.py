@@ -21,7 +21,7 @@ from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.keys import Stats, encode
 from ftkit.etcd.ports import free_port
 from tests.conftest import wait_until
-from tests.dashboard.test_board import running, seats
+from tests.dashboard.test_board import entries, running
 from tests.dashboard.test_metrics import ROOT, every_metric
 from tests.deploy.programs import TOOLS, from_conda, from_debian
 from tests.runtime.conftest import cluster
@@ -152,7 +152,7 @@ def test_the_page_shows_names_as_text_and_is_not_green_when_stalled_or_out_of_da
 
         for key, value in running(name, "t1").items():
             put(key, value)
-        put("epoch", Quorum(id=7, seats=seats(name, "t1"), time=time.time(), reason=message))
+        put("epoch", Quorum(id=7, members=entries(name, "t1"), time=time.time(), reason=message))
         put("departed/t2", Departed(replica_id="t2", incarnation="i", how=message, host=message))
         report(steps_per_s=2.5, section=message)
         put("stats/t1", Stats(replica_id="t1", incarnation="i", time=time.time(), epoch=7, steps_per_s=9.75))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ftkit.core import events as ev
-from ftkit.core.model import FRESH, Abort, Departed, Quorum, Record, Seat, Ticket
+from ftkit.core.model import FRESH, Abort, Departed, Quorum, QuorumMember, Record, Ticket
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.keys import JobKeys, encode
 from ftkit.etcd.lease import LeaseKeeper
@@ -132,8 +132,8 @@ def test_an_abort_replaces_only_an_older_one_though_the_watch_lags(
 
 @pytest.mark.parametrize("members", [3, 7000])
 def test_a_quorum_and_its_copy_are_one_write_unless_etcd_would_refuse_that(scene: Scene, members: int):
-    seats = tuple(Seat(f"{number:064}", "1" * 32, FRESH) for number in range(members))
-    scene.writer.submit(ev.PutQuorum(Quorum(id=1, seats=seats), 0))
+    entries = tuple(QuorumMember(f"{number:064}", "1" * 32, FRESH) for number in range(members))
+    scene.writer.submit(ev.PutQuorum(Quorum(id=1, members=entries), 0))
     scene.etcd.let.release(10)
     wait_until(lambda: scene.etcd.get(scene.keys.timeline_of(1)))
     quorum, copy = scene.etcd.get(scene.keys.quorum), scene.etcd.get(scene.keys.timeline_of(1))

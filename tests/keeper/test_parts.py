@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 import pytest
 
 from ftkit.core import events as ev
-from ftkit.core.model import Policy, Quorum, Seat, Version
+from ftkit.core.model import Policy, Quorum, QuorumMember, Version
 from ftkit.errors import KeeperError
 from ftkit.keeper import messages as msg
 from ftkit.keeper.admission import difference, own_config
@@ -107,7 +107,7 @@ class TestGroup:
 
     def test_the_newest_quorum_that_a_rank_runs_in_counts(self):
         group = ReplicaGroup(2, "a", "i")
-        quorums = [Quorum(id=i, seats=(Seat("a", "i", Version(0, 0)),)) for i in (3, 4)]
+        quorums = [Quorum(id=i, members=(QuorumMember("a", "i", Version(0, 0)),)) for i in (3, 4)]
         group.joined(hello(0, running=quorums[0]))
         group.joined(hello(1, running=quorums[1]))
         assert group.ready().running == quorums[1]

@@ -148,7 +148,7 @@ def test_a_failed_probe_of_an_old_address_does_not_exclude_a_peer(job):
     job = job()
     records = {"a": job.add("a")}
     job.check()
-    job.reach.offered(ev.Offer(quorum=Quorum(id=1, seats=()), records=records))
+    job.reach.offered(ev.Offer(quorum=Quorum(id=1, members=()), records=records))
     want = ev.Want(version=FRESH, unreached=("a",))
     assert job.reach.amend(want) == want
     job.add("a")

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from ftkit.cli.main import main
-from ftkit.core.model import Quorum, Record, Seat, Version
+from ftkit.core.model import Quorum, QuorumMember, Record, Version
 from ftkit.errors import ConfigError
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
@@ -95,8 +95,8 @@ def test_the_last_member_that_holds_the_state_is_spared(
     """A joining replica is in the quorum while it heals. Only its first commit proves it has the state."""
     for name in ("a", "b"):
         put(etcd, job, name, sleeper(FTKIT_REPLICA_ID=name), incarnation=name)
-    seats = (Seat("a", "a", Version(3, 40)), Seat("b", "b", Version(0, 0)))
-    etcd.put(f"/ftkit/{job}/epoch", msgspec.json.encode(Quorum(id=4, seats=seats)))
+    entries = (QuorumMember("a", "a", Version(3, 40)), QuorumMember("b", "b", Version(0, 0)))
+    etcd.put(f"/ftkit/{job}/epoch", msgspec.json.encode(Quorum(id=4, members=entries)))
     live = Live(etcd, job)
     kills = [Fault(at=0.0, kind="kill", victim=i, calm=False) for i in range(2)]
     live.look()
@@ -173,8 +173,8 @@ def test_a_replica_that_was_told_to_hang_does_not_count_as_one_that_keeps_traini
     monkeypatch.setattr(Orders, "of_process", lambda pid: orders)
     for name in ("a", "b"):
         put(etcd, job, name, sleeper(FTKIT_REPLICA_ID=name), incarnation=name)
-    seats = tuple(Seat(name, name, Version(3, 40)) for name in ("a", "b"))
-    etcd.put(f"/ftkit/{job}/epoch", msgspec.json.encode(Quorum(id=4, seats=seats)))
+    entries = tuple(QuorumMember(name, name, Version(3, 40)) for name in ("a", "b"))
+    etcd.put(f"/ftkit/{job}/epoch", msgspec.json.encode(Quorum(id=4, members=entries)))
     live = Live(etcd, job)
     hang, kill = (
         Fault(at=0.0, kind="hang-in-loader", victim=0),

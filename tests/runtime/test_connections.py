@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from ftkit.config import Settings
-from ftkit.core.model import FRESH, Quorum, Record, Seat
+from ftkit.core.model import FRESH, Quorum, QuorumMember, Record
 from ftkit.errors import Aborted, GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.store import RendezvousStore
@@ -31,13 +31,13 @@ def test_a_rank_does_not_wait_for_the_members_of_an_ended_quorum() -> None:
     settings = Settings.resolve(
         {}, etcd="http://127.0.0.1:1", job="j", replica_id="a", rendezvous_timeout=20.0
     )
-    seats = tuple(Seat(name, "1", FRESH) for name in "ab")
+    entries = tuple(QuorumMember(name, "1", FRESH) for name in "ab")
     with RendezvousStore() as store, closing(Slow(settings, ProcessGroupGloo())) as connections:
         records = {name: Record(replica_id=name, incarnation="1", rendezvous=store.address) for name in "ab"}
         connections.allow_meeting()
         begun = time.monotonic()
         with pytest.raises(Aborted, match="b has died"):
-            connections.meet(Quorum(id=1, seats=seats), records)
+            connections.meet(Quorum(id=1, members=entries), records)
         assert time.monotonic() - begun < 10
 
 
@@ -70,7 +70,7 @@ class Pair:
     def change(self) -> list[BaseException | None]:
         """Prepare and enter the next quorum, run an all-reduce in it, and return each member's error."""
         self._id += 1
-        quorum = Quorum(id=self._id, after=1, seats=tuple(Seat(name, "1", FRESH) for name in "ab"))
+        quorum = Quorum(id=self._id, after=1, members=tuple(QuorumMember(name, "1", FRESH) for name in "ab"))
 
         def enter(member: Connections) -> None:
             member.allow_meeting()

@@ -13,7 +13,7 @@ import torch
 
 from ftkit.config import Settings
 from ftkit.core.heal_plan import plan
-from ftkit.core.model import FRESH, Quorum, Record, Seat, Version
+from ftkit.core.model import FRESH, Quorum, QuorumMember, Record, Version
 from ftkit.core.rank import Rank
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.quorum.healing import Healer
@@ -62,7 +62,7 @@ def record(member: Member, *, own: bool) -> Record:
 
 
 def heal(members: list[Member], number: int) -> None:
-    quorum = Quorum(id=number, seats=tuple(Seat(m.name, "i", m.rank.version) for m in members))
+    quorum = Quorum(id=number, members=tuple(QuorumMember(m.name, "i", m.rank.version) for m in members))
     threads = [threading.Thread(target=m.exchange, args=(quorum, members)) for m in members]
     for thread in threads:
         thread.start()

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from ftkit.core.events import Offer
-from ftkit.core.model import Quorum, Seat, Version
+from ftkit.core.model import Quorum, QuorumMember, Version
 from ftkit.runtime.quorum.mailbox import Mailbox
 
 
 def offer(number: int) -> Offer:
-    seats = (Seat(replica_id="a", incarnation="i", version=Version(0, 0)),)
-    return Offer(quorum=Quorum(id=number, seats=seats, proposer="a", reason="start"), records={})
+    entries = (QuorumMember(replica_id="a", incarnation="i", version=Version(0, 0)),)
+    return Offer(quorum=Quorum(id=number, members=entries, proposer="a", reason="start"), records={})
 
 
 def test_an_offer_is_kept_until_it_is_taken_and_its_id_is_remembered() -> None:

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from ftkit.config import Settings
-from ftkit.core.model import BROKEN, FRESH, Quorum, Seat, Version
+from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version
 from ftkit.core.rank import Rank
 from ftkit.keeper.messages import Source, Sources
 from ftkit.runtime.activity.progress import ProgressReporter
@@ -241,7 +241,7 @@ def test_a_member_that_has_resumed_from_a_checkpoint_copies_nothing_ahead(monkey
     settings, mailbox = Settings.resolve({}), Mailbox()
     rank = Rank("own", min_replicas=1, max_retries=1, init_sync=True, digest_every=0, patience_s=60)
     if has_resumed:
-        rank.offer(Quorum(id=1, seats=(Seat("own", "i", FRESH),)))
+        rank.offer(Quorum(id=1, members=(QuorumMember("own", "i", FRESH),)))
         rank.met(rank.greeting())
         rank.resume(Version(1, 100))
     with (

@@ -101,32 +101,34 @@ class Checks:
         if key != "epoch" or not isinstance(value, Quorum):
             return
         if self.final_step is not None:
-            self.after_end.add((value.id, value.seats))
+            self.after_end.add((value.id, value.members))
         if not self.num_quorums:
             self._planned_size(value)
         self.num_quorums += 1
-        for seat in value.seats if value.after else ():
-            if seat.version < value.newest():
-                self.admitted_at.setdefault(seat.incarnation, self.job.world.now)
-        seats = ", ".join(f"{s.replica_id}@{s.version}" for s in value.seats)
-        self.job.world.say("etcd", "quorum %d: %s (by %s; %s)", value.id, seats, value.proposer, value.reason)
+        for entry in value.members if value.after else ():
+            if entry.version < value.newest():
+                self.admitted_at.setdefault(entry.incarnation, self.job.world.now)
+        entries = ", ".join(f"{s.replica_id}@{s.version}" for s in value.members)
+        self.job.world.say(
+            "etcd", "quorum %d: %s (by %s; %s)", value.id, entries, value.proposer, value.reason
+        )
         emptied = self._number(value)
         self.given_up[value.id] = {
             t.incarnation for t in self.job.trainers() if t.leaves or t.fenced() or emptied
         }
-        self.clusters.setdefault((value.id, value.seats), self.job.etcd.cluster)
+        self.clusters.setdefault((value.id, value.members), self.job.etcd.cluster)
         self._agree(value)
 
     def _planned_size(self, first: Quorum) -> None:
         """I12: the first quorum has the expected size, or its members have waited for the others."""
         policy, now = self.job.policy, self.job.world.now
-        if len(first.seats) < policy.expected_replicas and now < policy.start_timeout:
-            raise Violation("I12", f"the first quorum has {len(first.seats)} members after {now:.2f} s")
+        if len(first.members) < policy.expected_replicas and now < policy.start_timeout:
+            raise Violation("I12", f"the first quorum has {len(first.members)} members after {now:.2f} s")
 
     def _number(self, quorum: Quorum) -> bool:
         """Check I9: quorum ids rise even if etcd is wiped. Return True for the first quorum after a wipe."""
         newest, cluster = self.newest
-        if (quorum.id, quorum.seats) in self.clusters or self.job.etcd.cluster == cluster:
+        if (quorum.id, quorum.members) in self.clusters or self.job.etcd.cluster == cluster:
             self.newest = max(self.newest, (quorum.id, self.job.etcd.cluster))
             return False
         if quorum.id <= newest and not self.forgiving:
@@ -136,7 +138,7 @@ class Checks:
 
     def _agree(self, quorum: Quorum) -> None:
         """Check I2: each quorum id has exactly one member list."""
-        ids = tuple((s.replica_id, s.incarnation) for s in quorum.seats)
+        ids = tuple((s.replica_id, s.incarnation) for s in quorum.members)
         known = self.quorums.setdefault((self.job.etcd.cluster if self.forgiving else 0, quorum.id), ids)
         if known != ids and not self.forgiving:
             raise Violation("I2", f"quorum {quorum.id} has members {known} and {ids}")
@@ -148,10 +150,10 @@ class Checks:
     def enter(self, trainer: Process, quorum: Quorum, plan: Plan) -> None:
         """Check a member that has completed the rendezvous of a quorum."""
         self._agree(quorum)
-        seat = quorum.seat(trainer.name)
-        if seat is None or seat.incarnation != trainer.incarnation:
+        entry = quorum.entry(trainer.name)
+        if entry is None or entry.incarnation != trainer.incarnation:
             raise Violation("I2", f"{trainer.name} entered quorum {quorum.id}, which does not name it")
-        self.lived.setdefault((quorum.id, quorum.seats), Lived(quorum))
+        self.lived.setdefault((quorum.id, quorum.members), Lived(quorum))
         if trainer.place == 0 and trainer.trainer.is_restored and not plan.heals:
             self._lacks_nothing(trainer, quorum)
         if not plan.heals and trainer.version != plan.version:
@@ -186,14 +188,14 @@ class Checks:
         if quorum is None or plan is None or (plan.heals and trainer.rank.trains_since is None):
             return
         if trainer.version == plan.version and trainer.state:
-            held = self.held.setdefault((quorum.id, quorum.seats), {})
+            held = self.held.setdefault((quorum.id, quorum.members), {})
             held.setdefault(trainer.name, {})[trainer.place] = trainer.state
 
     def _right(self, source: Process, plan: Plan) -> None:
         """Check I10: the state that a source sends is the state that most members held."""
         quorum = source.rank.quorum
         assert quorum is not None, "it serves the members of one"
-        held = self.held.get((quorum.id, quorum.seats), {})
+        held = self.held.get((quorum.id, quorum.members), {})
         counts = Counter(tuple(sorted(states.items())) for states in held.values())
         served = counts[tuple(sorted(held.get(source.name, {}).items()))]
         if served < max(counts.values(), default=0):
@@ -267,13 +269,13 @@ class Checks:
         now = self.job.world.now
         if state is None:
             raise Violation("I5", f"{trainer.name} committed onto a half-written state")
-        if (quorum.id, quorum.seats) in self.after_end and not self._repeats_last_step(trainer, quorum):
+        if (quorum.id, quorum.members) in self.after_end and not self._repeats_last_step(trainer, quorum):
             raise Violation("I11", f"{trainer.name} commits {trainer.version} after the job has finished")
         self.has_drifted = self.has_drifted or trainer.drifted
         if not trainer.drifted:  # A diverged member may differ until the next comparison.
             self._same_start(trainer, quorum, before, state)
             self._name(trainer)
-        lived = self.lived[quorum.id, quorum.seats]
+        lived = self.lived[quorum.id, quorum.members]
         step = trainer.version.step
         first = step not in lived.commits
         if first:
@@ -298,7 +300,7 @@ class Checks:
 
     def _same_start(self, trainer: Process, quorum: Quorum, before: Version, state: int) -> None:
         """Check I1: all members of a quorum begin a step with the same state."""
-        key = (quorum.id, quorum.seats, before.step, trainer.place)
+        key = (quorum.id, quorum.members, before.step, trainer.place)
         if self.starts.setdefault(key, (before, state)) != (before, state):
             raise Violation(
                 self._equality(),
@@ -307,7 +309,7 @@ class Checks:
 
     def _no_split_brain(self, trainer: Process, lived: Lived) -> None:
         """Check I3: after a later quorum commits, an earlier one may only finish its in-doubt step."""
-        mine = {(s.replica_id, s.incarnation) for s in lived.quorum.seats}
+        mine = {(s.replica_id, s.incarnation) for s in lived.quorum.members}
         for other in self.lived.values():
             if other.quorum.id <= lived.quorum.id or not other.commits:
                 continue
@@ -315,7 +317,7 @@ class Checks:
                 continue
             begun = min(other.commits.values())
             late = sum(when >= begun for when in lived.commits.values())
-            theirs = {(s.replica_id, s.incarnation) for s in other.quorum.seats}
+            theirs = {(s.replica_id, s.incarnation) for s in other.quorum.members}
             if late > 0 or not mine & theirs:
                 raise Violation(
                     "I3",
@@ -324,7 +326,7 @@ class Checks:
                 )
 
     def _cluster(self, lived: Lived) -> int:
-        return self.clusters.get((lived.quorum.id, lived.quorum.seats), 1)
+        return self.clusters.get((lived.quorum.id, lived.quorum.members), 1)
 
     def _keep_lineage(self, lived: Lived) -> None:
         """Check I1: a quorum continues where the previous quorum stopped, except for an in-doubt step.
@@ -343,7 +345,7 @@ class Checks:
             if (trainer.name, trainer.incarnation) not in before:
                 continue  # Rule 4 considers only the members of the previous quorum.
             if version.step - lived.base.step > 1 and trainer.incarnation not in gone:
-                disjoint = not set(before) & {(s.replica_id, s.incarnation) for s in lived.quorum.seats}
+                disjoint = not set(before) & {(s.replica_id, s.incarnation) for s in lived.quorum.members}
                 raise Violation(
                     "I3" if disjoint else "I1",
                     f"quorum {lived.quorum.id} starts from {lived.base}, {trainer.name} lives with {version}",

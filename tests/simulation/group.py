@@ -68,10 +68,10 @@ class Group:
 
     def _try(self, kind: Hashable) -> None:
         barrier = self.barriers[kind]
-        seats = [s.replica_id for s in self.quorum.seats]
-        if barrier.done or self.left or len(barrier.arrived) < len(seats):
+        entries = [s.replica_id for s in self.quorum.members]
+        if barrier.done or self.left or len(barrier.arrived) < len(entries):
             return
-        present = [self.members[r] for r in seats]
+        present = [self.members[r] for r in entries]
         job = present[0].replica.job
         able = all(t.trainer.runs() for t in present)
         if not able or not all(job.can_talk(a, b) for a in present for b in present if a.name < b.name):

@@ -68,7 +68,9 @@ class Job:
 
     def group(self, quorum: Quorum, place: int) -> Group:
         """Return a quorum's process group for one rank. Different quorums with equal ids do not share it."""
-        return self._groups.setdefault((quorum.id, quorum.seats, place), Group(self.world, quorum, self.luck))
+        return self._groups.setdefault(
+            (quorum.id, quorum.members, place), Group(self.world, quorum, self.luck)
+        )
 
     def can_talk(self, a: Process, b: Process) -> bool:
         """Return whether two processes can reach each other."""

@@ -250,9 +250,9 @@ def _all_is_well(job: Job, since: float) -> bool:
     room = job.policy.max_replicas or len(trainers)
     if len(at_work) < min(room, len(trainers)):
         return len(trainers) < job.policy.min_replicas
-    if len({(t.quorum.id, t.quorum.seats) for t in at_work if t.quorum is not None}) != 1:
+    if len({(t.quorum.id, t.quorum.members) for t in at_work if t.quorum is not None}) != 1:
         return False
-    lived = job.checks.lived.get((at_work[0].quorum.id, at_work[0].quorum.seats))  # type: ignore[union-attr]
+    lived = job.checks.lived.get((at_work[0].quorum.id, at_work[0].quorum.members))  # type: ignore[union-attr]
     return lived is not None and sum(when > since for when in lived.commits.values()) >= STEPS_IN_PEACE
 
 

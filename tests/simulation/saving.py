@@ -14,7 +14,7 @@ from simulation.trainer import COLLECTIVE_S, HEAL_S, Process, Trainer
 from simulation.world import Violation
 
 from ftkit.core import checkpoints
-from ftkit.core.model import BROKEN, FRESH, Quorum, Seat, Version
+from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version
 from ftkit.core.rank import Phase
 from ftkit.core.vote import ballot
 
@@ -50,17 +50,17 @@ class Directory:
 
     def _put(self, key: str, value: object) -> None:
         if key == "epoch" and isinstance(value, Quorum):
-            self._formed.setdefault((value.id, value.seats), (self.job.world.now, value, self.newest))
+            self._formed.setdefault((value.id, value.members), (self.job.world.now, value, self.newest))
         self._check_put(key, value)
 
     def begins(self, process: Process, quorum: Quorum, is_due: bool) -> None:
         """Check C1: all members of a quorum begin a checkpoint at the same step."""
-        if self._begins.setdefault((quorum.id, quorum.seats, process.version), is_due) != is_due:
+        if self._begins.setdefault((quorum.id, quorum.members, process.version), is_due) != is_due:
             raise Violation("C1", f"{process.name} disagrees about a checkpoint of {process.version}")
 
     def commits(self, process: Process, quorum: Quorum) -> None:
         """Check C2: a replica that the others have left behind commits no checkpoint."""
-        since = self._formed[quorum.id, quorum.seats][0]
+        since = self._formed[quorum.id, quorum.members][0]
         at, newest, _ = max(self._formed.values(), key=lambda formed: formed[0])
         is_later = at > since and newest.id > quorum.id and newest.after != quorum.id
         is_out = is_later and not newest.names(process.name, process.incarnation)
@@ -71,7 +71,7 @@ class Directory:
 
     def trains(self, process: Process, quorum: Quorum, before: Version) -> None:
         """Check C3: no quorum trains from a state that is older than a checkpoint from before its time."""
-        stored = self._formed[quorum.id, quorum.seats][2]
+        stored = self._formed[quorum.id, quorum.members][2]
         if before.epoch != quorum.id and stored > before and stored.step > before.step + 1:
             raise Violation("C3", f"{process.name} trains from {before}, although {stored} is stored")
         self.highest = max(self.highest, process.version)
@@ -129,7 +129,7 @@ class SavingProcess(Process):
         if not quorum.after:
             self._stopped.add(self._attempt)
         self._looks = True
-        self._saves = bool(unsaved) and len(quorum.seats) < self.replica.job.policy.min_replicas
+        self._saves = bool(unsaved) and len(quorum.members) < self.replica.job.policy.min_replicas
         super()._greeted(greetings)
 
     def _perform(self) -> None:
@@ -215,13 +215,13 @@ class SavingProcess(Process):
     def _begin(self, quorum: Quorum, then: Callable[[], None] = lambda: None) -> None:
         assert self.rank.plan is not None
         has_committed, sources = self.version.epoch == quorum.id, self.rank.plan.sources
-        writers = [seat for seat in quorum.seats if has_committed or seat.replica_id in sources]
+        writers = [entry for entry in quorum.members if has_committed or entry.replica_id in sources]
         self.schedule.begin(self.world.now)
         self._stopped.add(self._attempt)
-        if self.version.step <= 0 or self.name not in [seat.replica_id for seat in writers]:
+        if self.version.step <= 0 or self.name not in [entry.replica_id for entry in writers]:
             self.soon(WRITE_S[1], then)
             return
-        name = self._attempt = (quorum.id, quorum.seats, self.version)
+        name = self._attempt = (quorum.id, quorum.members, self.version)
         wait = partial(self._wait, name, quorum, writers, (self.version, self.state), then)
         self.soon(self.world.between(*WRITE_S), wait)
 
@@ -229,13 +229,13 @@ class SavingProcess(Process):
         self,
         name: object,
         quorum: Quorum,
-        writers: list[Seat],
+        writers: list[QuorumMember],
         content: tuple[Version, int],
         then: Callable[[], None],
     ) -> None:
         directory, keeper = self.directory, self.trainer.keeper
         directory.shares.setdefault(name, set()).add(self.name)
-        names = [seat.replica_id for seat in writers]
+        names = [entry.replica_id for entry in writers]
         is_up = keeper is not None and keeper.alive and checkpoints.can_tell(keeper.machine.seen, quorum.id)
         left = checkpoints.remaining(keeper.machine.seen, quorum.id, writers) if is_up else names
         if is_up and names[0] == self.name and directory.shares[name] == set(names):
@@ -244,7 +244,7 @@ class SavingProcess(Process):
                 remains=self.name in left,
                 known_age_s=age_s,
                 lease_ttl=self.replica.job.etcd.ttl,
-                is_last=len(quorum.seats) == 1,
+                is_last=len(quorum.members) == 1,
             )
             if is_proven and not self.trainer.fenced() and self._token >= directory.token:
                 directory.commits(self, quorum)

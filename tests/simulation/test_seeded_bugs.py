@@ -362,8 +362,8 @@ def quorums_are_formed_for_nobody(patch: pytest.MonkeyPatch) -> None:
             and answer.reason == "no replica can join yet"
             and not answer.until
         ):
-            seats = tuple(s._replace(version=version) for s in running.seats)
-            return quorum.Propose(id=quorum.quorum_id(view) + 1, seats=seats, reason="", after=running.id)
+            entries = tuple(s._replace(version=version) for s in running.members)
+            return quorum.Propose(id=quorum.quorum_id(view) + 1, members=entries, reason="", after=running.id)
         return answer
 
     patch.setattr(proposing, "follow", tactless)
@@ -384,7 +384,7 @@ def suspects_are_taken_for_dead(patch: pytest.MonkeyPatch) -> None:
     original = machine.end_of
 
     def hasty(seen_: seen.Seen, replica_id: str, running: Quorum, *rest: Any, **more: Any) -> str | None:
-        gone = [s.replica_id for s in running.seats if s.replica_id not in seen_.members]
+        gone = [s.replica_id for s in running.members if s.replica_id not in seen_.members]
         return original(seen_, replica_id, running, *rest, **more) or (
             f"{gone[0]} vanished" if gone else None
         )
@@ -490,7 +490,7 @@ def a_failed_heal_starts_no_pause(patch: pytest.MonkeyPatch) -> None:
     """A replica that dies during each heal is admitted again at once, so its peers hardly train."""
 
     def restarts_pause(previous: Quorum | None, running: Quorum) -> bool:
-        return previous is None or not {s[:2] for s in running.seats} <= {s[:2] for s in previous.seats}
+        return previous is None or not {s[:2] for s in running.members} <= {s[:2] for s in previous.members}
 
     patch.setattr(proposing, "restarts_pause", restarts_pause)
 

@@ -358,7 +358,7 @@ class Process:
             self._mail = quorum  # This rank is about to leave its quorum and request the next.
             return
         self.world.say(self.name, "hears of quorum %d", quorum.id)
-        if quorum.seat(self.name) is None:
+        if quorum.entry(self.name) is None:
             self._met_ahead = quorum.id
             return
         self.next_groups.append(self.replica.job.group(quorum, self.place))
@@ -508,7 +508,7 @@ class Process:
         if self._met or self._last is None:
             return ()
         job = self.replica.job
-        others = [job.replicas[s.replica_id] for s in self._last.seats if s.replica_id != self.name]
+        others = [job.replicas[s.replica_id] for s in self._last.members if s.replica_id != self.name]
         return tuple(r.name for r in others if not job.islands_meet(self.name, r.name) or r.machine_frozen)
 
     def _look_around(self, unreached: tuple[str, ...]) -> None:
@@ -859,7 +859,7 @@ class Process:
 
 def mix(state: int | None, quorum: Quorum, step: int, place: int) -> int:
     """Return the state after a step, as a hash of the old state, the quorum, the step and the optimizer."""
-    return hash((state, quorum.id, tuple(s.replica_id for s in quorum.seats), step, place))
+    return hash((state, quorum.id, tuple(s.replica_id for s in quorum.members), step, place))
 
 
 START_STATE = 1

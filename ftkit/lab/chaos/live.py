@@ -54,7 +54,7 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
     A typical reason is that the replica runs on another host. All other replicas run on this host, and their
     processes have been verified.
     """
-    epoch: Quorum = Quorum(id=0, seats=())
+    epoch: Quorum = Quorum(id=0, members=())
     """The current quorum, which is the set of replicas that train together. Its id is 0 if there is none."""
     committed: frozenset[object] = frozenset()
     """The replicas that have committed a step in the current quorum.
@@ -76,11 +76,11 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
 
         Such a replica either had the latest state when the quorum formed, or has committed a step since then.
         """
-        newest = max((seat.version for seat in self.epoch.seats), default=None)
+        newest = max((entry.version for entry in self.epoch.members), default=None)
         return self.training & {
-            seat.replica_id
-            for seat in self.epoch.seats
-            if seat.version == newest or seat.incarnation in self.committed
+            entry.replica_id
+            for entry in self.epoch.members
+            if entry.version == newest or entry.incarnation in self.committed
         }
 
     @property
@@ -94,7 +94,7 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
 
         Every live replica is then in the quorum, and every replica in the quorum is alive.
         """
-        return 0 < len(self.epoch.seats) == len(self.members) == len(self.training)
+        return 0 < len(self.epoch.members) == len(self.members) == len(self.training)
 
 
 def look(etcd: Etcd, job: str) -> Roster:

@@ -193,8 +193,8 @@ class Proxy:
         """
         weather, num_passed = CLEAR, 0
         while True:
-            came, data = await arrivals.get()
-            while self._weather.silent or (left := came + self._weather.delay_s - time.monotonic()) > 0:
+            arrived_at, data = await arrivals.get()
+            while self._weather.silent or (left := arrived_at + self._weather.delay_s - time.monotonic()) > 0:
                 await asyncio.sleep(_LOOK_S if self._weather.silent else min(left, _LOOK_S))
             if not data:
                 return

@@ -24,7 +24,7 @@ from ftkit.checkpoint.lineage import Lineage
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore, Receipt
 from ftkit.config import Settings
-from ftkit.core.model import Quorum, Seat, Version
+from ftkit.core.model import Quorum, QuorumMember, Version
 from ftkit.errors import CheckpointError
 from ftkit.runtime.checkpoints.claim import Claim
 from ftkit.runtime.checkpoints.contents import PROVISIONAL
@@ -86,7 +86,7 @@ class Assignment:
     name: str
     version: Version
     quorum: Quorum
-    writers: tuple[Seat, ...]
+    writers: tuple[QuorumMember, ...]
     info: Mapping[str, object]
     is_last: bool = False
     """Whether all other replicas in `quorum` stop training permanently after this checkpoint.
@@ -205,7 +205,7 @@ class Attempt:
         while time.monotonic() >= self._proven_until:
             self._directory.claim.check()  # Storage may be slow, so its answer does not count as time.
             began, quorum = time.monotonic(), self.assignment.quorum
-            is_last = self.assignment.is_last or len(quorum.seats) == 1
+            is_last = self.assignment.is_last or len(quorum.members) == 1
             if not self._directory.membership.is_proven(quorum, is_last=is_last):
                 return False
             self._proven_until = began + PROOF_S

@@ -186,7 +186,7 @@ class Checkpointer(Feature):
         self._looks = has_no_state(plan.version, self._claim.token) or may_be_outdated(quorum, plan.version)
         self._reloads = 0 < discarded_at == plan.version.step
         self._looks = self._looks or self._reloads
-        self._saves = bool(unsaved) and len(quorum.seats) < self._settings.min_replicas
+        self._saves = bool(unsaved) and len(quorum.members) < self._settings.min_replicas
         self._saves = self._saves and quorum.finished_at is None
         self._keep_claim()
 
@@ -385,7 +385,7 @@ class Checkpointer(Feature):
     def _wait_for_successors(self, quorum: Quorum) -> None:
         until = time.monotonic() + HAND_OVER_S
         while time.monotonic() < until:
-            names = [seat.replica_id for seat in self._membership.remaining(quorum, quorum.seats)]
+            names = [entry.replica_id for entry in self._membership.remaining(quorum, quorum.members)]
             if len(names) < 2 or self._settings.replica_id not in names:
                 return
             time.sleep(HAND_OVER_S / 10)

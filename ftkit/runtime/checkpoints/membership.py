@@ -12,7 +12,7 @@ import time
 from collections.abc import Sequence
 
 from ftkit.core.checkpoints import is_proven
-from ftkit.core.model import Quorum, Seat
+from ftkit.core.model import Quorum, QuorumMember
 from ftkit.keeper import messages as msg
 from ftkit.runtime.quorum.quorums import Quorums
 
@@ -39,7 +39,7 @@ class Membership:
         A successful vote shows that this replica was still in the job at that time.
         """
 
-    def _ask(self, quorum: Quorum, seats: Sequence[Seat]) -> msg.Remaining | None:
+    def _ask(self, quorum: Quorum, entries: Sequence[QuorumMember]) -> msg.Remaining | None:
         mailbox = self._quorums.mailbox
         with self._lock:
             number = next(self._numbers)
@@ -48,20 +48,20 @@ class Membership:
                 found = mailbox.remaining
                 return found if found is not None and found.number == number else None
 
-            self._quorums.tell_keeper(msg.WhoRemains(number, quorum.id, tuple(seats)))
+            self._quorums.tell_keeper(msg.WhoRemains(number, quorum.id, tuple(entries)))
             mailbox.wait(lambda: answer() or mailbox.gone or mailbox.fatal, _ANSWER_S)
             return answer()
 
-    def remaining(self, quorum: Quorum, seats: Sequence[Seat]) -> list[Seat]:
-        """Return the replicas in `seats` that are still in the job, as far as this rank knows.
+    def remaining(self, quorum: Quorum, entries: Sequence[QuorumMember]) -> list[QuorumMember]:
+        """Return the replicas in `entries` that are still in the job, as far as this rank knows.
 
-        `seats` lists the replicas to check, which are members of `quorum`. The result omits those that are
+        `entries` lists the replicas to check, which are members of `quorum`. The result omits those that are
         known to have died or to have been excluded.
         """
-        mailbox, answer = self._quorums.mailbox, self._ask(quorum, seats)
+        mailbox, answer = self._quorums.mailbox, self._ask(quorum, entries)
         if mailbox.gone or mailbox.fatal:
             return []
-        return [seat for seat in seats if answer is None or seat.replica_id in answer.names]
+        return [entry for entry in entries if answer is None or entry.replica_id in answer.names]
 
     def unfinished(self, quorum: Quorum) -> msg.CheckpointReport | None:
         """Return what etcd says about the job's newest checkpoint.
@@ -84,7 +84,7 @@ class Membership:
         Pass `is_last=True` if no peer in `quorum` will train again. The confirmation then need not be recent.
         """
         settings = self._quorums.settings
-        own = quorum.seat(settings.replica_id)
+        own = quorum.entry(settings.replica_id)
         answer = None if own is None else self._ask(quorum, [own])
         if answer is None or self._quorums.fence() is not None:
             return False

@@ -19,7 +19,7 @@ from ftkit.checkpoint.retention import KEEP_EVERY
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import Checkpoint, checkpoint_name
 from ftkit.core.checkpoints import Schedule
-from ftkit.core.model import BROKEN, Quorum, Seat, Version
+from ftkit.core.model import BROKEN, Quorum, QuorumMember, Version
 from ftkit.errors import CheckpointError, GroupError, StorageError
 from ftkit.keeper.messages import CheckpointReport
 from ftkit.runtime.checkpoints.attempt import Assignment, Attempt, Directory, Outcome
@@ -81,7 +81,7 @@ class Saver:
         """Whether a periodic checkpoint is in progress on this rank."""
         return self._thread is not None and self._thread.is_alive()
 
-    def holders(self) -> tuple[Seat, ...]:
+    def holders(self) -> tuple[QuorumMember, ...]:
         """Return the replicas that can split the writing of one checkpoint among themselves.
 
         These replicas must have the newest state. They must also shard their tensors over their ranks in the
@@ -91,12 +91,16 @@ class Saver:
         assert quorum is not None, "a quorum has been joined"
         assert rank.plan is not None, "the rendezvous has made a plan"
         has_committed, sources = rank.version.epoch == quorum.id, set(rank.plan.sources)
-        seats = [seat for seat in quorum.seats if has_committed or seat.replica_id in sources]
-        seats = [seat for seat in seats if seat.replica_id not in self.diverged] or seats[:1]
+        entries = [entry for entry in quorum.members if has_committed or entry.replica_id in sources]
+        entries = [entry for entry in entries if entry.replica_id not in self.diverged] or entries[:1]
         shardings = self._contents.shardings
-        return tuple(seat for seat in seats if shardings[seat.replica_id] == shardings[seats[0].replica_id])
+        return tuple(
+            entry for entry in entries if shardings[entry.replica_id] == shardings[entries[0].replica_id]
+        )
 
-    def _prepare(self, state: object, writers: Sequence[Seat], reason: Reason, salt: str = "") -> Attempt:
+    def _prepare(
+        self, state: object, writers: Sequence[QuorumMember], reason: Reason, salt: str = ""
+    ) -> Attempt:
         """Work out which part of `state` this rank writes, and return the `Attempt` that will write it.
 
         `writers` are the replicas that divide the work. Each of them computes the same name for the
@@ -105,7 +109,7 @@ class Saver:
         settings, quorum, version = self._settings, self._quorums.quorum, self._quorums.rank.version
         assert quorum is not None, "a quorum has been joined"
         run = self._directory.claim.token
-        key = repr((run, quorum.id, [seat[:2] for seat in writers], reason.value, salt))
+        key = repr((run, quorum.id, [entry[:2] for entry in writers], reason.value, salt))
         digest = hashlib.blake2b(key.encode(), digest_size=6).hexdigest()
         assignment = Assignment(
             name=checkpoint_name(version.step, digest + Lineage(run).suffix),
@@ -117,12 +121,12 @@ class Saver:
                 DIRECTORY: self._directory.store.location,
                 KEEP_EVERY: settings.checkpoint_keep_every,
             },
-            is_last=reason in (Reason.FINAL, Reason.EXIT) and len(writers) == len(quorum.seats),
+            is_last=reason in (Reason.FINAL, Reason.EXIT) and len(writers) == len(quorum.members),
             is_urgent=reason in (Reason.EXIT, Reason.VALIDATION),
         )
         share = Share(
             state,
-            writer=[seat.replica_id for seat in writers].index(settings.replica_id),
+            writer=[entry.replica_id for entry in writers].index(settings.replica_id),
             writers=len(writers),
             rank=settings.group_rank,
             ranks=settings.group_world_size,
@@ -132,8 +136,8 @@ class Saver:
         )
         return Attempt(self._directory, assignment, share)
 
-    def _is_among(self, seats: Sequence[Seat]) -> bool:
-        return any(seat.replica_id == self._settings.replica_id for seat in seats)
+    def _is_among(self, entries: Sequence[QuorumMember]) -> bool:
+        return any(entry.replica_id == self._settings.replica_id for entry in entries)
 
     # -- in the background -----------------------------------------------------------------------------
 
@@ -252,7 +256,7 @@ class Saver:
         return outcome is Outcome.COMMITTED
 
     def _save(self, state: object, quorum: Quorum, reason: Reason, began: float) -> Outcome:
-        own = quorum.seat(self._settings.replica_id)
+        own = quorum.entry(self._settings.replica_id)
         assert own is not None, "this replica was a member"
         holders, turn_s, outcome = self.holders(), PATIENCE_S, Outcome.LOST
         while outcome is Outcome.LOST:
@@ -303,15 +307,15 @@ class Saver:
         self.report(found)
         return True
 
-    def _remaining(self, quorum: Quorum, seats: Sequence[Seat]) -> list[Seat]:
-        """Return the replicas in `seats` that are still in the job.
+    def _remaining(self, quorum: Quorum, entries: Sequence[QuorumMember]) -> list[QuorumMember]:
+        """Return the replicas in `entries` that are still in the job.
 
         All ranks of the replica group get the same result. A replica counts as gone if any rank has found
         that it is gone.
         """
-        found = set(self._directory.membership.remaining(quorum, seats))
-        gone = self._quorums.connections.agree([seat not in found for seat in seats])
-        return [seat for seat, is_gone in zip(seats, gone, strict=True) if not is_gone]
+        found = set(self._directory.membership.remaining(quorum, entries))
+        gone = self._quorums.connections.agree([entry not in found for entry in entries])
+        return [entry for entry, is_gone in zip(entries, gone, strict=True) if not is_gone]
 
     def _agree(self, outcome: Outcome) -> Outcome:
         """Combine the outcomes of the replica group's ranks, so that all take the same next action.

@@ -139,7 +139,7 @@ class Meter(Feature):
         drains = self._settings.drain_stragglers and self._detector.holds_up and not quorums.rank.leaving
         fraction = max(self._fraction(), self._rank_fraction)
         own = self._own.numbers(
-            plan.replica_rank, len(quorum.seats), fraction=fraction, veto=not drains or self._policy.objects
+            plan.replica_rank, len(quorum.members), fraction=fraction, veto=not drains or self._policy.objects
         )
         return self._ledger.numbers(votes.rank) + own
 
@@ -244,8 +244,8 @@ class Meter(Feature):
         The method records whether replicas have failed or joined, and starts a new measurement of this rank's
         speed.
         """
-        before = set() if self._quorum is None else {seat[:2] for seat in self._quorum.seats}
-        members = {seat[:2] for seat in quorum.seats}
+        before = set() if self._quorum is None else {entry[:2] for entry in self._quorum.members}
+        members = {entry[:2] for entry in quorum.members}
         failed = not quorum.after and not before < members
         self._quorum, self._change = quorum, Disruption(failed, joined=not members <= before)
         offer = self._quorums.offers.get(quorum.id)
@@ -254,14 +254,14 @@ class Meter(Feature):
         plan = self._quorums.rank.plan
         self._is_agreed = self._is_agreed and plan is not None and not plan.heals
         self._own = OwnTimes()
-        self._detector.keep(quorum.seats)
+        self._detector.keep(quorum.members)
         self._policy.restart()
 
     def _exchange(self, sent: Sequence[int], reduced: Sequence[int], quorum: Quorum) -> None:
         self._ledger.adopt(sent, reduced[:NUM_FIELDS])
         if self._ledger.is_open and not self._is_agreed:
             self._is_agreed, self._report_at = True, 0.0
-        window = read_window(reduced[NUM_FIELDS:], quorum.seats)
+        window = read_window(reduced[NUM_FIELDS:], quorum.members)
         if window is None:
             return
         if not window.summaries and self._inner is None:  # Frequent exchanges would slow such short steps.
@@ -273,7 +273,7 @@ class Meter(Feature):
                 self._announce("straggler", member, detector.named[member], "is a straggler: it is %s")
             for member in sorted(before.keys() - detector.named.keys()):
                 self._announce("straggler_recovered", member, before[member], "is no longer %s")
-        drained = self._policy.add(window, len(quorum.seats) - self._settings.min_replicas)
+        drained = self._policy.add(window, len(quorum.members) - self._settings.min_replicas)
         for member in drained:
             found = detector.measure(member, drained)
             self._announce("straggler_drained", member, found, "is drained (drain_stragglers): it is %s")

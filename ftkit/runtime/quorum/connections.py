@@ -191,7 +191,7 @@ class Connections:
         address of the store, and the key prefix in the store.
         """
         plane = plane_of(quorum, records, self._settings.replica_id, self._settings.group_rank)
-        store = records[quorum.seats[0].replica_id].rendezvous
+        store = records[quorum.members[0].replica_id].rendezvous
         return plane, store, f"{self._settings.job}/{quorum.id}/{plane.name}"
 
     def _configure(self, votes: BallotBox, quorum: Quorum, records: Mapping[str, Record]) -> None:

@@ -169,7 +169,7 @@ class Quorums:
 
     def members(self) -> tuple[str, ...]:
         """Return the ids of the replicas that this rank last connected to, in rank order."""
-        return () if self.quorum is None else tuple(seat.replica_id for seat in self.quorum.seats)
+        return () if self.quorum is None else tuple(entry.replica_id for entry in self.quorum.members)
 
     def enterable(self) -> Quorum | None:
         """Return the next set of replicas (quorum) if this rank is ready to switch to it, or else None.
@@ -178,7 +178,7 @@ class Quorums:
         vote.
         """
         following = self.rank.following
-        if following is None or following.seat(self.rank.replica_id) is None:
+        if following is None or following.entry(self.rank.replica_id) is None:
             return following  # a member that it excludes needs no connections
         return following if self.connections.is_ready(following.id) else None
 
@@ -243,7 +243,7 @@ class Quorums:
         if not self._take(offer, follows=True):
             return False
         self.record("closing")
-        if offer.quorum.seat(self.settings.replica_id) is not None:
+        if offer.quorum.entry(self.settings.replica_id) is not None:
             self.connections.beside(lambda: self._meet_ahead(offer))
         return True
 
@@ -355,7 +355,7 @@ class Quorums:
     def _peers_prepare(self) -> bool:
         """Whether this replica is leaving while the others may still be creating their next NCCL group."""
         following = self.rank.following
-        is_excluded = following is not None and following.seat(self.rank.replica_id) is None
+        is_excluded = following is not None and following.entry(self.rank.replica_id) is None
         return is_excluded and self.connections.prepares
 
     def end_with_group(self, error: GroupError) -> None:
@@ -394,7 +394,7 @@ class Quorums:
             if offer is not None and self._take(offer, follows=False):
                 others = offer.records.keys() - {self.settings.replica_id}
                 self._unmet = {name: offer.records[name].rendezvous for name in others}
-                self.record("epoch", members=[seat.replica_id for seat in offer.quorum.seats])
+                self.record("epoch", members=[entry.replica_id for entry in offer.quorum.members])
                 return
             now = time.monotonic()
             if asked is None:
@@ -490,7 +490,7 @@ class Quorums:
             self.record("configured")
             names = ", ".join(self.members()[:8])
             logger.info(
-                "quorum %d with %d members: %s (%s)", quorum.id, len(quorum.seats), names, quorum.reason
+                "quorum %d with %d members: %s (%s)", quorum.id, len(quorum.members), names, quorum.reason
             )
 
     def _form_once(self) -> None:

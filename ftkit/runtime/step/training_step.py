@@ -266,7 +266,7 @@ class TrainingStep:
 
     def num_replicas(self) -> int:
         """Return how many replica groups take part in the current step."""
-        return 0 if self.quorums.quorum is None else len(self.quorums.quorum.seats)
+        return 0 if self.quorums.quorum is None else len(self.quorums.quorum.members)
 
     def num_contributors(self) -> int:
         """Return the number by which a sum over the replicas is divided to get an average.
