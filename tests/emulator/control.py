@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import ctypes
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+import torch
 
 emulated = pytest.mark.skipif("EMULATED_NETWORK" not in os.environ, reason="needs tests/emulator")
 """The marker for a test that cannot run on a real GPU."""
@@ -15,6 +18,19 @@ emulated = pytest.mark.skipif("EMULATED_NETWORK" not in os.environ, reason="need
 def inject(fault: str, pid: int | None = None) -> None:
     """Make a fault happen once in a process (by default, this one), at the next opportunity."""
     Path(os.environ["EMULATED_NETWORK"], f"{fault}.{os.getpid() if pid is None else pid}").touch()
+
+
+@contextmanager
+def busy(*streams: torch.cuda.Stream) -> Iterator[None]:
+    """Keep a kernel running on each of these streams of the current device until the block ends."""
+    library = ctypes.CDLL(None)
+    library.emulated_occupy.restype = ctypes.c_void_p
+    kernels = [library.emulated_occupy(ctypes.c_void_p(stream.cuda_stream)) for stream in streams]
+    try:
+        yield
+    finally:
+        for kernel in kernels:
+            library.emulated_release(ctypes.c_void_p(kernel))
 
 
 def host_syncs() -> int:

@@ -7,16 +7,19 @@
 #include <utility>
 #include <vector>
 
+#include "rules.h"
 #include "stream.h"
 
 namespace {
 
 enum { INVALID_DEVICE = 101, NO_KERNEL = 209, NOT_READY = 600 };
 enum { PAGEABLE, PINNED, DEVICE };
+enum { GLOBAL, THREAD_LOCAL, RELAXED };  // the modes of a graph capture
 constexpr size_t MEMORY = size_t(16) << 30;
 
 struct Block { size_t size; int kind, device; };
 struct Event { Done done; };
+struct Capture { int thread, mode, device; unsigned long long id; };
 struct PointerAttributes { int kind, device; const void *on_device, *on_host; };
 struct Properties { char name[256], uuid[32]; size_t memory; char unused[64]; int major, minor; };
 
@@ -24,8 +27,10 @@ struct Properties { char name[256], uuid[32]; size_t memory; char unused[64]; in
 auto& lock = *new std::recursive_mutex;
 auto& blocks = *new std::map<const char*, Block, std::greater<>>;
 auto& streams = *new std::map<int, std::vector<Stream*>>;
-thread_local int current_device = 0, last_error = SUCCESS;
+auto& captures = *new std::map<Stream*, Capture>;
+thread_local int current_device = 0, last_error = SUCCESS, capture_mode = GLOBAL;
 std::atomic<long> host_syncs = 0;
+std::atomic<unsigned long> contexts = 0;  // one bit for each device
 
 std::vector<std::string> visible() {
   std::istringstream told(getenv("CUDA_VISIBLE_DEVICES"));
@@ -36,6 +41,29 @@ std::vector<std::string> visible() {
 
 int num_devices() { return visible().size(); }
 
+// Since CUDA 12, selecting a device creates its context, and so does any call that works on the current device.
+// A context takes hundreds of megabytes from the rank that trains there.
+void need_context() {
+  if (contexts.fetch_or(1ul << current_device) >> current_device & 1) return;
+  if (int own = setting("LOCAL_RANK", current_device); own != current_device)
+    report("context", "it trains on GPU " + to_string(own) + ", and creates a context on GPU " + to_string(current_device) + ".");
+}
+
+// The documentation of cudaThreadExchangeStreamCaptureMode says when a thread may not make "potentially unsafe"
+// calls. Such a call fails, and it invalidates the capture. No mode allows synchronizing the capturing device.
+void unsafe_call(const string& name, bool on_all_streams = false) {
+  string culprit;
+  {
+    std::lock_guard held(lock);
+    for (auto& [stream, capture] : captures) {
+      bool is_own = capture.thread == gettid();
+      bool forbids = is_own ? capture.mode != RELAXED && capture_mode != RELAXED : capture.mode == GLOBAL && capture_mode == GLOBAL;
+      if (forbids || (on_all_streams && capture.device == current_device)) culprit = is_own ? "the same" : "another";
+    }
+  }
+  if (!culprit.empty()) report("capture", "a thread calls " + name + " while " + culprit + " thread captures a graph.");
+}
+
 std::vector<Stream*>& own_streams() {
   auto& own = streams[current_device];
   if (own.empty()) own.push_back(new Stream);
@@ -43,6 +71,8 @@ std::vector<Stream*>& own_streams() {
 }
 
 int allocate(void** pointer, size_t size, int kind) {
+  need_context();
+  unsafe_call(kind == DEVICE ? "cudaMalloc" : "cudaHostAlloc");
   std::lock_guard held(lock);
   *pointer = aligned_alloc(512, (size + 511) / 512 * 512);
   blocks[static_cast<char*>(*pointer)] = {size, kind, current_device};
@@ -94,22 +124,37 @@ long emulated_host_syncs() { return host_syncs; }
 void emulated_wait(int device, Stream* stream, int counts) {
   host_syncs += counts;
   int before = std::exchange(current_device, device);
+  need_context();
+  if (counts) unsafe_call("cudaStreamSynchronize");
   stream_of(stream).synchronize();
   current_device = before;
 }
+
+// Queue a kernel that runs until `emulated_release` is called with the result.
+std::promise<void>* emulated_occupy(Stream* stream) {
+  auto* end = new std::promise<void>;
+  stream_of(stream).add([done = Done(end->get_future())] { done.wait(); });
+  return end;
+}
+
+void emulated_release(std::promise<void>* end) { end->set_value(), delete end; }
 
 // -- devices
 
 int cudaGetDeviceCount(int* num) { return answer(num, num_devices()); }
 int cudaGetDevice(int* device) { return answer(device, current_device); }
-int cudaSetDevice(int device) { return device < num_devices() ? answer(&current_device, device) : INVALID_DEVICE; }
 int cudaDriverGetVersion(int* version) { return answer(version, 13020); }
 int cudaDeviceGetAttribute(int* value, int, int) { return answer(value, 0); }
 int cudaDeviceCanAccessPeer(int* can, int, int) { return answer(can, 0); }
 int cudaDeviceGetPCIBusId(char* text, int size, int device) { return snprintf(text, size, "0:%d:0.0", device) < 0; }
-int cudaMemGetInfo(size_t* free, size_t* all) { return answer(free, *all = MEMORY); }
-int cuDevicePrimaryCtxGetState(int, unsigned*, int* active) { return answer(active, 1); }
+int cudaMemGetInfo(size_t* free, size_t* all) { return need_context(), answer(free, *all = MEMORY); }
+int cuDevicePrimaryCtxGetState(int device, unsigned*, int* active) { return answer(active, contexts >> device & 1); }
 int cuCtxGetCurrent(void** context) { return answer(context, &lock); }
+
+int cudaSetDevice(int device) {
+  if (device >= num_devices()) return INVALID_DEVICE;
+  return current_device = device, need_context(), SUCCESS;
+}
 
 int cudaGetDeviceProperties(Properties* all, int device) {
   *all = {"emulated GPU", {}, MEMORY, {}, 8, 0};
@@ -117,6 +162,8 @@ int cudaGetDeviceProperties(Properties* all, int device) {
 }
 
 int cudaDeviceSynchronize() {
+  need_context();
+  unsafe_call("cudaDeviceSynchronize", true);
   host_syncs++;
   for (Done& done : work_on(current_device)) wait_for(done);
   return SUCCESS;
@@ -150,6 +197,7 @@ int cudaPointerGetAttributes(PointerAttributes* all, const void* pointer) {
 }
 
 int cudaMemcpyAsync(void* to, const void* from, size_t size, int, Stream* stream) {
+  need_context();
   Done done = stream_of(stream).add([=] { memmove(to, from, size); });
   if (block_of(to).kind == PAGEABLE || block_of(from).kind == PAGEABLE) done.wait();
   if (block_of(to).kind == PAGEABLE) host_syncs++;
@@ -164,27 +212,33 @@ int cudaMemsetAsync(void* to, int byte, size_t size, Stream* stream) {
 // -- streams and events
 
 int cudaStreamCreateWithPriority(Stream** stream, unsigned, int) {
+  need_context();
   std::lock_guard held(lock);
   return answer(stream, own_streams().emplace_back(new Stream));
 }
 
 int cudaDeviceGetStreamPriorityRange(int* least, int* most) { return answer(least, 0), answer(most, -1); }
 int cudaStreamGetPriority(Stream*, int* priority) { return answer(priority, 0); }
-int cudaStreamIsCapturing(Stream*, int* status) { return answer(status, 0); }
-int cudaStreamGetCaptureInfo(Stream*, int* status) { return answer(status, 0); }
-int cudaThreadExchangeStreamCaptureMode(int*) { return SUCCESS; }
-int cudaStreamQuery(Stream* stream) { return is_done(stream_of(stream).last()) ? SUCCESS : NOT_READY; }
-int cudaStreamSynchronize(Stream* stream) { return host_syncs++, stream_of(stream).synchronize(), SUCCESS; }
+int cudaStreamSynchronize(Stream* stream) { return emulated_wait(current_device, stream, 1), SUCCESS; }
+
+int cudaStreamQuery(Stream* stream) {
+  unsafe_call("cudaStreamQuery");
+  return is_done(stream_of(stream).last()) ? SUCCESS : NOT_READY;
+}
 
 int cudaStreamWaitEvent(Stream* stream, Event* event, unsigned) {
   if (Done done = recorded(event); !is_done(done)) stream_of(stream).add([=] { done.wait(); });
   return SUCCESS;
 }
 
-int cudaEventCreateWithFlags(Event** event, unsigned) { return answer(event, new Event); }
+int cudaEventCreateWithFlags(Event** event, unsigned) { return need_context(), answer(event, new Event); }
 int cudaEventDestroy(Event* event) { return delete event, SUCCESS; }
 int cudaEventElapsedTime(float* ms, Event*, Event*) { return answer(ms, 1); }
-int cudaEventQuery(Event* event) { return is_done(recorded(event)) ? SUCCESS : NOT_READY; }
+
+int cudaEventQuery(Event* event) {
+  unsafe_call("cudaEventQuery");
+  return is_done(recorded(event)) ? SUCCESS : NOT_READY;
+}
 
 int cudaEventRecord(Event* event, Stream* stream) {
   std::lock_guard held(lock);
@@ -193,6 +247,37 @@ int cudaEventRecord(Event* event, Stream* stream) {
 
 int cudaEventRecordWithFlags(Event* event, Stream* stream, unsigned) { return cudaEventRecord(event, stream); }
 
-int cudaEventSynchronize(Event* event) { return host_syncs++, wait_for(recorded(event)), SUCCESS; }
+int cudaEventSynchronize(Event* event) {
+  unsafe_call("cudaEventSynchronize");
+  return host_syncs++, wait_for(recorded(event)), SUCCESS;
+}
+
+// -- graphs: a capture only restricts the calls above. Its kernels run at once, and the graph cannot be replayed.
+
+int cudaThreadExchangeStreamCaptureMode(int* mode) { return std::swap(*mode, capture_mode), SUCCESS; }
+
+int cudaStreamBeginCapture(Stream* stream, int mode) {
+  static unsigned long long num_captures = 0;
+  std::lock_guard held(lock);
+  return captures[stream] = {gettid(), mode, current_device, ++num_captures}, SUCCESS;
+}
+
+int cudaStreamEndCapture(Stream* stream, void** graph) {
+  std::lock_guard held(lock);
+  return captures.erase(stream), answer(graph, &captures);
+}
+
+int cudaStreamGetCaptureInfo(Stream* stream, int* status, unsigned long long* id, void** graph) {
+  std::lock_guard held(lock);
+  if (captures.contains(stream)) answer(id, captures[stream].id), answer(graph, &captures);
+  return answer(status, captures.contains(stream));
+}
+
+int cudaStreamIsCapturing(Stream* stream, int* status) { return cudaStreamGetCaptureInfo(stream, status, nullptr, nullptr); }
+int cudaGraphGetNodes(void*, void*, size_t* num) { return answer(num, 1); }
+int cudaGraphInstantiateWithFlags(void** executable, void* graph) { return answer(executable, graph); }
+int cudaGraphLaunch() { return last_error = NO_KERNEL; }
+int cudaGraphDestroy() { return SUCCESS; }
+int cudaGraphExecDestroy() { return SUCCESS; }
 
 }

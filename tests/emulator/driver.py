@@ -58,7 +58,7 @@ def broken_rules(case: Callable[..., None], *arguments: object, gpus: int = 2, *
     call = f"from {case.__module__} import {case.__name__} as case; case(*{arguments!r})"
     run = emulate("-c", f"{call}; print('ended', flush=True); import os; os._exit(0)", gpus=gpus, **settings)
     assert "ended" in run.stdout, run.stderr
-    rules = set(re.findall(r"NCCL rule '(.+?)'", run.stderr.partition("FAILED")[2]))
+    rules = set(re.findall(r"The rule '(.+?)'", run.stderr.partition("FAILED")[2]))
     assert run.returncode == bool(rules), f"exit code {run.returncode}: {run.stderr}"
     return rules
 

@@ -33,6 +33,7 @@ READ_ON_HOST = {
 """The operators that synchronize the host on a GPU, because the host needs their result or its size."""
 
 CPU = torch.device("cpu")
+_ORIGINAL = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
 _library = torch.library.Library("aten", "IMPL")
 _wait = ctypes.CDLL(None).emulated_wait
 _wait.argtypes = [ctypes.c_int, ctypes.c_void_p, ctypes.c_int]
@@ -79,8 +80,19 @@ def synchronizes(name: str, args: tuple[Any, ...]) -> bool:
     return not (non_blocking and (to.is_cuda or to.is_pinned()))
 
 
+def is_queued_copy(name: str, args: tuple[Any, ...]) -> bool:
+    """Return whether an operator is a plain copy to pinned memory, which needs no kernel and no wait."""
+    if name != "copy_" or args[0].is_cuda or synchronizes(name, args):
+        return False
+    to, source = args[:2]
+    is_alike = (to.shape, to.dtype) == (source.shape, source.dtype)
+    return is_alike and to.is_contiguous() and source.is_contiguous()
+
+
 def run(name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Emulate an operator's behavior on a GPU."""
+    if is_queued_copy(name, args):  # torch's own code calls cudaMemcpyAsync, so the data arrives later.
+        return torch.ops.aten.copy_.default.redispatch(_ORIGINAL, *args)
     leaves = tree_leaves((args, kwargs))
     device = device_of(name, leaves)
     stream = torch.cuda.current_stream(device)

@@ -1,4 +1,4 @@
-"""Fail each test during which a process broke one of NCCL's rules. run.py installs this plugin."""
+"""Fail each test during which a process broke a rule of NCCL or CUDA. run.py installs this plugin."""
 
 from __future__ import annotations
 

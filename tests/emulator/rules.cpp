@@ -93,7 +93,7 @@ string describe(const Activity& a) {
 
 void report(const string& rule, const string& what) {
   std::lock_guard held(rules_lock);
-  string text = "NCCL rule '" + rule + "' was broken in process " + to_string(getpid()) + ": " + what + "\n";
+  string text = "The rule '" + rule + "' was broken in process " + to_string(getpid()) + ": " + what + "\n";
   if (is_allowed(rule) || !reported.insert(text).second) return;
   append(STDERR_FILENO, text);
   int file = open_log("violations");

@@ -31,8 +31,8 @@ Faults (create the file $EMULATED_NETWORK/FAULT.PID, or call `inject` in control
   die-while-initializing  the process exits in an initialization, after it has met the other ranks
   die-while-connecting    the process exits when it connects an algorithm or a pair of ranks
 
-Rules (rules.cpp cites the sources). The run fails if any process breaks one, even a process that is killed
-later. Under pytest, the test during which that happened reports an error too.
+Rules (rules.cpp and cuda.cpp cite the sources). The run fails if any process breaks one, even a process that
+is killed later. Under pytest, the test during which that happened reports an error too.
 
   order         all devices launch their operations in one global order
   threads       two threads do not launch or destroy on one device at the same time
@@ -42,6 +42,8 @@ later. Under pytest, the test during which that happened reports an error too.
   abort-beside  no other thread launches, initializes or destroys on a device during an abort
   poll          two threads do not poll a communicator at the moment when its call completes
   stuck         an initialization, abort or destruction does not wait indefinitely for another communicator
+  context       a process with LOCAL_RANK creates a CUDA context only on that GPU
+  capture       no thread allocates, queries or synchronizes while the capture of a graph forbids it
 
 The checker sees only the overlaps and orders that occur in a run, so a run that passes is no proof.
 """
@@ -105,7 +107,7 @@ def run(command: list[str], env: dict[str, str]) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--gpus", type=int, default=1, help="how many there seem to be (default: 1)")
+    parser.add_argument("--gpus", type=int, default=2, help="how many there seem to be (default: 2)")
     parser.add_argument("command", nargs=argparse.PARSER)
     args = parser.parse_args()
     install_plugins()
@@ -119,7 +121,7 @@ def main() -> int:
         code = run(args.command, env)
         found = Violations(Path(network)).new()
     if found:
-        print("FAILED: the command broke NCCL's rules.", *found, sep="\n\n", file=sys.stderr)
+        print("FAILED: the command broke the rules of NCCL or CUDA.", *found, sep="\n\n", file=sys.stderr)
     return code or int(bool(found))
 
 

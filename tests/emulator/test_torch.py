@@ -12,7 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from tests.emulator.control import emulated, host_syncs
+from tests.emulator.control import busy, emulated, host_syncs
 from tests.emulator.driver import LARGE, broken_rules, communicator, on_a_thread
 
 pytestmark = [pytest.mark.gpu, emulated]
@@ -97,7 +97,42 @@ def misuse() -> None:
 
 
 def test_misuse_of_torch_process_groups_fails_the_checker() -> None:
-    assert broken_rules(misuse) == {"order", "threads"}
+    assert broken_rules(misuse) == {"order", "threads", "context"}
+
+
+def a_new_thread_selects_a_stream(wrongly: bool) -> None:
+    def select() -> None:
+        with torch.cuda.device(-1 if wrongly else 1), torch.cuda.stream(stream):
+            pass
+
+    os.environ["LOCAL_RANK"] = "1"
+    torch.cuda.set_device(1)
+    stream = torch.cuda.Stream()
+    on_a_thread(select).result()
+
+
+def a_thread_waits_during_a_capture(wrongly: bool) -> None:
+    one = torch.ones(1, device="cuda")
+    with torch.cuda.graph(torch.cuda.CUDAGraph(), capture_error_mode="global" if wrongly else "thread_local"):
+        on_a_thread(one.item).result()
+
+
+def threads_use_cuda(wrongly: bool) -> None:
+    a_new_thread_selects_a_stream(wrongly)
+    a_thread_waits_during_a_capture(wrongly)
+
+
+@pytest.mark.parametrize("wrongly", [True, False], ids=["misuse", "correct"])
+def test_the_rules_for_contexts_and_captures_fire_only_on_misuse(wrongly: bool) -> None:
+    assert broken_rules(threads_use_cuda, wrongly) == ({"context", "capture"} if wrongly else set())
+
+
+def test_a_copy_to_pinned_memory_arrives_after_the_earlier_kernels() -> None:
+    one, pinned = torch.ones(1, device="cuda"), torch.zeros(1, pin_memory=True)
+    with busy(torch.cuda.current_stream()):
+        assert pinned.copy_(one, non_blocking=True).item() == 0
+    torch.cuda.synchronize()
+    assert pinned.item() == 1
 
 
 def test_only_the_calls_that_wait_on_a_gpu_count_as_host_synchronizations() -> None:

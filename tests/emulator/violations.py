@@ -1,4 +1,4 @@
-"""Read the violations of NCCL's rules that the processes of an emulated run have recorded (see rules.cpp)."""
+"""Read the violations of the rules that the processes of an emulated run have recorded (see rules.cpp)."""
 
 from __future__ import annotations
 
@@ -21,9 +21,7 @@ def order_violations(launches: list[str]) -> list[str]:
         TopologicalSorter(earlier).prepare()
     except CycleError as error:
         steps = [f"  process {earlier[b][a]} launched {a} before {b}" for a, b in pairwise(error.args[1])]
-        return [
-            "\n".join(["NCCL rule 'order' was broken: the devices launched in different orders.", *steps])
-        ]
+        return ["\n".join(["The rule 'order' was broken: the devices launched in different orders.", *steps])]
     return []
 
 
@@ -36,7 +34,7 @@ class Violations:
 
     def new(self) -> list[str]:
         """Return one text for each violation that was recorded since the previous call."""
-        texts = re.split(r"(?=NCCL rule ')", self._read("violations"))[1:]
+        texts = re.split(r"(?=The rule ')", self._read("violations"))[1:]
         return [*map(str.strip, texts), *order_violations(self._read("launches").splitlines())]
 
     def _read(self, name: str) -> str:
