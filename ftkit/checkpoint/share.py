@@ -7,11 +7,10 @@ storage.
 
 from __future__ import annotations
 
-import functools
 import mmap
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from operator import mul
 from typing import Final
@@ -25,7 +24,7 @@ from ftkit.checkpoint.manifest import OWN, checksum, own_entry
 from transport.state.boxes import Box, pieces
 from transport.state.dtypes import ITEMSIZES, NAMES
 from transport.state.manifest import TensorEntry
-from transport.state.staging import on_device
+from transport.state.staging import beside_training, host_buffer, on_device, wait_for_device
 from transport.state.tensors import is_gapless, memory_of, memory_view, overlaps_itself
 from transport.state.tree import Leaf, flatten
 
@@ -55,6 +54,8 @@ class Part:
     version: int
     start: int = 0
     """The byte offset of this piece in the CPU buffer that holds the copied tensors."""
+    pinned: Sequence[torch.Tensor] = ()
+    """The bytes of each chunk of a GPU tensor, which are copied to pinned memory instead of that buffer."""
 
     @property
     def nbytes(self) -> int:
@@ -146,35 +147,40 @@ class Share:
         `only(tensor)` is true. The method is thread-safe: concurrent calls run one after the other.
         """
         with self._lock:
-            for part in self.parts:
-                if part.source is not None and (only is None or only(part.source)):
-                    with self._stream(part.source.device):
-                        self._copy(part, part.source)
-                    if _version(part.source) != part.version:
-                        self.changed.append(part.entry.name)
-                    part.source = None
+            left = [(part, part.source) for part in self.parts if part.source is not None]
+            todo = [(part, source) for part, source in left if only is None or only(source)]
+            for device in {source.device for _, source in todo}:
+                with self._copying(device):
+                    for part, source in todo:
+                        if source.device == device:
+                            self._copy(part, source)
+            for part, source in todo:
+                if _version(source) != part.version:
+                    self.changed.append(part.entry.name)
+                part.source = None
 
     @contextmanager
-    def _stream(self, device: torch.device) -> Iterator[None]:
-        """Run the copies from `device` in a `with` block on a separate CUDA stream.
+    def _copying(self, device: torch.device) -> Iterator[None]:
+        """Queue the copies from `device` in a `with` block on a separate CUDA stream, and then wait for them.
 
         The stream waits for the kernels that were queued before this object was created, such as the
         optimizer step. It does not wait for the next forward pass.
         """
-        if device not in self._ready:
+        with beside_training(device):
+            if device in self._ready:
+                torch.cuda.current_stream(device).wait_event(self._ready[device])
             yield
-            return
-        # A new thread starts on GPU 0. Without `torch.cuda.device`, leaving the block would select that GPU's
-        # stream again, which creates a CUDA context there.
-        with torch.cuda.device(device), torch.cuda.stream(stream := _copy_stream(device)):
-            stream.wait_event(self._ready[device])
-            yield
+            wait_for_device(device)
 
     def _copy(self, part: Part, source: torch.Tensor) -> None:
+        start, whole = part.start, whole_box(part.entry)
+        if source.is_cuda:
+            with suppress(RuntimeError):  # If no more memory can be pinned, the slower copy below is used.
+                part.pinned = [_to_pinned(source[box.within(whole)]) for box in part.chunks]
+                return
         if self._buffer is None:
             self._memory = buffer.take(self.nbytes)
             self._buffer = torch.frombuffer(self._memory, dtype=torch.uint8)
-        start, whole = part.start, whole_box(part.entry)
         for box in merge(part.chunks):
             piece = source[box.within(whole)]
             copy(self._buffer[start : start + piece.nbytes].view(piece.dtype).view(box.shape), piece)
@@ -188,6 +194,10 @@ class Share:
         """
         self.stage(lambda tensor: on_device(tensor) or not tensor.is_contiguous())
         for part in self.parts:
+            if part.pinned:
+                for box, pinned in zip(part.chunks, part.pinned, strict=True):
+                    yield part.entry, box, memory_view(pinned)
+                continue
             if part.source is None:
                 assert self._buffer is not None, "a share is written once"
                 memory = self._buffer[part.start :]
@@ -208,21 +218,24 @@ class Share:
         """
         with self._lock:
             memory, self._memory, self._buffer = self._memory, None, None
+            for part in self.parts:
+                part.pinned = ()
         if memory is not None:
             buffer.give_back(memory)
 
 
-@functools.cache
-def _copy_stream(device: torch.device) -> torch.cuda.Stream:
-    """Return the CUDA stream on which all checkpoints copy from `device`.
+def _to_pinned(chunk: torch.Tensor) -> torch.Tensor:
+    """Queue the copy of a chunk from the GPU, and return the pinned bytes in which it will arrive.
 
-    torch hands out the streams of a small pool in turn, so a copy could end up behind an all-reduce. By
-    default, NCCL's process groups do not use the pool of high priority.
+    torch keeps pinned memory for later checkpoints, in blocks whose sizes are powers of two. One block for
+    each chunk wastes little of it, and the blocks still fit when the number of writers changes.
     """
-    return torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
+    target = host_buffer(chunk.nbytes)
+    copy(target.view(chunk.dtype).view(chunk.shape), chunk, non_blocking=True)
+    return target
 
 
-def copy(target: torch.Tensor, source: torch.Tensor) -> None:
+def copy(target: torch.Tensor, source: torch.Tensor, *, non_blocking: bool = False) -> None:
     """Copy the bits of a tensor into another tensor of the same shape and dtype."""
     if all(tensor.is_contiguous() and not on_device(tensor) for tensor in (target, source)):
         # numpy copies on this thread alone. torch would start a second team of threads beside training's.
@@ -231,7 +244,7 @@ def copy(target: torch.Tensor, source: torch.Tensor) -> None:
     # torch refuses to write to an expanded tensor, so each repeated element is written once.
     once = tuple(slice(None if stride else 1) for stride in target.stride())
     kind = _INTEGERS.get(source.dtype.itemsize, source.dtype)  # Some dtypes have no copy kernel.
-    target.view(kind)[once].copy_(source.view(kind)[once])
+    target.view(kind)[once].copy_(source.view(kind)[once], non_blocking=non_blocking)
 
 
 def identity(tensor: torch.Tensor) -> tuple[object, ...]:

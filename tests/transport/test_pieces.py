@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import time
 import urllib.error
 import urllib.request
 from dataclasses import dataclass
@@ -208,6 +209,23 @@ def test_an_offer_from_another_host_arrives_whole_in_short_requests(make_transpo
     joiner.fetch_offer(source.address, into, deadline_s=30)
     assert all(torch.equal(into[name], offered[name]) for name in offered)
     assert any(paced.MIN_BURST < nbytes < 2 * paced.MIN_BURST for nbytes in asked)
+
+
+def test_a_source_that_waits_before_each_body_does_not_look_like_a_slow_network(make_transport, monkeypatch):
+    """The source sends its header, and only then waits for its GPU or for the GIL."""
+    asked = []
+
+    class Delayed(Offered):
+        def read(self, low, high):
+            asked.append(high - low)
+            time.sleep(0.02)
+            return super().read(low, high)
+
+    monkeypatch.setattr(Link, "is_local", False)
+    source, offered = make_transport(), noise(4000 * KB)
+    source.offer({"a": Delayed(offered)})
+    make_transport().fetch_offer(source.address, {"a": torch.zeros_like(offered)}, deadline_s=30)
+    assert len(asked) < len(offered) / paced.MIN_BURST / 2
 
 
 @pytest.mark.parametrize(("rate", "round_trip_s"), [(125e6, 2e-4), (3e9, 1e-4), (125e6, 0.03)])

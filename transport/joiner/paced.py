@@ -47,32 +47,32 @@ class PacedReceiver(Receiver):
         super().__init__(context, source)
         self._burst = MIN_BURST
         self._round_trip_s = 0.0
-        """The moving average of the time until the source begins a response.
+        """The moving average of the time until the first byte of a response's body arrives.
 
-        The time is in seconds, and includes the source's wait for the GIL. The size of a request grows with
-        this time, so a busy source gets fewer and larger requests.
+        The time is in seconds, and includes the source's waits for the GIL and for its GPU. The size of a
+        request grows with this time, so a busy source gets fewer and larger requests.
         """
-        self._at = self._asked = self._end = 0
-        """Three byte offsets: the end of the received data, of the current burst, and of the whole range."""
-        self._answered_at: float | None = None
-        """The time at which the current response began, for measuring how long one burst takes.
-
-        It is None if the size of the response differs from the burst size.
-        """
+        self._start = self._asked = 0
+        """The byte offsets of the start and the end of the current burst."""
+        self._at = self._end = 0
+        """The byte offsets of the end of the received data and of the whole range."""
+        self._since = 0.0
+        """The time at which the current burst was requested, and later that at which its first byte came."""
 
     def _ask(self, link: Link, start: int, end: int) -> None:
-        self._at, self._end, begun = start, end, time.monotonic()
+        self._start, self._at, self._end, self._since = start, start, end, time.monotonic()
         self._asked = end if link.is_local else min(end, start + self._burst)
         super()._ask(link, start, self._asked)
-        now = time.monotonic()
-        self._round_trip_s += (now - begun - self._round_trip_s) / 8
-        self._answered_at = now if self._asked - start == self._burst else None
 
     def _read(self, link: Link, views: Sequence[memoryview]) -> int:
         if self._at == self._asked:
             self._ask(link, self._at, self._end)
-        nbytes = link.read_into([views[0][: self._asked - self._at]])
-        self._at += nbytes
-        if self._at == self._asked and self._answered_at is not None:
-            self._burst = next_burst(self._burst, time.monotonic() - self._answered_at, self._round_trip_s)
+        is_first = self._at == self._start  # The source sends the header before it has read any data.
+        nbytes = link.read_into([views[0][: 1 if is_first else self._asked - self._at]])
+        self._at, now = self._at + nbytes, time.monotonic()
+        if is_first:
+            self._round_trip_s += (now - self._since - self._round_trip_s) / 8
+            self._since = now
+        elif self._at == self._asked == self._start + self._burst:
+            self._burst = next_burst(self._burst, now - self._since, self._round_trip_s)
         return nbytes

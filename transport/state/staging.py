@@ -8,8 +8,11 @@ uint8 tensors, and is not used for CPU tensors.
 
 from __future__ import annotations
 
+import ctypes
+import functools
 import threading
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Final
 
 import torch
@@ -25,6 +28,8 @@ that are waiting for their checksums.
 """
 PATIENCE_S: Final = 0.1
 """The number of seconds to wait for a free host buffer before allocating an extra one."""
+_RELAXED: Final = 2
+"""The value of `cudaStreamCaptureModeRelaxed`."""
 
 
 def on_device(memory: torch.Tensor) -> bool:
@@ -45,15 +50,53 @@ def wait_for_device(device: torch.device) -> None:
         torch.accelerator.synchronize(device)
 
 
-def read_device(memory: torch.Tensor, low: int, high: int) -> Iterator[memoryview]:
+@functools.cache
+def _copy_stream(device: torch.device) -> torch.cuda.Stream:
+    """Return the CUDA stream on which background threads copy from `device`.
+
+    torch hands out the streams of a small pool in turn, so a copy could end up behind an all-reduce. By
+    default, NCCL's process groups do not use the pool of high priority.
+    """
+    return torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
+
+
+@contextmanager
+def beside_training(device: torch.device, *, own_stream: bool = True) -> Iterator[None]:
+    """Let a background thread use `device` in a `with` block without disturbing the training thread.
+
+    With `own_stream`, the block's work does not wait for the kernels that training has queued.
+    """
+    if device.type != "cuda":
+        yield
+        return
+    # By default, an allocation or a wait on any thread invalidates a CUDA graph that the script is capturing.
+    # torch cannot exempt a thread, but it makes the CUDA runtime's functions visible. ROCm lacks this one.
+    exchange = getattr(ctypes.CDLL(None), "cudaThreadExchangeStreamCaptureMode", lambda mode: None)
+    mode = ctypes.c_int(_RELAXED)
+    # A new thread starts on GPU 0. Without `torch.cuda.device`, leaving the block would select that GPU's
+    # stream again, which creates a CUDA context there.
+    with torch.cuda.device(device), torch.cuda.stream(_copy_stream(device) if own_stream else None):
+        exchange(ctypes.byref(mode))
+        try:
+            yield
+        finally:
+            exchange(ctypes.byref(mode))
+
+
+def read_device(memory: torch.Tensor, low: int, high: int, *, in_use: bool = False) -> Iterator[memoryview]:
     """Copy bytes `low` to `high` of a device tensor to the CPU, and yield them piece by piece.
 
     All pieces use the same buffer. Requesting the next piece overwrites the previous one.
+
+    `in_use` means that training continues meanwhile. The copies then do not wait for its kernels.
     """
-    buffer = host_buffer(min(PIECE, high - low))
+    buffer = None
     for start in range(low, high, PIECE):
         piece = memory[start : min(high, start + PIECE)]
-        yield memory_view(buffer[: len(piece)].copy_(piece))
+        with beside_training(memory.device) if in_use else nullcontext():
+            buffer = host_buffer(len(piece)) if buffer is None else buffer[: len(piece)]
+            buffer.copy_(piece)
+        yield memory_view(buffer)
 
 
 def read_memory(memory: torch.Tensor, low: int, high: int) -> Iterator[memoryview]:

@@ -16,6 +16,7 @@ from itertools import compress
 import torch
 
 from ftkit.checkpoint.share import Share, storages
+from transport.state.staging import beside_training
 
 SMALL_BYTES = 64 << 10
 """Tensors of at most this many bytes are copied immediately instead of in the background.
@@ -60,11 +61,12 @@ class Staging:
         """Copy the remaining tensors, and return the names of those that have changed meanwhile."""
         self._share.stage()
         later, self._later = self._later, {}
-        differs = {name: before.ne(_sample(tensor)).any() for name, (tensor, before) in later.items()}
         changed = set(self._share.changed)
-        for device in {flag.device for flag in differs.values()}:  # The host waits once for each device.
-            names = [name for name, flag in differs.items() if flag.device == device]
-            changed.update(compress(names, torch.stack([differs[name] for name in names]).tolist()))
+        for device in {tensor.device for tensor, _ in later.values()}:  # The host waits once for each device.
+            pairs = {name: pair for name, pair in later.items() if pair[0].device == device}
+            with beside_training(device, own_stream=False):  # The samples must follow training's writes.
+                differs = [before.ne(_sample(tensor)).any() for tensor, before in pairs.values()]
+                changed.update(compress(pairs, torch.stack(differs).tolist()))
         return changed
 
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
+from ftkit.runtime.state.host_copy import HostCopy
 from transport.near import read_process
 from transport.state.staging import PIECE, read_device
 from transport.state.tensors import is_gapless, num_elements_spanned
@@ -86,14 +87,14 @@ class Region:
         empty = torch.empty(0, dtype=torch.uint8, device=self.device)
         return empty.set_(storage, self.offset, (self.nbytes,), (1,))
 
-    def sample(self) -> bytes:
-        """Return about 64 bytes, taken at even intervals across the tensor.
+    def sample(self) -> HostCopy:
+        """Start to copy about 64 bytes, taken at even intervals across the tensor.
 
         Comparing two samples is a cheap way to guess whether the tensor has changed. Call this method on the
         training thread.
         """
         memory = self.memory()
-        return b"" if memory is None else bytes(memory[:: self.nbytes // _SAMPLES | 1].tolist())
+        return HostCopy(torch.empty(0) if memory is None else memory[:: self.nbytes // _SAMPLES | 1])
 
     def read(self, low: int, high: int, buffer: memoryview | None = None) -> Iterator[memoryview]:
         """Read the bytes from offset `low` to offset `high`, and yield them in consecutive parts.
@@ -106,7 +107,7 @@ class Region:
         if storage is None:
             raise OSError(errno.EFAULT, "the tensor no longer exists")
         if memory is not None:
-            yield from read_device(memory, low, high)
+            yield from read_device(memory, low, high, in_use=True)
             return
         if buffer is None:
             buffer = new_buffer(min(PIECE, high - low))

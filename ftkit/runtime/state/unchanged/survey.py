@@ -162,7 +162,8 @@ class Survey:
         self._next = time.monotonic() + SURVEY_S * (self._num_surveys > 1)
         before, self._candidates = self._candidates, {}
         unchanged, written = {}, []
-        for region in _if_large(self._without_gradients()):
+        copies = {region: region.sample() for region in _if_large(self._without_gradients())}
+        for region in reversed(copies):  # the host waits for a GPU only once, for the last copy
             candidate = self._candidates[region.key] = before.get(region.key) or _Candidate()
             memory = region.memory()
             if memory is not None and self.checksums.pieces(memory, self.transport.chunk_bytes):
@@ -171,7 +172,7 @@ class Survey:
             if self.checksums.has(region):
                 written.append(region)
                 candidate.skips, candidate.surprises = 2**candidate.surprises - 1, candidate.surprises + 1
-            previous, candidate.sample = candidate.sample, region.sample()
+            previous, candidate.sample = candidate.sample, bytes(copies[region].get().tolist())
             if previous == candidate.sample and not candidate.skips:
                 unchanged[region.key] = region
             candidate.skips = max(0, candidate.skips - 1)
