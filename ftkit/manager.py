@@ -50,8 +50,9 @@ if TYPE_CHECKING:
 class Manager(DeprecatedManagerNames):
     """The object through which a training process takes part in a fault-tolerant job.
 
-    Each process (rank) creates one manager. A replica group is a set of ranks that together hold one copy of
-    the model.
+    Each process (rank) creates one manager. A replica group is a set of ranks that join and fail together.
+    They either hold parts of one model, or each holds a copy of it. In the latter case, each rank counts as a
+    replica in averages, sums and gathers.
 
     Args:
         pg: the process group for the gradients; the default is NCCL for a model on a GPU, and otherwise gloo.
@@ -183,8 +184,9 @@ class Manager(DeprecatedManagerNames):
         If a replica fails between steps, the remaining replicas average without it. If a replica fails within
         a step, the call returns the caller's numbers unaveraged, and the step is repeated.
 
-        In a replica group with several ranks, call this method on every rank with `by_all_ranks=True`.
-        Otherwise a failure between steps also makes the call return the numbers unaveraged.
+        If the ranks of a group hold copies of the model, all of them must call this method. In a sharded
+        group, call it on every rank with `by_all_ranks=True`. Otherwise a failure between steps also makes
+        the call return the numbers unaveraged.
         """
         own = {n: float(v.detach() if isinstance(v, torch.Tensor) else v) for n, v in metrics.items()}
         with self._driver.channel() as channel:
@@ -313,6 +315,17 @@ class Manager(DeprecatedManagerNames):
     def participating_rank(self) -> int:
         """Return this replica group's rank among the groups in the current step."""
         return self._driver.participating_rank()
+
+    def data_parallel_rank(self) -> int:
+        """Return the index of this rank's copy of the model in the current step; it replaces DDP's rank.
+
+        If the ranks of a group hold parts of one model, the result is `participating_rank()`.
+        """
+        return self._driver.place()[0]
+
+    def data_parallel_size(self) -> int:
+        """Return how many copies of the model take part in the current step; it replaces DDP's world size."""
+        return self._driver.place()[1]
 
     def is_participating(self) -> bool:
         """Return whether this replica group is currently one of the groups that train together.
@@ -471,7 +484,7 @@ class Manager(DeprecatedManagerNames):
 
         Examples of events are a new quorum, an abort, a state transfer, and the first commit in a quorum.
         """
-        self._engine.timeline.subscribers.append(fn)
+        self._engine.subscribe(fn)
 
     # -- shutdown ----------------------------------------------------------------------------------
 

@@ -223,7 +223,7 @@ class Buffers(Feature):
             self._review(forgets=is_periodic)
         elif self._communicates() and not self.uses_bucket_flag:
             self._broadcast()
-        elif len(self._driver.step_members()) == 1 and self.wants_review():
+        elif not self._driver.has_peers and self.wants_review():
             self._review(forgets=False)
         self._known = replace(self._known, age=known.age + 1)
 
@@ -277,9 +277,7 @@ class Buffers(Feature):
             self._flags, self._has_guessed = [], False
 
     def _communicates(self) -> bool:
-        return (
-            self.broadcasts and len(self._driver.step_members()) > 1 and not self._driver.shardings_differ()
-        )
+        return self.broadcasts and self._driver.has_peers and not self._driver.shardings_differ()
 
     def _guess(self) -> bool:
         """Return True if this replica may start a comparison of buffers without asking its peers first.
@@ -383,7 +381,7 @@ class Buffers(Feature):
         if self._message is None or self._message.layouts is not changing:
             self._message = _Message(changing, self._device)
         message, tensors = self._message, [slots[name].tensor for name in changing]
-        is_first = self._manager.participating_rank() == 0
+        is_first = self._driver.place()[0] == 0
         if is_first:
             with torch.no_grad():
                 copy_all(message.views, tensors)

@@ -106,6 +106,7 @@ def _agree(manager: Manager, own: torch.Tensor) -> torch.Tensor:
     The norms can differ by rounding, but all groups must clip by the same number. If the step has failed,
     return `own`, which is this group's norm.
     """
-    numbers = own.new_zeros(manager.num_participants())
-    numbers[manager.participating_rank()] = own
+    index, num_copies = driver_of(manager).place()
+    numbers = own.new_zeros(num_copies)
+    numbers[index] = own
     return numbers.max() if manager.allreduce(numbers, average=False).wait() else own

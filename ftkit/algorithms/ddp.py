@@ -85,7 +85,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
             by_wrapper=True,
         )
         self._replica.watch(self)
-        driver_of(manager).declare_model(module, sent=self._replica.sent)
+        driver_of(manager).declare_model(module, sent=self._replica.sent, is_ddp=True)
         self.device = next(module.parameters()).device
         self.device_type = self.device.type
         self.device_ids = list(options.device_ids) if options.device_ids else None

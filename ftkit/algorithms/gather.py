@@ -54,7 +54,8 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
         manager: the manager of this rank.
         x: the rows of this rank, of any dtype.
         mesh: the ranks of this replica group that have different samples, as for `ftkit.DataLoader`. Without
-            a mesh, a rank gathers only from the ranks that have the same index in the other groups.
+            a mesh, a rank of a sharded group gathers only from the ranks with the same index in the other
+            groups. Ranks that hold copies of the model need no mesh.
 
     Raises:
         ConfigError: the replica groups shard the model differently, as groups of different sizes do.
@@ -65,7 +66,7 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
     if driver.shardings_differ():
         raise ConfigError("all_gather needs replica groups that all have the same number of ranks")
     found = Gathered(x, slice(0, len(x))) if counts else Gathered(x[:0], slice(0, 0))
-    if mesh is not None:
+    if mesh is not None and driver.copies == 1:
         found = _gather_in_group(found.rows, mesh)
     kind = crc32(f"{x.dtype} {tuple(x.shape[1:])}".encode())
     told = driver.gather(len(found.rows) << _KIND_BITS | kind)
@@ -82,7 +83,7 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
         grads.div_(driver.fraction())  # averaging the parameters' gradients applies this weight again
 
     if len(told) > 1:
-        lengths, place = [number >> _KIND_BITS for number in told], manager.participating_rank()
+        lengths, place = [number >> _KIND_BITS for number in told], driver.place()[0]
         rows, start = _collect(found.rows, lengths, place)
         driver.passes.note_gathered(len(rows), start)
         if len(rows) and manager.allreduce(_bytes(rows), average=False).wait():

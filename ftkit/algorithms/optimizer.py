@@ -440,7 +440,7 @@ class Optimizer(torch.optim.Optimizer):
             return
         manager.start_step()  # New replicas may join here.
         is_done = passes.by_script >= sum(parameter.numel() for parameter in left)
-        if not is_done and len(self._driver.step_members()) > 1:
+        if not is_done and self._driver.has_peers:
             if not self._warned_of_averaging:
                 self._warn_of_averaging(len(left))
             by_script = passes.by_script

@@ -83,13 +83,13 @@ class SyncBatchNorms:
         GPU once, as torch's SyncBatchNorm does.
         """
         driver = self._driver
-        if self._manager.settings.group_world_size > 1 and dist.is_initialized():
+        if self._manager.settings.group_world_size > driver.copies and dist.is_initialized():
             moments = _sum_with(moments, _sum_in_group)
         if not driver.in_step:  # a pass without gradients between two steps, such as `update_bn`
             own = moments.tolist()
             found = driver.ask(lambda votes: votes.totals(own)) if driver.quorum_id else None
             return _unless_empty(moments if found is None else moments.new_tensor(found))
-        if len(driver.step_members()) == 1:
+        if not driver.has_peers:
             return _unless_empty(moments)
         more_follow = driver.passes.more_follow
         while not (more_follow and self._surplus_in == driver.passes.step):

@@ -52,6 +52,7 @@ class SettingArguments(TypedDict, total=False):
     """A number of seconds, or "off"."""
     max_retries: int | None
     init_sync: bool | None
+    replicated_ranks: bool | None
     digest_every: int | None
     checkpoint_dir: str | PathLike[str] | None
     checkpoint_every: int | None

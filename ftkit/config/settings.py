@@ -244,6 +244,11 @@ class Settings(DeprecatedSettingsNames):
     init_sync: bool = _setting(
         "at step 0 all members receive the first member's state", values.read_bool, True, shown="true"
     )
+    replicated_ranks: bool | None = _setting(
+        "whether the ranks of a replica group hold copies of the model, as under DDP, or parts of it",
+        values.read_bool,
+        shown="detected",
+    )
     digest_every: int = _setting(
         "steps between two comparisons of the members' states; a member that has diverged heals; 0: never",
         values.whole(0),

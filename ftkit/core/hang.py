@@ -30,7 +30,7 @@ class Activity(NamedTuple):
     progress: Mapping[int, object]
     """For each rank, a value that changes whenever its training thread makes progress."""
     waits: bool
-    """Whether any training thread is waiting for other replica groups."""
+    """Whether the group is waiting for other replica groups."""
     asks: bool
     """Whether all training threads are waiting for a quorum."""
     allowed_s: float = 0.0

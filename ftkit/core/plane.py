@@ -1,7 +1,7 @@
 """Determine which ranks all-reduce together across replica groups. Such a set of ranks is called a plane.
 
-Usually, rank i of each group all-reduces with rank i of the other groups. That does not work if the groups
-shard the model differently. All ranks of all groups then form a single plane.
+Usually, rank i of each group all-reduces with rank i of the other groups. All ranks of all groups form a
+single plane instead if the groups shard the model differently, or if each rank holds a copy of the model.
 
 The module does no I/O, and every rank computes the same planes.
 """
@@ -41,10 +41,17 @@ class Plane(msgspec.Struct, frozen=True, kw_only=True):
         return not self.groups or self.rank == self.groups[self.group].start
 
 
-def plane_of(quorum: Quorum, records: Mapping[str, Record], replica_id: str, group_rank: int) -> Plane:
-    """Return the set of ranks (plane) with which the given rank all-reduces across replica groups."""
+def plane_of(
+    quorum: Quorum, records: Mapping[str, Record], replica_id: str, group_rank: int, copies: int = 1
+) -> Plane:
+    """Return the set of ranks (plane) with which the given rank all-reduces across replica groups.
+
+    `copies` is the size of a group whose ranks hold copies of the model, and otherwise 1.
+    """
     ids = [entry.replica_id for entry in quorum.members]
     own = ids.index(replica_id)
+    if copies > 1:
+        return Plane(name="copies", rank=own * copies + group_rank, size=len(ids) * copies)
     if len({records[name].sharding for name in ids}) == 1:
         return Plane(name=str(group_rank), rank=own, size=len(ids))
     ends = list(accumulate(len(records[name].transports) for name in ids))

@@ -63,7 +63,8 @@ class Cursor(Feature):
     Args:
         accumulate: the number of batches that each rank takes in a step.
         global_batch_size: the number of samples that all replicas together take in a step.
-        group_world_size: the number of ranks that split the batch of a replica group.
+        group_world_size: the number of ranks that split the batch of a replica group. By default,
+            each rank that holds a copy of the model takes its samples as a replica does.
         name: distinguishes this stream from the job's other streams.
     """
 
@@ -77,7 +78,7 @@ class Cursor(Feature):
         global_batch_size: int | None = None,
         gives_up: bool = True,
         group_rank: int = 0,
-        group_world_size: int = 1,
+        group_world_size: int | None = None,
         name: str = "data",
     ) -> None:
         """Create the cursor.
@@ -95,6 +96,10 @@ class Cursor(Feature):
                 "pass either global_batch_size or accumulate, not both; global_batch_size already "
                 "determines the number of batches in a step"
             )
+        self._by_copies, group_world_size = (
+            group_world_size is None,
+            1 if group_world_size is None else group_world_size,
+        )
         check_group_rank(group_rank, group_world_size)
         self.stream = stream
         self.batch_size = batch_size
@@ -141,6 +146,8 @@ class Cursor(Feature):
         """
         self._name = name
         self._begun_by: tuple[str, ...] = ()
+        self._takers: list[str] = []
+        """The replica of each part of the step's batch. A replica appears `takers_per_group` times."""
         self._voted = False
         self._after: StreamPosition | None = None
         """Where the job will be in the data if the current step succeeds.
@@ -187,6 +194,11 @@ class Cursor(Feature):
         return self.batch_size if self.whole else -(-self.takes // self._ranks)
 
     @property
+    def takers_per_group(self) -> int:
+        """How many ranks of a group take their samples as if each were a replica."""
+        return self._driver.copies if self._by_copies else 1
+
+    @property
     def finished(self) -> bool:
         """Whether the committed steps have used up all samples of all epochs."""
         return self.place.ended(self.stream.total)
@@ -226,13 +238,16 @@ class Cursor(Feature):
             self._forget_draws()
         # The current members may change during a step, and the replicas do not notice that at once.
         self._begun_by = self._driver.step_members()
+        per_group = self.takers_per_group
+        self._takers = [member for member in self._begun_by for _ in range(per_group)]
+        taker = self._takers.index(self._manager.replica_id) + self._manager.settings.group_rank % per_group
         drawn = Draw.at(
             start,
             batch_size=self._at_once,
             least=self._least,
-            size=self._global_batch_size or self.takes * len(self._begun_by),
-            num_slots=len(self._begun_by) * self._ranks,
-            slot=self._begun_by.index(self._manager.replica_id) * self._ranks + self._group_rank,
+            size=self._global_batch_size or self.takes * len(self._takers),
+            num_slots=len(self._takers) * self._ranks,
+            slot=taker * self._ranks + self._group_rank,
             ranks=self._ranks,
             total=self.stream.total,
         )
@@ -494,7 +509,7 @@ class Cursor(Feature):
             unused = [
                 span
                 for draw in self.draws
-                for rank, replica_id in enumerate(self._begun_by)
+                for rank, replica_id in enumerate(self._takers)
                 if replica_id not in voters
                 for span in draw.of_replica(rank)
             ]

@@ -28,6 +28,10 @@ _ORDER = (
     "this loader chooses the samples itself; use `shuffle` and `seed`, or index the dataset through a Subset"
 )
 _PLACE = "the samples are assigned to the replicas that are alive in each step; remove this argument"
+_SIZED_EARLY = (
+    "len(loader) was read before it was known whether the ranks of this group hold copies of the model, and "
+    "was wrong. Wrap the model first, or pass replicated_ranks to the Manager"
+)
 
 _TORCH_OPTIONS: dict[str, tuple[object, str]] = {
     "drop_last": (
@@ -139,7 +143,7 @@ class DataLoader:
     Args:
         manager: the manager of this replica.
         dataset: an object with `__len__` and `__getitem__` (and optionally torch's `__getitems__`).
-        batch_size: samples per replica and step (per rank with `group_world_size`); with `accumulate` or
+        batch_size: samples per step for each rank that has samples of its own; with `accumulate` or
             `global_batch_size`, the largest number of samples in a batch.
         shuffle: use a new random order in each epoch.
         seed: the seed for shuffling; it must be the same on all replicas.
@@ -152,7 +156,8 @@ class DataLoader:
         worker_init_fn: called with the worker's number when it starts.
         multiprocessing_context: how workers are started, as in torch.
         group_rank: this rank's index among the ranks that split the batch of a replica group.
-        group_world_size: how many ranks of a replica group split its batch.
+        group_world_size: how many ranks of a replica group split its batch. By default, ranks that hold
+            copies of the model get their own samples, and ranks that hold parts of it get the same samples.
         mesh: replaces `group_rank` and `group_world_size`: the mesh whose ranks split the batch, such as
             `mesh["dp"]`. Ranks in other dimensions, such as tensor parallelism, read the same samples.
         name: distinguishes the loaders of one job.
@@ -187,7 +192,7 @@ class DataLoader:
         worker_init_fn: Callable[[int], object] | None = None,
         multiprocessing_context: object = None,
         group_rank: int = 0,
-        group_world_size: int = 1,
+        group_world_size: int | None = None,
         mesh: DeviceMesh | None = None,
         name: str = "data",
         accumulate: int | None = None,
@@ -207,7 +212,14 @@ class DataLoader:
         self._part: Part | None = None
         """The micro-batch that the script received last."""
         self._stream = Stream(len(dataset), shuffle=shuffle, seed=seed, epochs=epochs)
-        place = {"batch_size": batch_size, "group_rank": group_rank, "group_world_size": group_world_size}
+        if group_world_size is None and self._driver.allocator is not None:
+            group_world_size = self._driver.copies
+            group_rank += manager.settings.group_rank % group_world_size
+        place: dict[str, Any] = {
+            "batch_size": batch_size,
+            "group_rank": group_rank,
+            "group_world_size": group_world_size,
+        }
         self._cursor: Cursor | SampleAllocator
         if not isinstance(self._driver.allocator, SampleAllocator):
             self._cursor = Cursor(
@@ -227,7 +239,9 @@ class DataLoader:
                 "step independently; to accumulate gradients, call optimizer.step() after several batches"
             )
         cursor = self._cursor
-        self._group_takes = batch_size * group_world_size * (accumulate or 1)
+        self._group_takes = batch_size * (group_world_size or 1) * (accumulate or 1)
+        self._sized_for = 0
+        """The cursor's `takers_per_group` when the script last read the length, or 0."""
         self._global_batch_size = global_batch_size
         self._prefetcher = Prefetcher(
             dataset,
@@ -266,6 +280,8 @@ class DataLoader:
             self.close()
             raise StopIteration
         cursor = self._cursor
+        if isinstance(cursor, Cursor) and self._sized_for not in (0, cursor.takers_per_group):
+            raise ConfigError(_SIZED_EARLY)
         if isinstance(cursor, Cursor) and cursor.whole:
             return MicroBatches(draw, self._load, lambda: cursor.lost)
         return self._load(Part(draw, 0))
@@ -304,7 +320,10 @@ class DataLoader:
     def _per_batch(self) -> int:
         """Return how many samples all replicas take in a step."""
         replicas = len(self._driver.step_members()) or self._manager.planned_replicas()
-        takes = self._cursor.takes if isinstance(self._cursor, Cursor) else self._group_takes
+        takes = self._group_takes
+        if isinstance(self._cursor, Cursor) and not self._global_batch_size:
+            self._sized_for = self._cursor.takers_per_group
+            takes = self._cursor.takes * self._sized_for
         return self._global_batch_size or takes * replicas
 
     @property

@@ -61,6 +61,8 @@ class HangMonitor:
         self._detector = HangDetector(patience_s(settings), settings.hang_grace, self._slow_s)
         self._ranks: Mapping[int, RankProgress] = {}
         self._complaint = 0
+        self.has_copies = False
+        """Whether the ranks hold copies of the model. A rank may then be waiting for another one."""
         self._has_warned = False
         """Whether the log says that the group is spared in its current hang."""
 
@@ -104,10 +106,11 @@ class HangMonitor:
     def _activity(self) -> Activity:
         found = self._ranks.values()
         has_remote_ranks = len(found) < self._settings.group_world_size  # any of them may be evaluating
+        waits = [p.blocked or p.phase not in (StepPhase.COMPUTE, StepPhase.VOTING) for p in found]
         return Activity(
             # The forward pass after an evaluation is progress too, although it begins no new phase.
             progress={rank: (p.since, p.is_between_steps) for rank, p in self._ranks.items()},
-            waits=any(p.blocked or p.phase not in (StepPhase.COMPUTE, StepPhase.VOTING) for p in found),
+            waits=all(waits) if self.has_copies else any(waits),
             asks=all(p.phase is StepPhase.WAITING for p in found),
             allowed_s=max((p.section_s or self._slow_s for p in found if p.section_name), default=0.0),
             between_steps=[rank for rank, p in self._ranks.items() if p.is_between_steps or has_remote_ranks],

@@ -276,6 +276,7 @@ class Keeper:
             return
         self._ranks[hello.rank] = peer
         self._size.keep(hello.planned_replicas)
+        self._hangs.has_copies = hello.has_copies
         self._launcher.unit = "round" if hello.trains_locally else "step"
         if self._is_local(hello) and not self._liveness.reports(hello.rank):
             self._liveness.add(hello.rank, hello.pid)

@@ -82,6 +82,8 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     The replicas then synchronize only after several optimizer steps. `Manager` counts each synchronization as
     one step.
     """
+    has_copies: bool = False
+    """Whether the group's ranks hold copies of the model, and so also wait for each other in all-reduces."""
     running: Quorum | None = None
     """The quorum that the rank is in or is about to enter.
 

@@ -27,6 +27,7 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Quantize, codec_of
 from ftkit.local.fragments import Schedule, fragments_of
 from ftkit.local.handover import Handover, State
+from ftkit.local.inner_average import InnerAverage
 from ftkit.local.outer import GivenOptimizer, GlobalParameters, Nesterov
 from ftkit.local.round_thread import RoundThread
 from ftkit.local.rounds import FragmentRound, Place
@@ -127,7 +128,7 @@ class DiLoCo:
         how = "float32" if codec is None else codec.name
         sent = f"as {how} in {len(fragments)} fragments, in buckets of {bucket} numbers"
         for module in modules:
-            self._driver.declare_model(module, sent=sent)
+            self._driver.declare_model(module, sent=sent, is_ddp=True)
         self._modules = nn.ModuleList(modules)
         self._allocator = SampleAllocator(manager.replica_id, len(fragments), self._wait_for_round)
         self._round = FragmentRound(self._global, self._schedule, self._allocator, bucket=bucket, codec=codec)
@@ -202,6 +203,8 @@ class DiLoCo:
         self._hooks = [optimizer.register_step_pre_hook(self._before_step) for optimizer in self._inner]
         self._hooks.append(self._inner[-1].register_step_post_hook(self._after_step))
         self._hooks += [m.register_forward_pre_hook(ModuleHook(self._before_forward)) for m in self._timed]
+        if self._driver.copies > 1:
+            self._hooks += InnerAverage(self._peers, self._trained()).hooks
         return self
 
     def __exit__(

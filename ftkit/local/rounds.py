@@ -230,7 +230,8 @@ class FragmentRound:
     def _exchange(self, peers: Peers, report: Report) -> dict[str, Report]:
         """All-gather the replicas' reports of how many samples they have used and how many they want."""
         numbers = torch.zeros(len(self._members), len(report), dtype=torch.int64)
-        numbers[self._members.index(peers.name)] = torch.tensor(report)
+        if peers.reports:
+            numbers[self._members.index(peers.name)] = torch.tensor(report)
         peers.reduce([numbers])
         return {name: Report(*row) for name, row in zip(self._members, numbers.tolist(), strict=True)}
 

@@ -167,6 +167,7 @@ class Bootstrap:
             sharding=self._state.sharding(settings.group_world_size),
             user_data=self._user_data,
             trains_locally=self._state.beside_training,
+            has_copies=self._state.has_copies,
             run=msgspec.structs.replace(own_run(settings.run_id), training=self.training),
             may_be_left_out=self.may_be_left_out,
             planned_replicas=self._planned_replicas,

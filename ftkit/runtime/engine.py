@@ -10,7 +10,7 @@ import logging
 import sys
 import threading
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from types import FrameType
@@ -44,6 +44,7 @@ from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.features.rank_check import RankCheck
 from ftkit.runtime.quorum.connections import Connections
+from ftkit.runtime.quorum.copies import Copies
 from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.quorum.quorums import Quorums
@@ -52,7 +53,7 @@ from ftkit.runtime.sigterm import install_sigterm
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.watchdog import Watchdog
-from ftkit.runtime.telemetry import Timeline
+from ftkit.runtime.telemetry import Timeline, TimelineEvent
 from ftkit.runtime.validation import ValidationSave
 from ftkit.runtime.warm_up import warm_up
 from transport import DistributedTransport, HTTPTransport, Transport
@@ -140,7 +141,8 @@ class Engine:
             opened.callback(self.checkpoints.close)
         self.step = TrainingStep(quorums)
         loop = LoopWatch() if self.checkpoints is None else self.checkpoints.contents.loop
-        self.driver = StepDriver(self.step, self.state, loop, self._enter_job, opened)
+        self._copies = Copies(settings, self.state, self.connections, self._connect_group)
+        self.driver = StepDriver(self.step, self.state, self._copies, loop, self._enter_job, opened)
         self._add_features()
         opened.callback(Watchdog(self.step).close)
         opened.callback(self.step.stop)  # It runs first, while the watchdog can still unblock it.
@@ -154,7 +156,7 @@ class Engine:
     def _add_features(self) -> None:
         """Add ftkit's own features to the step, in the order in which they are called."""
         driver, step, num_ranks = self.driver, self.step, self.settings.group_world_size
-        self._batch_check = BatchCheck(self.state.models, driver.participating_rank, driver.has_loader)
+        self._batch_check = BatchCheck(self.state.models, lambda: driver.place()[0], driver.has_loader)
         self.meter = Meter(step.quorums, step.fraction, step.leave)
         if not self.settings.alone:
             driver.add_feature(self._batch_check)
@@ -171,12 +173,12 @@ class Engine:
             driver.add_feature(saver)
             driver.before_validation_batch = saver.before_batch
             self.opened.callback(saver.stop)
-        if num_ranks > 1:
+        if num_ranks > 1 and self.settings.replicated_ranks is None:
             driver.add_feature(RankCheck(num_ranks, self._unsharded_weights))
 
     def _unsharded_weights(self) -> list[torch.Tensor]:
         is_pipeline = any(replica.pipeline is not None for replica in self.step.passes.replicas)
-        return [] if is_pipeline else self.state.unsharded_weights()
+        return [] if is_pipeline or self.driver.copies > 1 else self.state.unsharded_weights()
 
     def _move(self, transport: Transport, address: Address, *, is_ours: bool) -> None:
         """After the host's address has changed, listen on the new one, announce it, and reconnect."""
@@ -190,7 +192,7 @@ class Engine:
         transport.move(*address)
         self.connections.move(address.bind)
         self.bootstrap.move(address, transport.address)
-        if self.step.num_replicas() > 1:
+        if self.step.num_copies() > 1:
             self.step.abort(0, why)
 
     def default_group(self) -> ProcessGroup:
@@ -260,6 +262,7 @@ class Engine:
         """Register this rank with the job, now that the script has declared its state."""
         quorums = self.step.quorums
         self.state.declare_objects()
+        self._copies.settle()
         if not self.driver.is_local:
             self.trainer = threading.current_thread()
             self._choose_group()
@@ -267,6 +270,11 @@ class Engine:
         welcome = self.bootstrap.join(lambda: bool(self.step.signalled))
         quorums.progress.open(welcome.progress_file, self.settings.group_rank)
         mark_compilations(quorums.progress, quorums.timer, self.opened)
+        self._connect_group()
+        if self._copies.differ and self.settings.init_sync:
+            self._healer.spread(0)
+
+    def _connect_group(self) -> None:
         self.connections.connect_group(self.bootstrap.group_store)
 
     def train_locally(self, dealer: object = None) -> Peers:
@@ -298,6 +306,10 @@ class Engine:
         self.driver.add_feature(peers)
         self._healer.settle = peers.settle
         return peers
+
+    def subscribe(self, fn: Callable[[TimelineEvent], None]) -> None:
+        """Call `fn` with each event of the timeline."""
+        self.timeline.subscribers.append(fn)
 
     def _save_counters(self) -> object:
         wrappers = [replica.state_dict() for replica in self.step.passes.replicas]

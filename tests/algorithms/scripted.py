@@ -23,6 +23,7 @@ class ScriptedManager:
     """One replica's fake manager. `World.form` sets its membership, and the test calls `vote`."""
 
     allocator = None
+    copies = 1
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -112,6 +113,10 @@ class ScriptedManager:
 
     def step_members(self) -> tuple[str, ...]:
         return self._begun_by
+
+    @property
+    def has_peers(self) -> bool:
+        return len(self._begun_by) > 1
 
     def members(self) -> tuple[str, ...]:
         return tuple(m.replica_id for m in self._world.members)

@@ -17,7 +17,7 @@ if "connected" in flags:
 torch.manual_seed(rank if "unseeded" in flags else 0)
 model = torch.nn.Linear(4, 2 + rank * ("stages" in flags))
 inner = torch.optim.SGD(model.parameters(), lr=0.1)
-torch.manual_seed(1 + rank * ("same-data" not in flags))
+torch.manual_seed(1 + rank)
 net = torch.nn.parallel.DistributedDataParallel(model) if "ddp-inside" in flags else model
 
 def backward(step):
@@ -31,7 +31,9 @@ with ftkit.Manager(state={"model": model, "optimizer": inner}) as manager:
                 backward(step)
                 inner.step()
     else:
-        if "ddp-inside" not in flags:
+        if "replicate" in flags:
+            ftkit.replicate(manager, model)
+        elif "ddp-inside" not in flags:
             net = ftkit.DistributedDataParallel(manager, model)
         optimizer = ftkit.Optimizer(manager, inner)
         while manager.current_step() < 20:
@@ -55,17 +57,8 @@ def train(cluster, etcd_url):
     return run
 
 
-@pytest.mark.parametrize("flags", ["", "local"])
-def test_copies_that_start_equal_and_cannot_communicate_are_refused_when_they_differ(train, flags):
-    codes, log = train(flags)
-    assert 2 in codes, log
-    assert 0 not in codes
-    assert "ConfigError" in log
-    assert MESSAGE in log
-
-
-@pytest.mark.parametrize("flags", ["unseeded", "same-data", "connected warm-up"])
-def test_a_script_that_may_shard_by_hand_keeps_training_with_one_warning(train, flags):
+@pytest.mark.parametrize("flags", ["connected unseeded", "connected replicate warm-up"])
+def test_a_script_that_may_shard_by_hand_keeps_its_weights_and_gets_one_warning(train, flags):
     codes, log = train(*flags.split())
     assert codes == [0, 0], log
     assert log.count(MESSAGE) == 1

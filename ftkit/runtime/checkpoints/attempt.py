@@ -163,7 +163,7 @@ class Attempt:
             remaining = self._directory.membership.remaining(self.assignment.quorum, writers)
             if self.commits:
                 receipts = self._store.receipts(name)
-                if len(receipts) == len(writers) * self.share.ranks and self._commit(receipts):
+                if len(receipts) == self.share.writers * self.share.ranks and self._commit(receipts):
                     return Outcome.COMMITTED
             elif self._store.is_committed(name):
                 return Outcome.COMMITTED

@@ -16,6 +16,7 @@ import torch
 
 from ftkit.checkpoint.adapters import ADAPTERS, describe_adapters
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
+from ftkit.config import Settings
 from ftkit.core.model import BROKEN, Version
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch
 from ftkit.keeper.admission import first_difference
@@ -77,11 +78,15 @@ class LocalTraining(Protocol):
 class OwnState(Protocol):
     """The state that each rank of each replica saves for itself, namely its random number generators."""
 
+    @property
+    def owner(self) -> str:
+        """The name under which a checkpoint holds this rank's state."""
+
     def save(self) -> bytes:
         """Return this rank's state."""
 
     def load(self, saved: Mapping[str, bytes], *, is_new_rank: bool) -> None:
-        """Load this rank's state, given the results of `save` by replica id."""
+        """Load this rank's state, given the results of `save` by `owner`."""
 
 
 class Contents:
@@ -138,6 +143,12 @@ class Contents:
             yield {**self._registry.save(), **inner}
         finally:
             self.local.unlock()
+
+    def place(self, settings: Settings) -> tuple[int, int]:
+        """Return which part of the group's state this rank holds, and how many different parts there are."""
+        return (
+            (0, 1) if self._registry.is_equal_on_ranks else (settings.group_rank, settings.group_world_size)
+        )
 
     def trained(self) -> list[torch.Tensor]:
         """Return the tensors that should change only in the optimizer step, such as the parameters.

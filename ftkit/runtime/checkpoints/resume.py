@@ -204,7 +204,9 @@ class Resumer:
             except FtkitError as error:
                 raise mismatch(checkpoint, store.url, error.__cause__ or error) from error
         if self._contents.own is not None:
-            self._contents.own.load(self._own, is_new_rank=self._settings.group_rank >= checkpoint.ranks)
+            self._contents.own.load(
+                self._own, is_new_rank=self._contents.place(self._settings)[0] >= checkpoint.ranks
+            )
         self.loaded, self._saver.saved = checkpoint, version_of(checkpoint)
         rank.resume(version_of(checkpoint))
         seconds = time.monotonic() - began
@@ -227,7 +229,7 @@ class Resumer:
         directly into the tensors of `live`. Otherwise new tensors are allocated.
         """
         self._contents.check(checkpoint, store.url)
-        rank, ranks = self._settings.group_rank, self._settings.group_world_size
+        rank, ranks = self._contents.place(self._settings)
         self._quorums.rank.begin_heal()
         self._own = store.reader(checkpoint).own(rank % checkpoint.ranks)
         into = self._contents.destination(checkpoint, live, rank if checkpoint.ranks == ranks else 0)

@@ -124,15 +124,18 @@ class Saver:
             is_last=reason in (Reason.FINAL, Reason.EXIT) and len(writers) == len(quorum.members),
             is_urgent=reason in (Reason.EXIT, Reason.VALIDATION),
         )
+        (rank, ranks), own = self._contents.place(settings), self._contents.own
+        copies = settings.group_world_size // ranks  # Ranks with the same state divide it among themselves.
         share = Share(
             state,
-            writer=[entry.replica_id for entry in writers].index(settings.replica_id),
-            writers=len(writers),
-            rank=settings.group_rank,
-            ranks=settings.group_world_size,
+            writer=[entry.replica_id for entry in writers].index(settings.replica_id) * copies
+            + settings.group_rank % copies,
+            writers=len(writers) * copies,
+            rank=rank,
+            ranks=ranks,
             private=[INNER],
             learned=self._contents.learned(),
-            own=None if self._contents.own is None else (settings.replica_id, self._contents.own.save()),
+            own=None if own is None else (own.owner, own.save()),
         )
         return Attempt(self._directory, assignment, share)
 

@@ -23,6 +23,7 @@ from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.drivers.hooks import Event, Hook, HookFeature
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.quorum.connections import gather_integers
+from ftkit.runtime.quorum.copies import Copies
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.channel import Channel
 from ftkit.runtime.step.collectives import Collective
@@ -47,6 +48,7 @@ class StepDriver:
         self,
         step: TrainingStep,
         state: StateRegistry,
+        copies: Copies,
         loop: LoopWatch,
         enter_job: Callable[[], None],
         opened: ExitStack,
@@ -57,7 +59,7 @@ class StepDriver:
         """
         self._step, self._loop, self._enter_job, self._opened = step, loop, enter_job, opened
         self._quorums, self._features, self._timer = step.quorums, step.quorums.features, step.quorums.timer
-        self.state = state
+        self.state, self._copies = state, copies
         self.passes = step.passes
         """The record of the current step's forward and backward passes."""
         self.committed = self.saves = False
@@ -230,7 +232,7 @@ class StepDriver:
         """Ask all replicas whether the current step has succeeded, and return True if they commit it."""
         num_buckets = self._num_buckets
         self.passes.end()
-        if self._num_buckets > num_buckets and len(self.step_members()) > 1 and not self._warned_of_clipping:
+        if self._num_buckets > num_buckets and self.has_peers and not self._warned_of_clipping:
             self._warned_of_clipping = True
             logger.warning(_AVERAGED_LATE)
         for feature in tuple(self._features):
@@ -395,6 +397,22 @@ class StepDriver:
         """
         return self._step.begun_by
 
+    @property
+    def copies(self) -> int:
+        """The size of this group if each of its ranks holds a copy of the model, and otherwise 1."""
+        return self._copies.number
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether several copies of the model began the current step."""
+        return len(self._step.begun_by) > 1 or self._quorums.connections.copies > 1
+
+    def place(self) -> tuple[int, int]:
+        """Return the index of this rank's copy of the model in the current step, and the number of copies."""
+        copies = self._quorums.connections.copies
+        index = self.participating_rank() * copies + self._quorums.settings.group_rank % copies
+        return index, self._step.num_copies()
+
     def shardings_differ(self) -> bool:
         """Return whether the replica groups in the current step use different sharding layouts."""
         return self._step.shardings_differ
@@ -402,7 +420,7 @@ class StepDriver:
     def num_contributors(self) -> int:
         """Return the number by which summed gradients are divided to get their average.
 
-        Normally this is the number of replicas. It is 1 if the step uses a weighted average.
+        Normally this is the number of copies of the model. It is 1 if the step uses a weighted average.
         """
         return self._step.num_contributors()
 
@@ -434,15 +452,26 @@ class StepDriver:
     # -- models, optimizers and data -------------------------------------------------------------------
 
     def declare_model(
-        self, module: torch.nn.Module, name: str = "", *, any_cut: bool = False, sent: str = ""
+        self,
+        module: torch.nn.Module,
+        name: str = "",
+        *,
+        any_cut: bool = False,
+        sent: str = "",
+        is_ddp: bool = False,
     ) -> None:
         """Register a model's parameter names, shapes and dtypes.
 
         The job refuses a replica whose model differs. With `any_cut`, each replica group may use its own
         sharding layout; see `shardings_differ`. `sent` is a text that describes how the gradients are sent.
-        That text must also be the same on all replicas.
+        That text must also be the same on all replicas. `is_ddp` marks a wrapper for unsharded models.
         """
         self.state.declare_model(module, name, any_cut=any_cut, sent=sent)
+        self._copies.note_model(is_ddp=is_ddp)
+
+    def replicate_ranks(self) -> None:
+        """Declare, before the join, that each rank of this group holds a copy of the model."""
+        self._copies.declare()
 
     def declare_optimizer(
         self,

@@ -149,8 +149,8 @@ class Peers(Feature):
         """Receive the script's state from the replica `name`. Return an empty dict on failure."""
         quorums, self._awaits = self._step.quorums, True
         try:
-            source = quorums.offers[quorum_id].records[name]
-            return quorums.healer.borrow(quorum_id, source, limit_s=quorums.settings.timeout)
+            records, limit_s = quorums.offers[quorum_id].records, quorums.settings.timeout
+            return quorums.healer.borrow(quorum_id, records[name], records[self.name], limit_s=limit_s)
         except TransportError as error:
             if not self._rank.error:  # otherwise the next quorum retries the transfer
                 logger.warning(
@@ -201,6 +201,11 @@ class Peers(Feature):
 
     # -- the other ranks of this group ---------------------------------------------------------------
 
+    @property
+    def reports(self) -> bool:
+        """Whether this rank adds its group's numbers to a sum. Of ranks with copies, only the first does."""
+        return self._step.quorums.settings.group_rank % self._connections.copies == 0
+
     def in_group(self, values: Sequence[int], *, comes_late: bool = False) -> list[int]:
         """All-reduce with MAX over the ranks of this replica group, and return the result.
 
@@ -215,6 +220,10 @@ class Peers(Feature):
             if not self._stopped:
                 self._step.quorums.end_with_group(error)
             raise
+
+    def sum_in_group(self, tensors: Sequence[torch.Tensor]) -> None:
+        """All-reduce tensors within this group, on the training thread. Raise the errors of `in_group`."""
+        self._step.in_group(lambda: self._connections.sum_in_group(tensors))
 
     # -- leaving -------------------------------------------------------------------------------------
 

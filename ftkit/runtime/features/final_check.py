@@ -11,7 +11,7 @@ from functools import partial
 
 import msgspec
 
-from ftkit.core.drift import Held, choose
+from ftkit.core.drift import Held, choose, digest_of
 from ftkit.errors import GroupError
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.quorum.connections import first_line
@@ -69,5 +69,8 @@ class FinalCheck(Feature):
         quorums = self._quorums
         own = quorums.settings.replica_id, quorums.rank.drift.held(quorums.healer.digest_tensors())
         parts = quorums.connections.votes.all_gather(msgspec.json.encode(own))
-        found = dict(msgspec.json.decode(part, type=tuple[str, Held]) for part in parts)
+        found: dict[str, Held] = {}
+        for name, held in (msgspec.json.decode(part, type=tuple[str, Held]) for part in parts):
+            if found.setdefault(name, held) != held:  # The ranks of that group hold copies that differ.
+                found[name] = held._replace(digest=digest_of([found[name].digest, held.digest]))
         return [found[member] for member in quorums.members()]

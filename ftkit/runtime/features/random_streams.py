@@ -55,6 +55,12 @@ class RandomStreams(Feature):
         state.before_save.append(self._remember)  # Every load follows a save.
         state.replaying = self.replaying
 
+    @property
+    def owner(self) -> str:
+        """The name under which a checkpoint holds this rank's states, beside those of the other replicas."""
+        is_further_copy = self._state.is_equal_on_ranks and self._group_rank
+        return self._rank.replica_id + (f"/{self._group_rank}" if is_further_copy else "")
+
     def _get(self) -> States:
         return {name: generator.state_dict() for name, generator in self._state.generators().items()}
 
@@ -67,11 +73,15 @@ class RandomStreams(Feature):
                 logger.warning("could not restore the random generator %r: %s", name, error)
 
     def _remember(self) -> None:
+        self._note_seeds()
         if not self._state.received:  # Otherwise `on_heal` has yet to look at an earlier load.
             self._before = self._get()
 
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
         """Record how the script has seeded the generators, before the first state is loaded."""
+        self._note_seeds()
+
+    def _note_seeds(self) -> None:
         if not self._initial:
             self._initial = {name: crc32(state.encode()) for name, state in self._get().items()}
             self.marks = dict(self._initial)
@@ -83,7 +93,7 @@ class RandomStreams(Feature):
         """
         generator = self._state.generators()[name]
         before = generator.state_dict()
-        generator.seed(crc32(f"{self._rank.replica_id}/{salt}/{name}/{state}".encode()))
+        generator.seed(crc32(f"{self.owner}/{salt}/{name}/{state}".encode()))
         found = generator.state_dict()
         generator.load_state_dict(before)
         return found
@@ -95,11 +105,11 @@ class RandomStreams(Feature):
         return json.dumps(self._pending or self._get()).encode()
 
     def load(self, saved: Mapping[str, bytes], *, is_new_rank: bool) -> None:
-        """Choose this rank's states from a checkpoint's results of `save`, which are keyed by replica id.
+        """Choose this rank's states from a checkpoint's results of `save`, which are keyed by `owner`.
 
         `is_new_rank` means that the groups have grown, so that `saved` comes from another rank.
         """
-        own, self._pending = self._rank.replica_id, {}
+        own, self._pending = self.owner, {}
         if saved:
             self._pending = json.loads(saved.get(own) or saved[min(saved)])
         if own not in saved or is_new_rank:
@@ -147,7 +157,7 @@ class RandomStreams(Feature):
         step, plan = self._rank.version.step, self._rank.plan
         if (step.bit_count() > 1 and step % _EVERY) or self._state.beside_training:
             return None
-        if plan is None or plan.num_replicas == 1:
+        if plan is None or (plan.num_replicas == 1 and not self._state.is_equal_on_ranks):
             return None
         hashes = [0] * _SLOTS
         for index, state in enumerate(self._get().values()):

@@ -37,6 +37,8 @@ from ftkit.errors import Aborted, GroupError
 from ftkit.groups.ballots import BallotBox
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.direct import DirectWork, is_small
+from ftkit.groups.gloo import ProcessGroupGloo
+from ftkit.groups.nccl import ProcessGroupNCCL
 from ftkit.groups.quantized import Codec, QuantizedWork
 from ftkit.groups.recut import Part, RecutWork, ShardTable
 from ftkit.groups.rendezvous import Attempt
@@ -78,12 +80,17 @@ class Connections:
 
         It is needed only if the replica groups shard the model differently. Otherwise it is None.
         """
+        self.copies = 1
+        """The size of this group if its ranks hold copies of the model, and otherwise 1; see `Copies`."""
         self._settings = settings
         self._bind = settings.bind
         self.data = data
         self.votes = self._box(settings.collective_timeout)
         self.group_votes: BallotBox | None = None
         """The channel to the other ranks of this group, open from `connect_group` until `close`."""
+        self._group_store = ""
+        self._group_data: ProcessGroup | None = None
+        """The process group of `sum_in_group`, which creates it."""
         self.pool = ThreadPool()
         """The threads for background work."""
         self._forming: Task | None = None
@@ -137,7 +144,10 @@ class Connections:
         if settings.group_world_size == 1 or self.group_votes is not None:
             return
         host = LOOPBACK if settings.is_on_one_host else self.host()
-        self.group_votes = BallotBox(timeout_s=settings.quorum_timeout, hostname=host)
+        self.group_votes, self._group_store = (
+            BallotBox(timeout_s=settings.quorum_timeout, hostname=host),
+            store,
+        )
         place = (settings.group_rank, settings.group_world_size)
         self.group_votes.configure(store, f"{settings.job}/group_votes", *place, timeout_s=settings.timeout)
 
@@ -148,6 +158,23 @@ class Connections:
     def gather(self, number: int) -> list[int]:
         """All-gather a non-negative integer within this group. Raise GroupError if a rank has exited."""
         return [number] if self.group_votes is None else gather_integers(self.group_votes, number)
+
+    def sum_in_group(self, tensors: Sequence[torch.Tensor]) -> None:
+        """All-reduce tensors in place within this group. Raise GroupError if a rank has exited."""
+        settings = self._settings
+        if self._group_data is None:
+            limit, device = settings.quorum_timeout, tensors[0].device
+            if device.type == "cuda":
+                self._group_data = ProcessGroupNCCL(timeout_s=limit, device=device)
+            else:
+                host = LOOPBACK if settings.is_on_one_host else self.host()
+                self._group_data = ProcessGroupGloo(timeout_s=limit, hostname=host)
+            place = (settings.group_rank, settings.group_world_size)
+            self._group_data.configure(
+                self._group_store, f"{settings.job}/group_data", *place, timeout_s=limit
+            )
+        for work in [self._group_data.allreduce(tensor) for tensor in tensors]:
+            work.wait()
 
     # -- the members of a quorum -----------------------------------------------------------------------
 
@@ -190,7 +217,7 @@ class Connections:
         The result has three items: the set of ranks that this rank connects to across the replica groups, the
         address of the store, and the key prefix in the store.
         """
-        plane = plane_of(quorum, records, self._settings.replica_id, self._settings.group_rank)
+        plane = plane_of(quorum, records, self._settings.replica_id, self._settings.group_rank, self.copies)
         store = records[quorum.members[0].replica_id].rendezvous
         return plane, store, f"{self._settings.job}/{quorum.id}/{plane.name}"
 
@@ -496,8 +523,9 @@ class Connections:
         self.close_previous()
         self.votes.close()
         self.data.close()
-        if self.group_votes is not None:
-            self.group_votes.close()
+        for within in (self.group_votes, self._group_data):
+            if within is not None:
+                within.close()
         self._wait_formed()
         for meeting in self._meetings:
             meeting.wait(LAST_WORK_S)

@@ -103,6 +103,9 @@ class CopyAhead:
         if survey is None or is_needed or not (survey.regions or survey.frozen):
             yield
             return
+        if survey.state.is_equal_on_ranks and self._settings.group_rank:  # The heal copies from rank 0.
+            yield
+            return
         self._stopping = self._is_prepared = False
         self._progress.mark(StepPhase.HEALING)
         thread = threading.Thread(target=self._run, args=[survey], name="ftkit-copy-ahead", daemon=True)

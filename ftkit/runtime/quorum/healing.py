@@ -18,11 +18,11 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from ftkit.config import Settings
-from ftkit.core.drift import digest_of
+from ftkit.core.drift import Held, choose, digest_of
 from ftkit.core.heal_plan import Plan
 from ftkit.core.model import Record, Version
 from ftkit.core.rank import Rank
-from ftkit.errors import ConfigError, GroupError, HealError, JobMismatch
+from ftkit.errors import ConfigError, GroupError, HealError, JobMismatch, StepFailed
 from ftkit.groups.nccl import ProcessGroupNCCL
 from ftkit.runtime.quorum.connections import Connections, first_line
 from ftkit.runtime.quorum.transfer_report import TransferReport
@@ -67,6 +67,7 @@ class Healer:
         self._state = state
         self._connections = connections
         self._group_rank = settings.group_rank
+        self._num_ranks = settings.group_world_size
         self._timeout_s = settings.heal_timeout
         """The time limit for a whole state transfer. It applies to both receivers and senders."""
         self.survey = None
@@ -146,12 +147,58 @@ class Healer:
         The result is a list of integers that encodes the hashes. `Rank.compared` interprets it.
         """
         self._hyperparameters = self._name_hyperparameters(rank)
+        highest = partial(self._connections.votes.highest, timeout_s=self._timeout_s)
+        if self._connections.copies > 1 and rank.drift.found:
+            self._state.examine(highest, is_up_to_date=rank.is_up_to_date)
+            self._repair_copies(rank)
+            return self._exchange_digests(rank)
         numbers = self._exchange_digests(rank)
         if len(set(numbers[::2]) - {0}) > 1 and self._connections.shard_table is None:
-            highest = partial(self._connections.votes.highest, timeout_s=self._timeout_s)
             self._state.examine(highest, is_up_to_date=rank.is_up_to_date)
             numbers = self._exchange_digests(rank)  # the members may have exempted more parameters
         return numbers
+
+    def _repair_copies(self, rank: Rank) -> None:
+        """Let the ranks of this group that differ from the majority of all ranks copy another rank's state.
+
+        A group in which all ranks differ is left to the heal that follows.
+        """
+        votes, own = self._connections.votes, rank.drift.held(self.digest() * rank.is_up_to_date)
+        parts = votes.all_gather(json.dumps(own).encode(), timeout_s=self._timeout_s)
+        held = [Held(*json.loads(part)) for part in parts]
+        first, right = votes.rank - self._group_rank, choose(held)
+        is_right = [one.digest == right for one in held[first : first + self._num_ranks]]
+        if any(is_right) and not all(is_right) and self._state.is_equal_on_ranks:
+            if own.digest != right:
+                text = (
+                    "rank %d of %s diverged from the other ranks, and copies their state; it differs in: %s"
+                )
+                logger.warning(text, self._group_rank, rank.replica_id, self.differing() or "unknown")
+            self.spread(is_right.index(True))
+
+    def spread(self, source: int) -> None:
+        """Copy the state of rank `source` to this group's other ranks. All ranks must call this method.
+
+        An error ends the whole group, so a partly overwritten state is never used (I5).
+        """
+        group, state = self._connections.group_votes, self._state.save()
+        assert group is not None, "the group has several ranks"
+        try:
+            if self._group_rank == source:
+                self._transport.publish("ranks", state)
+            address = group.all_gather(self._transport.address.encode())[source].decode()
+            if self._group_rank != source:
+                found = self._transport.fetch(
+                    [address], "ranks", state, deadline_s=self._timeout_s, reuse=True
+                )
+                assert isinstance(found, dict), "as published"
+                state = found
+            group.highest([0], timeout_s=self._timeout_s)
+        except (GroupError, TransportError) as error:
+            raise StepFailed(f"the ranks of this group could not copy one rank's state: {error}") from error
+        finally:
+            self.end()
+        self._state.load(state)  # The source loads too, because the callbacks may use collectives (H5).
 
     def _name_hyperparameters(self, rank: Rank) -> str:
         """If the last vote has shown a difference, log and return the hyperparameters that differed in it."""
@@ -351,20 +398,34 @@ class Healer:
                 with suppress(TransportError):  # this process may be about to exit
                     self._transport.publish(f"{quorum_id}.inner", {}, snapshot=True)
 
-    def borrow(self, quorum_id: int, source: Record, *, limit_s: float) -> dict[str, object]:
+    def borrow(self, quorum_id: int, source: Record, own: Record, *, limit_s: float) -> dict[str, object]:
         """Download the state that the replica `source` has published with `lend`.
 
-        Return `{"state": ...}`, or an empty dict if `source` could not publish its state.
+        `own` describes this replica. Return `{"state": ...}`, or an empty dict if `source` could not publish
+        its state.
         """
         name = f"{quorum_id}.inner"
         self._begin(quorum_id, name)
         try:
-            address = source.transports[self._group_rank]
-            found = self._transport.fetch([address], name, None, deadline_s=limit_s)
+            address, joiners = source.transports[self._source_rank], self._joiners([own])
+            found = self._transport.fetch([address], name, None, deadline_s=limit_s, joiners=joiners)
         finally:
+            with suppress(GroupError):
+                self._connections.agree([0])  # The other ranks may still be reading from this one.
             self.end()
         assert isinstance(found, dict), "as published"
         return found
+
+    @property
+    def _source_rank(self) -> int:
+        """The rank of the other groups that serves this rank."""
+        return 0 if self._state.is_equal_on_ranks else self._group_rank
+
+    def _joiners(self, healing: Sequence[Record]) -> Sequence[str]:
+        """Return the addresses of the ranks that need the same bytes as this one, and share the download."""
+        ranks = range(self._num_ranks) if self._state.is_equal_on_ranks else [self._group_rank]
+        found = [record.transports[rank] for record in healing for rank in ranks]
+        return found if len(found) > 1 else ()
 
     @property
     def can_lend(self) -> bool:
@@ -418,19 +479,16 @@ class Healer:
         """
         own = records[rank.replica_id].sharding
         sources = _largest_alike(plan.sources, records, own)
-        healing = [
-            records[r].transports[self._group_rank] for r in plan.healing if records[r].sharding == own
-        ]
         transport = self._transport
         rank.begin_heal()
         if records[sources[0]].sharding == own:
             fetch = partial(
                 transport.fetch,
-                [records[r].transports[self._group_rank] for r in sources],
+                [records[r].transports[self._source_rank] for r in sources],
                 name,
                 deadline_s=self._timeout_s,
                 progress=report.update,
-                joiners=healing if len(healing) > 1 else (),
+                joiners=self._joiners([records[r] for r in plan.healing if records[r].sharding == own]),
             )
             try:
                 with self._state.checksums.scanned_ahead():

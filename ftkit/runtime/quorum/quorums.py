@@ -540,9 +540,9 @@ class Quorums:
                 num = healed.bytes_done - kept
                 self.progress.healed(num, rank.version)
                 over_group = healed.bytes_over_group
-                self.record(
-                    "healed", bytes=num, bytes_kept=kept, bytes_over_group=over_group, seconds=seconds
-                )
+                shared = sum(source.bytes_received for source in healed.sources if source.joiner)
+                ways = {"bytes_kept": kept, "bytes_over_group": over_group, "bytes_from_joiners": shared}
+                self.record("healed", bytes=num, **ways, seconds=seconds)
                 rate = num / max(seconds, 1e-9) / 1e9
                 text = "healed to version %s: %.1f MB in %.3f s (%.2f GB/s) from %s%s"
                 names += " over the process group" if over_group else ""

@@ -120,6 +120,10 @@ class StateRegistry:
 
         The flag is cleared when the script's `on_heal` hooks run.
         """
+        self.has_copies = False
+        """Whether the ranks of this group hold copies of the model."""
+        self.is_equal_on_ranks = False
+        """Whether all ranks of this group hold the same state, so that it is sent and stored once."""
         self.beside_training = False
         """Whether the state is saved and loaded on a background thread, as with LocalSGD and DiLoCo.
 
@@ -378,10 +382,19 @@ class StateRegistry:
 
     def unsharded_weights(self) -> list[torch.Tensor]:
         """Return the trainable parameters that must be equal on all replicas, or none if any is a DTensor."""
-        found = dict.fromkeys([*self._parameters(), *self.optimized()])
-        if any(isinstance(parameter, DTensor) for parameter in found):
-            return []
+        found = () if self.is_sharded() else dict.fromkeys([*self._parameters(), *self.optimized()])
         return [p for p in found if p.requires_grad and p not in self.divergence.exempt]
+
+    def is_sharded(self) -> bool:
+        """Return whether any declared parameter is a DTensor."""
+        return any(isinstance(parameter, DTensor) for parameter in (*self._parameters(), *self.optimized()))
+
+    def declare_copies(self) -> None:
+        """Record that the ranks of this group hold copies of the model, which all groups must then do."""
+        self.has_copies = True
+        self._ways.insert(0, "a copy of the model on each rank (replicated_ranks)")
+        kinds = {type(optimizer).__name__ for optimizer in self._optimizers}
+        self.is_equal_on_ranks = "ZeroRedundancyOptimizer" not in kinds and not self.divergence.exempt
 
     def trained(self) -> list[torch.Tensor]:
         """Return the parameters and optimizer state, which normally change only in an optimizer step."""

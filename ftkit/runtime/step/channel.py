@@ -22,8 +22,8 @@ class Channel:
     """Sums and all-gathers over the connections that carry the votes.
 
     Between steps, a call covers all ranks of all replica groups, and the survivors repeat it if a replica
-    dies. Within a step, it covers the same rank of each group. The salvager may then be using the connections
-    inside the group.
+    dies. Within a step, it covers this rank's plane, because the salvager may be using the connections inside
+    the group. If the ranks hold copies of the model, that plane has all ranks too.
 
     All replicas must make the same calls in the same order. The result is None if a call gets no answer.
     """
@@ -41,13 +41,13 @@ class Channel:
     ) -> T | None:
         """Run `across` among the replica groups. Between steps, `within` then combines a group's results."""
         step, group = self._step, self._connections.group_votes
+        has_copies = self._connections.copies > 1
         limit = None if step.started else step.quorums.settings.heal_timeout
-        if step.started or step.committing or not (by_all_ranks or group is None):
+        if step.started or step.committing or not (by_all_ranks or has_copies or group is None):
             return step.ask(lambda votes: across(votes, limit), binds=binds)
         found = step.ask_survivors(lambda votes: across(votes, limit))
-        # If the groups are sharded differently, `across` has already covered all ranks.
-        if found is None or group is None or self._connections.shard_table is not None:
-            return found
+        if found is None or group is None or has_copies or self._connections.shard_table is not None:
+            return found  # `across` has already covered all ranks.
         return step.in_group(lambda: within(group, found))
 
     def totals(self, values: Sequence[float], *, by_all_ranks: bool = True) -> list[float] | None:

@@ -190,6 +190,8 @@ class TrainingStep:
             self._connections.blocked_since,
             time.monotonic() if self._salvager.busy else None,
         ]
+        if (group := self._connections.group_votes) is not None and self._connections.copies > 1:
+            since.append(group.waiting_since())  # Such a group counts as waiting only if all its ranks wait.
         pending = [self.collectives.moved_at] * self.collectives.num_pending()
         return [moved_at for moved_at in since if moved_at is not None] + pending
 
@@ -256,7 +258,7 @@ class TrainingStep:
             self.collectives.fail()
             return False
         before, self._begun_in = self._begun_in, self.quorums.quorum.id
-        if self._connections.is_postponed and self.num_replicas() > 1:
+        if self._connections.is_postponed and self.num_copies() > 1:
             self.collectives.pause()
         self._computing = True
         self._progress.mark(StepPhase.COMPUTE)
@@ -268,16 +270,20 @@ class TrainingStep:
         """Return how many replica groups take part in the current step."""
         return 0 if self.quorums.quorum is None else len(self.quorums.quorum.members)
 
+    def num_copies(self) -> int:
+        """Return how many copies of the model take part in the current step."""
+        return self.num_replicas() * self._connections.copies
+
     def num_contributors(self) -> int:
         """Return the number by which a sum over the replicas is divided to get an average.
 
-        Normally this is the number of replicas. It is 1 if the replicas have weights in this step.
+        Normally this is `num_copies()`. It is 1 if the replicas have weights in this step.
         """
-        return 1 if self._bound else max(self.num_replicas(), 1)
+        return 1 if self._bound else max(self.num_copies(), 1)
 
     def fraction(self) -> float:
         """Return this replica's weight in the current step's weighted averages."""
-        return 1 / max(self.num_replicas(), 1) if self._weight is None else self._weight
+        return 1 / max(self.num_copies(), 1) if self._weight is None else self._weight
 
     def reduce(self, call: Collective) -> Collective:
         """Start an all-reduce of the current step. Call this on the thread that runs the script.
@@ -322,7 +328,7 @@ class TrainingStep:
             self._timer.end_wait(waiting)
 
     def _launch(self, call: Collective) -> Work | None:
-        num = self.num_replicas()
+        num = self.num_copies()
         if call.average:  # Scaling before the sum prevents an overflow in reduced precision.
             # torch's reducer does the same, so the results are bitwise equal.
             factor = call.divided_by / num if self._weight is None else self._weight * call.divided_by
@@ -467,6 +473,8 @@ class TrainingStep:
 
     def _end_reductions(self) -> None:
         """Wait until every rank of this replica group has its averaged gradients, or the step has failed."""
+        if self.rank.error and self.rank.error_is_own and self._connections.copies > 1:
+            self.quorums.abort_collectives()  # The group's other ranks may be waiting for gradients.
         while True:
             self._start_held_back()
             self.collectives.drain()

@@ -82,7 +82,7 @@ class Survey:
     """Keeps track of which large tensors of one rank do not change."""
 
     def __init__(self, state: StateRegistry, transport: HTTPTransport) -> None:
-        self._state, self.transport = state, transport
+        self.state, self.transport = state, transport
         self.checksums = state.checksums = Checksums(transport.chunk_bytes)
         transport.known = self.checksums.pieces
         self.regions: dict[str, Region] = {}
@@ -111,12 +111,12 @@ class Survey:
 
         Every rank calls this method before it first asks to join the job.
         """
-        if self._has_saved or self._state.beside_training:  # local training does not pause for a heal
+        if self._has_saved or self.state.beside_training:  # local training does not pause for a heal
             return
         self._has_saved = True
         try:
             self.frozen = _if_large([r for p, r in self._parameters() if not p.requires_grad])
-            self._note(self._state.save())
+            self._note(self.state.save())
         except Exception as error:  # a heal reports the error if it persists
             logger.debug(
                 "could not collect the training state, so this replica downloads no tensors before it "
@@ -198,7 +198,7 @@ class Survey:
         return [region for key, region in found.items() if key not in trained and region.exists]
 
     def _parameters(self) -> Iterator[tuple[torch.Tensor, Region]]:
-        for parameter in self._state.declared_parameters():
+        for parameter in self.state.declared_parameters():
             if parameter.layout is torch.strided and not parameter.is_quantized:  # others would be copied
                 for region in filter(None, map(Region.of, plain_tensors([parameter]))):
                     yield parameter, region

@@ -1,0 +1,107 @@
+"""Decide whether the ranks of a replica group hold copies of one model, or parts of it.
+
+Ranks that hold copies train as under DDP: all ranks of all groups form one plane, and each rank takes its own
+samples. Ranks that hold parts all-reduce only with the same rank of the other groups.
+
+The setting `replicated_ranks` decides if it is given. Otherwise DTensors, pipelines, different shapes and
+torch's own DDP show that the script parallelizes the model within the group. Plain tensors of equal shapes
+may still be divided by hand, so the ranks count as copies only if two of these three signs are present:
+
+* Their weights are equal.
+* The script has no process group, through which parts of a model could communicate.
+* The model is wrapped in ftkit's DDP, LocalSGD or DiLoCo.
+
+`RankCheck` warns if the remaining cases train apart.
+"""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections.abc import Callable
+
+import torch
+import torch.distributed as dist
+
+from ftkit.config import Settings
+from ftkit.errors import ConfigError
+from ftkit.runtime.quorum.connections import Connections
+from ftkit.runtime.state.digest import checksum
+from ftkit.runtime.state.registry import StateRegistry
+
+logger = logging.getLogger(__name__)
+
+
+class Copies:
+    """Finds out how many ranks of this replica group hold the same model."""
+
+    def __init__(
+        self, settings: Settings, state: StateRegistry, connections: Connections, connect: Callable[[], None]
+    ) -> None:
+        """`connect` connects the ranks of this group with each other."""
+        self._state, self._connections, self._connect = state, connections, connect
+        self._num_ranks, self._declared = settings.group_world_size, settings.replicated_ranks
+        self._found: bool | None = None
+        self._is_ddp = self._is_final = False
+        self.differ = False
+        """Whether the ranks hold copies that the script has initialized differently."""
+
+    @property
+    def number(self) -> int:
+        """The group's size if its ranks hold copies, and otherwise 1. It may change until `settle`."""
+        known = self._found if self._declared is None else self._declared
+        return self._num_ranks if (not _is_connected() if known is None else known) else 1
+
+    def declare(self) -> None:
+        """Record that the ranks hold copies, which a framework's adapter knows from its settings."""
+        if self._num_ranks > 1 and (self._declared is False or (self._is_final and self.number == 1)):
+            raise ConfigError(
+                "this framework gives each rank a copy of the model, which needs replicated_ranks=True"
+            )
+        self._declared = True
+
+    def note_model(self, *, is_ddp: bool) -> None:
+        """Look at a model that was just wrapped. All ranks must call this method.
+
+        `is_ddp` means that the wrapper is one for unsharded models.
+        """
+        self._is_ddp |= is_ddp
+        if self._num_ranks > 1 and self._declared is None and not self._is_final:
+            if is_ddp:
+                self._compare()
+            elif not self._state.unsharded_weights():
+                self._found = False
+
+    def settle(self) -> None:
+        """Decide for good, just before the group joins the job. All ranks must call this method."""
+        if self._num_ranks > 1 and self._declared is not False and not self._is_final:
+            self._compare()
+        self._is_final, self._connections.copies = True, self.number
+        if self.number > 1:
+            self._state.declare_copies()
+            text = (
+                "the %d ranks of this replica group hold copies of the model, and each takes its own samples"
+            )
+            logger.info(text, self.number)
+
+    def _compare(self) -> None:
+        models, weights = self._state.models(), self._state.unsharded_weights()
+        buffers = [buffer for model in models for buffer in model.buffers()] if weights else []
+        if self._declared and self._state.is_sharded():
+            raise ConfigError("replicated_ranks is set, but the model is sharded with DTensors")
+        modules = (module for model in models for module in model.modules())
+        has_ddp = any(type(module) is torch.nn.parallel.DistributedDataParallel for module in modules)
+        shapes = zlib.crc32(repr([tuple(weight.shape) for weight in weights]).encode())
+        own = [shapes, checksum(weights), checksum(buffers)]
+        self._connect()
+        is_parallel, *found = self._connections.agree([has_ddp or not weights, *own, *(-n for n in own)])
+        same_shapes, same_weights, same_buffers = (found[i] == -found[i + 3] for i in range(3))
+        if self._declared and not same_shapes:
+            raise ConfigError("replicated_ranks is set, but the ranks' parameters have different shapes")
+        signs = same_weights + (not _is_connected()) + self._is_ddp
+        self._found = same_shapes and signs >= 2 and not is_parallel
+        self.differ = self.number > 1 and not (same_weights and same_buffers)
+
+
+def _is_connected() -> bool:
+    return dist.is_initialized() and dist.get_world_size() > 1
