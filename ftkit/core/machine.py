@@ -190,20 +190,23 @@ class Member:
         """Return the time of the next deadline. The caller must send a `Tick` event at that time."""
         return self._wake
 
-    def complaint(self) -> int:
+    def complaint(self, *, has_copies: bool = False) -> int:
         """Return the id of the newest quorum in which this group kept its peers waiting, or 0.
 
         Hang detection uses this value as evidence. A quorum counts if it failed after a peer had waited a
-        long time, or if it was formed without this group.
+        long time, or if it was formed without this group. Normally a group that has waited itself is not to
+        blame. With `has_copies`, its ranks also wait for each other, so that is no excuse.
         """
         last, abort = self.last_quorum, self.seen.abort
         if last is None or (self.leaving and not self.was_asked):
             return 0
         if is_left_out(self.seen, self.replica_id, last):
             return quorum_id(self.seen)
-        if abort is None or not abort.waited or abort.by == self.replica_id:
+        if abort is None or not abort.waited:
             return 0
-        return abort.epoch if abort.epoch > self._waited_in else 0
+        if has_copies:
+            return abort.epoch if len(last.members) > 1 else 0
+        return abort.epoch if abort.by != self.replica_id and abort.epoch > self._waited_in else 0
 
     def is_last_holder(self) -> bool:
         """Return whether this group has stalled, and no other group is known to hold its state (I16)."""

@@ -188,9 +188,9 @@ class CoreDriver:
         """The number of live replica groups in the job, including those outside the quorum."""
         return len(self._core.seen.members)
 
-    def complaint(self) -> int:
+    def complaint(self, *, has_copies: bool) -> int:
         """Return the id of the newest quorum in which this group kept its peers waiting, or 0."""
-        return self._core.complaint()
+        return self._core.complaint(has_copies=has_copies)
 
     def is_last_holder(self) -> bool:
         """Return whether this group has stalled, and no other group is known to hold its state."""

@@ -37,7 +37,7 @@ def patience_s(settings: Settings) -> float:
 class Membership(Protocol):
     """The part of `CoreDriver` that this module uses."""
 
-    def complaint(self) -> int:
+    def complaint(self, *, has_copies: bool) -> int:
         """Return the id of the newest quorum in which this group kept its peers waiting, or 0."""
 
     def is_last_holder(self) -> bool:
@@ -83,7 +83,7 @@ class HangMonitor:
         detector, membership, name = self._detector, self._membership, self._settings.replica_id
         # A complaint counts one check later, so that a rank on another machine can first report that it has
         # been waiting too. The ranks here have then only waited for that rank.
-        complaint = membership.complaint()
+        complaint = membership.complaint(has_copies=self.has_copies)
         confirmed, self._complaint = min(complaint, self._complaint), complaint
         was_awaited, is_last_holder = detector.is_awaited, membership.is_last_holder()
         verdict = detector.observe(self._activity(), confirmed, passed_s, is_last_holder=is_last_holder)

@@ -104,7 +104,7 @@ def test_the_job_survives_the_loss_of_a_rank_and_of_all_ranks_and_stores_the_sta
     reach(c, [*a, *b], 17)
     c.wait(lambda: a[0].events("checkpoint"), "a checkpoint")
     received = [event for rank in b for kind in ("healed", "copied_ahead") for event in rank.events(kind)]
-    assert 1 < sum(one["bytes"] - one.get("bytes_from_joiners", 0) for one in received) / 2**24 < 1.5
+    assert 1 < sum(one["bytes"] - one.get("bytes_from_group", 0) for one in received) / 2**24 < 1.5
     before = [*c.groups]
     for rank in (*a, *b):
         rank.process.kill()

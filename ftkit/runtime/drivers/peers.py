@@ -149,8 +149,8 @@ class Peers(Feature):
         """Receive the script's state from the replica `name`. Return an empty dict on failure."""
         quorums, self._awaits = self._step.quorums, True
         try:
-            records, limit_s = quorums.offers[quorum_id].records, quorums.settings.timeout
-            return quorums.healer.borrow(quorum_id, records[name], records[self.name], limit_s=limit_s)
+            source = quorums.offers[quorum_id].records[name]
+            return quorums.healer.borrow(quorum_id, source, limit_s=quorums.settings.timeout)
         except TransportError as error:
             if not self._rank.error:  # otherwise the next quorum retries the transfer
                 logger.warning(

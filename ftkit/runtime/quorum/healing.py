@@ -48,6 +48,9 @@ from transport.state.tree import flatten
 
 logger = logging.getLogger(__name__)
 
+_IN_GROUP = "group"
+"""The name under which a rank publishes its state for the other ranks of its group."""
+
 
 class Healer:
     """Copies the training state from up-to-date replicas to replicas that are behind.
@@ -70,6 +73,8 @@ class Healer:
         self._num_ranks = settings.group_world_size
         self._timeout_s = settings.heal_timeout
         """The time limit for a whole state transfer. It applies to both receivers and senders."""
+        self._group_timeout_s = settings.heal_timeout + settings.quorum_timeout
+        """How long a rank waits for the transfer of another rank of its group."""
         self.survey = None
         """Tracks the large tensors that training does not change, which a joining replica can copy early.
 
@@ -181,24 +186,28 @@ class Healer:
 
         An error ends the whole group, so a partly overwritten state is never used (I5).
         """
-        group, state = self._connections.group_votes, self._state.save()
+        state = self._state.save()
+        # The source loads too, because the callbacks may use collectives (H5).
+        self._state.load(self._pass_on(source, state, into=state))
+
+    def _pass_on(
+        self, source: int, state: object, *, into: object, progress: Callable[[Progress], None] | None = None
+    ) -> object:
+        """Return the `state` of this group's rank `source`, which the other ranks receive into `into`."""
+        group = self._connections.group_votes
         assert group is not None, "the group has several ranks"
         try:
             if self._group_rank == source:
-                self._transport.publish("ranks", state)
+                self._transport.publish(_IN_GROUP, state)
             address = group.all_gather(self._transport.address.encode())[source].decode()
             if self._group_rank != source:
-                found = self._transport.fetch(
-                    [address], "ranks", state, deadline_s=self._timeout_s, reuse=True
-                )
-                assert isinstance(found, dict), "as published"
-                state = found
+                state = self._fetch([address], _IN_GROUP, into, progress)
             group.highest([0], timeout_s=self._timeout_s)
         except (GroupError, TransportError) as error:
             raise StepFailed(f"the ranks of this group could not copy one rank's state: {error}") from error
         finally:
             self.end()
-        self._state.load(state)  # The source loads too, because the callbacks may use collectives (H5).
+        return state
 
     def _name_hyperparameters(self, rank: Rank) -> str:
         """If the last vote has shown a difference, log and return the hyperparameters that differed in it."""
@@ -271,7 +280,9 @@ class Healer:
         the state. Return a pair: the download's statistics or None, and the error or None.
         """
         name = f"{plan.quorum_id}.{plan.version}"
-        received: tuple[object, Progress] | None = None
+        report = TransferReport(f"healing to version {plan.version}", self.show_progress)
+        state: object = None
+        received: object = None
         failure: Exception | None = None
         is_rebuild = 0
         try:
@@ -287,28 +298,39 @@ class Healer:
             if self.survey is not None:
                 self.survey.saved(state)
             self._begin(plan.quorum_id, name)
-            if plan.heals:
-                report = TransferReport(f"healing to version {plan.version}", self.show_progress)
-                with report, self._connections.script_waits():
-                    received = self._receive(name, state, plan, records, rank, report)
-                is_rebuild = int(self._state.is_rebuild(received[0], state))
-            else:
+            if not plan.heals:
                 changes = self._others_failed and self._state.beside_training and self.can_lend
                 self._transport.publish(name, state, **({"snapshot": True} if changes else {}))
+            elif self._downloads:
+                with report, self._connections.script_waits():
+                    received = self._receive(name, state, plan, records, rank, report)
+                is_rebuild = int(self._state.is_rebuild(received, state))
         except Exception as error:
             failure = error
-        if plan.heals and not self._state.beside_training:
-            failed, is_rebuild = self._connections.agree([int(failure is not None), is_rebuild])
+        if plan.heals and (self._state.is_equal_on_ranks or not self._state.beside_training):
+            numbers = [int(failure is not None), is_rebuild]
+            failed, is_rebuild = self._connections.agree(numbers, timeout_s=self._group_timeout_s)
             if failed and failure is None:
                 return None, GroupError("another rank of the group has not received its state")
-        if received is None:
+        if failure is not None or not plan.heals:
             return None, failure
+        if self._state.is_equal_on_ranks:
+            rank.begin_heal()
+            with report, self._connections.script_waits():
+                received = self._pass_on(
+                    0, received, into=state, progress=None if self._downloads else report.update
+                )
         try:
-            self._state.load(received[0], is_rebuild=bool(is_rebuild))
+            self._state.load(received, is_rebuild=bool(is_rebuild))
         except Exception as error:
             return None, error
         rank.end_heal()
-        return received[1], None
+        return report.last, None
+
+    @property
+    def _downloads(self) -> bool:
+        """Whether this rank downloads from other groups. Of ranks with equal states, only the first does."""
+        return self._group_rank == 0 or not self._state.is_equal_on_ranks
 
     @staticmethod
     def is_own_fault(error: Exception) -> bool:
@@ -398,34 +420,25 @@ class Healer:
                 with suppress(TransportError):  # this process may be about to exit
                     self._transport.publish(f"{quorum_id}.inner", {}, snapshot=True)
 
-    def borrow(self, quorum_id: int, source: Record, own: Record, *, limit_s: float) -> dict[str, object]:
+    def borrow(self, quorum_id: int, source: Record, *, limit_s: float) -> dict[str, object]:
         """Download the state that the replica `source` has published with `lend`.
 
-        `own` describes this replica. Return `{"state": ...}`, or an empty dict if `source` could not publish
-        its state.
+        Return `{"state": ...}`, or an empty dict if `source` could not publish its state.
         """
         name = f"{quorum_id}.inner"
-        self._begin(quorum_id, name)
+        found: object = {}
         try:
-            address, joiners = source.transports[self._source_rank], self._joiners([own])
-            found = self._transport.fetch([address], name, None, deadline_s=limit_s, joiners=joiners)
+            self._begin(quorum_id, name)
+            if self._downloads:
+                found = self._transport.fetch(
+                    [source.transports[self._group_rank]], name, None, deadline_s=limit_s
+                )
         finally:
-            with suppress(GroupError):
-                self._connections.agree([0])  # The other ranks may still be reading from this one.
             self.end()
+            if self._state.is_equal_on_ranks:
+                found = self._pass_on(0, found, into=None)
         assert isinstance(found, dict), "as published"
         return found
-
-    @property
-    def _source_rank(self) -> int:
-        """The rank of the other groups that serves this rank."""
-        return 0 if self._state.is_equal_on_ranks else self._group_rank
-
-    def _joiners(self, healing: Sequence[Record]) -> Sequence[str]:
-        """Return the addresses of the ranks that need the same bytes as this one, and share the download."""
-        ranks = range(self._num_ranks) if self._state.is_equal_on_ranks else [self._group_rank]
-        found = [record.transports[rank] for record in healing for rank in ranks]
-        return found if len(found) > 1 else ()
 
     @property
     def can_lend(self) -> bool:
@@ -467,51 +480,59 @@ class Healer:
     def _receive(
         self,
         name: str,
-        into: dict[str, object],
+        into: object,
         plan: Plan,
         records: Mapping[str, Record],
         rank: Rank,
         report: TransferReport,
-    ) -> tuple[object, Progress]:
-        """Download the training state, directly into this rank's tensors if possible.
-
-        Return the state to load and the download's statistics.
-        """
+    ) -> object:
+        """Download the training state, directly into this rank's tensors if possible, and return it."""
         own = records[rank.replica_id].sharding
         sources = _largest_alike(plan.sources, records, own)
+        healing = [
+            records[r].transports[self._group_rank] for r in plan.healing if records[r].sharding == own
+        ]
         transport = self._transport
         rank.begin_heal()
         if records[sources[0]].sharding == own:
-            fetch = partial(
-                transport.fetch,
-                [records[r].transports[self._source_rank] for r in sources],
-                name,
-                deadline_s=self._timeout_s,
-                progress=report.update,
-                joiners=self._joiners([records[r] for r in plan.healing if records[r].sharding == own]),
-            )
-            try:
-                with self._state.checksums.scanned_ahead():
-                    state = fetch(into, reuse=True)
-            except StateMismatch as error:
-                logger.info(
-                    "the peer's state does not match this replica's tensors, so it is received into new "
-                    "tensors and passed to `load_state_dict`: %s",
-                    error,
-                )
-                state = fetch(None)
-        elif isinstance(transport, HTTPTransport):
+            addresses = [records[r].transports[self._group_rank] for r in sources]
+            return self._fetch(addresses, name, into, report.update, healing if len(healing) > 1 else ())
+        if isinstance(transport, HTTPTransport):
             shards = list(zip(*(records[r].transports for r in sources), strict=True))
-            state = transport.fetch_shards(
+            return transport.fetch_shards(
                 shards, name, into, deadline_s=self._timeout_s, progress=report.update, reuse=True
             )
-        else:
-            raise ConfigError(
-                "this transport cannot receive the state of a group with another sharding layout; use the "
-                "default HTTP transport, or shard all replica groups in the same way"
+        raise ConfigError(
+            "this transport cannot receive the state of a group with another sharding layout; use the "
+            "default HTTP transport, or shard all replica groups in the same way"
+        )
+
+    def _fetch(
+        self,
+        addresses: Sequence[str],
+        name: str,
+        into: object,
+        progress: Callable[[Progress], None] | None,
+        joiners: Sequence[str] = (),
+    ) -> object:
+        fetch = partial(
+            self._transport.fetch,
+            addresses,
+            name,
+            deadline_s=self._timeout_s,
+            progress=progress,
+            joiners=joiners,
+        )
+        try:
+            with self._state.checksums.scanned_ahead():
+                return fetch(into, reuse=True)
+        except StateMismatch as error:
+            logger.info(
+                "the peer's state does not match this replica's tensors, so it is received into new "
+                "tensors and passed to `load_state_dict`: %s",
+                error,
             )
-        assert report.last is not None, "a transport reports the end of a fetch"
-        return state, report.last
+            return fetch(None)
 
 
 def _largest_alike(sources: Sequence[str], records: Mapping[str, Record], own: str) -> list[str]:

@@ -540,8 +540,10 @@ class Quorums:
                 num = healed.bytes_done - kept
                 self.progress.healed(num, rank.version)
                 over_group = healed.bytes_over_group
-                shared = sum(source.bytes_received for source in healed.sources if source.joiner)
-                ways = {"bytes_kept": kept, "bytes_over_group": over_group, "bytes_from_joiners": shared}
+                own = self.offers[quorum.id].records[self.settings.replica_id].transports
+                shared = sum(source.bytes_received for source in healed.sources if source.address in own)
+                names = "its own group" if shared else names
+                ways = {"bytes_kept": kept, "bytes_over_group": over_group, "bytes_from_group": shared}
                 self.record("healed", bytes=num, **ways, seconds=seconds)
                 rate = num / max(seconds, 1e-9) / 1e9
                 text = "healed to version %s: %.1f MB in %.3f s (%.2f GB/s) from %s%s"
