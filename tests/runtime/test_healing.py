@@ -42,7 +42,9 @@ class Member:
         state = StateRegistry()
         state.register("weights", lambda loaded: None, lambda: self.weights)
         # There is no other rank to agree with, and this test does not need the final barrier.
-        alone = cast(Connections, SimpleNamespace(agree=lambda words: words, script_waits=nullcontext))
+        alone = cast(
+            Connections, SimpleNamespace(agree=lambda numbers, **_: numbers, script_waits=nullcontext)
+        )
         self.healer = Healer(self.transport, state, alone, Settings.resolve({}))
 
     def exchange(self, quorum: Quorum, members: list[Member]) -> None:
