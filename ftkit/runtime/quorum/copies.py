@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import torch
 import torch.distributed as dist
@@ -85,22 +85,30 @@ class Copies:
             logger.info(text, self.number)
 
     def _compare(self) -> None:
-        models, weights = self._state.models(), self._state.unsharded_weights()
-        buffers = [buffer for model in models for buffer in model.buffers()] if weights else []
+        state = self._state
+        models, weights = state.models(), _with_values(state.unsharded_weights())
+        frozen = [
+            p for p in state.declared_parameters() if not (p.requires_grad or p in state.divergence.exempt)
+        ]
+        rest = _with_values([*frozen, *(b for model in models for b in model.buffers())] if weights else [])
         if self._declared and self._state.is_sharded():
             raise ConfigError("replicated_ranks is set, but the model is sharded with DTensors")
         modules = (module for model in models for module in model.modules())
         has_ddp = any(type(module) is torch.nn.parallel.DistributedDataParallel for module in modules)
         shapes = zlib.crc32(repr([tuple(weight.shape) for weight in weights]).encode())
-        own = [shapes, checksum(weights), checksum(buffers)]
+        own = [shapes, checksum(weights), checksum(rest)]
         self._connect()
         is_parallel, *found = self._connections.agree([has_ddp or not weights, *own, *(-n for n in own)])
-        same_shapes, same_weights, same_buffers = (found[i] == -found[i + 3] for i in range(3))
+        same_shapes, same_weights, same_rest = (found[i] == -found[i + 3] for i in range(3))
         if self._declared and not same_shapes:
             raise ConfigError("replicated_ranks is set, but the ranks' parameters have different shapes")
         signs = same_weights + (not _is_connected()) + self._is_ddp
         self._found = same_shapes and signs >= 2 and not is_parallel
-        self.differ = self.number > 1 and not (same_weights and same_buffers)
+        self.differ = self.number > 1 and not (same_weights and same_rest)
+
+
+def _with_values(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    return [tensor for tensor in tensors if not (torch.nn.parameter.is_lazy(tensor) or tensor.is_meta)]
 
 
 def _is_connected() -> bool:
