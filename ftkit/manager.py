@@ -185,8 +185,8 @@ class Manager(DeprecatedManagerNames):
         a step, the call returns the caller's numbers unaveraged, and the step is repeated.
 
         If the ranks of a group hold copies of the model, all of them must call this method. In a sharded
-        group, call it on every rank with `by_all_ranks=True`. Otherwise a failure between steps also makes
-        the call return the numbers unaveraged.
+        group, call it on every rank with `by_all_ranks=True`. Otherwise the call covers only the same rank of
+        each group, and a failure between steps also makes the call return the numbers unaveraged.
         """
         own = {n: float(v.detach() if isinstance(v, torch.Tensor) else v) for n, v in metrics.items()}
         with self._driver.channel() as channel:

@@ -9,6 +9,7 @@ from typing import TypeVar
 from zlib import crc32
 
 import msgspec
+import torch
 
 from ftkit.groups.ballots import BallotBox
 from ftkit.runtime.step.training_step import TrainingStep
@@ -58,6 +59,15 @@ class Channel:
             by_all_ranks=by_all_ranks,
         )
 
+    def _add_planes(self, totals: list[float] | None, length: int) -> list[float] | None:
+        """Add up the planes' totals within this group, over a connection that the salvager does not use."""
+        connections = self._connections
+        if connections.group_votes is None or connections.copies > 1 or connections.shard_table is not None:
+            return totals
+        sums = torch.tensor([totals is None, *(totals or [0.0] * length)], dtype=torch.float64, device="cpu")
+        self._step.in_group(lambda: connections.sum_in_group([sums]))
+        return None if sums[0] else sums[1:].tolist()
+
     def all_gather(self, payload: bytes, *, binds: bool = False) -> list[bytes] | None:
         """Return each rank's payload, ordered by replica and then by rank. The lengths may differ.
 
@@ -82,6 +92,8 @@ class Channel:
         # A replica without samples may report NaN.
         values = [1.0, tag, weight, *(weight * metrics[name] if weight else 0.0 for name in names)]
         totals = self.totals(values, by_all_ranks=by_all_ranks)
+        if by_all_ranks and (self._step.started or self._step.committing):
+            totals = self._add_planes(totals, len(values))
         if totals is None:
             if not self._step.started:
                 logger.warning(
