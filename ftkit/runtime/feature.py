@@ -7,7 +7,8 @@ of their creation. CONTRIBUTING.md has an example.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from inspect import getattr_static
 from typing import NamedTuple
 
 from ftkit.core.model import Quorum, Record
@@ -108,3 +109,35 @@ class Feature:
 
     def before_goodbye(self) -> None:
         """Send a last report before the keeper is told that this rank exits, for whatever reason."""
+
+
+class Features:
+    """The features of one rank, in the order in which they are called."""
+
+    def __init__(self) -> None:
+        self._all: list[Feature] = []
+        self._users: dict[str, tuple[Feature, ...]] = {}
+
+    def add(self, feature: Feature) -> None:
+        """Append a feature."""
+        self._all, self._users = [*self._all, feature], {}
+
+    def remove(self, feature: Feature) -> None:
+        """Remove a feature, if it is present."""
+        self._all, self._users = [other for other in self._all if other is not feature], {}
+
+    def using(self, name: str) -> tuple[Feature, ...]:
+        """Return the features that override the method or property `name`. Most features override few."""
+        users = self._users  # Another thread may replace it.
+        if name not in users:
+            default = vars(Feature)[name]
+            users[name] = tuple(one for one in self._all if getattr_static(one, name) is not default)
+        return users[name]
+
+    def call(self, event: str) -> None:
+        """Call the method `event`, which takes no arguments, of each feature."""
+        for feature in self.using(event):
+            getattr(feature, event)()
+
+    def __iter__(self) -> Iterator[Feature]:
+        return iter(self._all)

@@ -90,12 +90,11 @@ class StepDriver:
 
     def add_feature(self, feature: Feature) -> None:
         """Let `feature` take part in the steps, after all features that were added earlier."""
-        self._features.append(feature)
+        self._features.add(feature)
 
     def remove_feature(self, feature: Feature) -> None:
         """Stop calling `feature`. A second call is harmless."""
-        if feature in self._features:
-            self._features.remove(feature)
+        self._features.remove(feature)
 
     def add_hook(self, event: Event, fn: Hook) -> None:
         """Call `fn()` or `fn(step)` whenever the features' method `event` is called."""
@@ -138,11 +137,9 @@ class StepDriver:
         self._step.join()
         if self.state.received:
             self.state.received = self.saves = False
-            for feature in tuple(self._features):
-                feature.on_heal()
+            self._features.call("on_heal")
         if not self._step.started:
-            for feature in self._features:
-                feature.before_step()
+            self._features.call("before_step")
 
     def start_timer(self) -> None:
         """Start measuring the step times of the calling thread, which must be the training thread."""
@@ -160,8 +157,7 @@ class StepDriver:
             self.join()
             self._timer.close_gap()
         if self._step.start():
-            for feature in tuple(self._features):
-                feature.on_quorum()
+            self._features.call("on_quorum")
         return self.current_step()
 
     def need_step(self) -> None:
@@ -235,16 +231,14 @@ class StepDriver:
         if self._num_buckets > num_buckets and self.has_peers and not self._warned_of_clipping:
             self._warned_of_clipping = True
             logger.warning(_AVERAGED_LATE)
-        for feature in tuple(self._features):
-            feature.on_vote()
+        self._features.call("on_vote")
         self.need_step()
         self.committed = self._step.vote()
         # This is decided now, because rank 0 of the next quorum may be a group that has yet to heal.
         self.saves = self.committed and self.participating_rank() == 0
         if self.committed:
             return True
-        for feature in tuple(self._features):
-            feature.on_abort()
+        self._features.call("on_abort")
         return False
 
     def give_step_up(self, why: str) -> None:
@@ -257,10 +251,8 @@ class StepDriver:
         self._step.report_error(FtkitError(why))
         self._step.vote()
         self.saves = False
-        for feature in tuple(self._features):
-            feature.on_give_up()
-        for feature in tuple(self._features):
-            feature.on_abort()
+        self._features.call("on_give_up")
+        self._features.call("on_abort")
 
     def finish_step(self, error: BaseException | None = None) -> None:
         """Record that the committed update was applied, or that it failed with `error`."""
@@ -283,8 +275,7 @@ class StepDriver:
     def _call_commit_hooks(self) -> None:
         self.in_commit_hooks = True
         try:
-            for feature in tuple(self._features):
-                feature.on_commit()
+            self._features.call("on_commit")
         finally:
             self.in_commit_hooks = False
 
@@ -546,6 +537,5 @@ class StepDriver:
         """
         self._merged, self.saves = step, saves
         if healed:
-            for feature in tuple(self._features):
-                feature.on_heal()
+            self._features.call("on_heal")
         self._call_commit_hooks()

@@ -164,8 +164,7 @@ class Peers(Feature):
 
     def begin_turn(self) -> None:
         """Let the features act between two rounds, for example to begin a checkpoint."""
-        for feature in self._step.quorums.features:
-            feature.before_step()
+        self._step.quorums.features.call("before_step")
 
     def rest(self, until: Callable[[], bool]) -> None:
         """Sleep between synchronizations until `until()` is true.

@@ -36,7 +36,7 @@ from ftkit.keeper.hangs import patience_s
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.timer import StepTimer, Use
-from ftkit.runtime.feature import Feature
+from ftkit.runtime.feature import Features
 from ftkit.runtime.quorum.connections import Connections, first_line
 from ftkit.runtime.quorum.copy_ahead import CopyAhead
 from ftkit.runtime.quorum.healing import Healer
@@ -110,7 +110,7 @@ class Quorums:
         self.mailbox = mailbox
         self.connections = connections
         self.healer = healer
-        self.features: list[Feature] = []
+        self.features = Features()
         """The features that take part in quorums and steps, in the order in which they are called."""
         self.progress = ProgressReporter()
         self.timer = StepTimer()
@@ -293,7 +293,7 @@ class Quorums:
             self.agree()
             if rank.phase is Phase.READY:
                 self._form_once()
-            if any(feature.prepare(may_block=until is None) for feature in self.features):
+            if any(feature.prepare(may_block=until is None) for feature in self.features.using("prepare")):
                 continue
             if rank.phase is Phase.OUT:
                 if until is not None and not rank.resumes:  # the ranks have just agreed that the step is lost
@@ -324,7 +324,7 @@ class Quorums:
     @property
     def is_owed(self) -> bool:
         """Whether a feature must prepare the quorum before the members run any other collective."""
-        return any(feature.is_owed for feature in self.features)
+        return any(feature.is_owed for feature in self.features.using("is_owed"))
 
     def agree(self, *, can_salvage: bool = False) -> bool:
         """Exchange status with the other ranks of this replica group, so that all of them act alike.
@@ -602,8 +602,7 @@ class Quorums:
         """
         self.progress.mark(StepPhase.LEAVING)
         self.record("left")
-        for feature in self.features:
-            feature.before_goodbye()
+        self.features.call("before_goodbye")
         version, since = self.rank.version, self.rank.trains_since or 0
         self._keeper.send(
             ev.Goodbye(how=how, version=version, planned=planned, finished=finished, trains_since=since)

@@ -441,8 +441,7 @@ class TrainingStep:
         try:
             with self._connections.script_waits():
                 self._end_reductions()
-            for feature in self._features:
-                feature.before_ballot()
+            self._features.call("before_ballot")
             self.started = False
             self.rank.loop.end(self.passes.turns.following)
             # In any other phase, salvaging the step has failed.
@@ -460,7 +459,7 @@ class TrainingStep:
         is_lost = bool(self.rank.error) or self.collectives.failed
         if is_lost:
             self.quorums.abort_collectives()  # The peers may be blocked in a collective.
-        ballot = FeatureBallot(self._features)
+        ballot = FeatureBallot(self._features.using("ballot"))
         reduced, across = (None, ballot.across) if is_lost else self._cast(ballot)
         outcome = self.rank.count(reduced)
         agreed = outcome + ballot.within(across)

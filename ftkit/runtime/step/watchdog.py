@@ -69,8 +69,7 @@ class Watchdog:
             if self._step.signalled and time.monotonic() >= self._step.stays_until:
                 self._step.quorums.leave(self._step.signalled)
             self._end_with_group()
-            for feature in self._step.quorums.features:
-                feature.on_tick()
+            self._step.quorums.features.call("on_tick")
             self._step.quorums.progress.between_steps(not self._is_in_step())
             self._report_waits()
             self._check(self._stalled_suspect)
