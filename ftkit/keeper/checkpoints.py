@@ -34,7 +34,8 @@ class CheckpointStatus:
         self._view = view
         self._launcher = status
         self._publish = publish
-        self.error = ""
+        self._outage = ""
+        self._error = ""
         """The error message of this group's last checkpoint. It is empty if that checkpoint has succeeded."""
         self._has_finished = self._has_warned = False
         self._starts_over = False
@@ -44,9 +45,17 @@ class CheckpointStatus:
         value is False if the earlier training had finished.
         """
 
+    @property
+    def error(self) -> str:
+        """Why the checkpoint directory does not work or the last checkpoint has failed, or else ""."""
+        return self._outage or self._error
+
     def hear(self, report: CheckpointReport) -> None:
-        """Handle a rank's report that a checkpoint has succeeded or failed."""
-        self.error = report.error
+        """Handle a rank's report that a checkpoint has succeeded or failed, or that the store is down."""
+        if report.outage is not None:
+            self._outage = report.outage
+            return
+        self._error = report.error
         self._launcher.saved(report.step, report.error, report.failed_step)
         if report.publishes:
             self._publish(

@@ -228,6 +228,11 @@ class CheckpointReport(msgspec.Struct, frozen=True, kw_only=True, tag="checkpoin
     """The step whose checkpoint has failed with `error`."""
     publishes: bool = False
     """Whether this group's keeper must record the checkpoint in etcd, on behalf of the whole job."""
+    outage: str | None = None
+    """Why the directory does not work between checkpoints, or "" once it works again.
+
+    A report with this field says nothing about a checkpoint.
+    """
 
 
 class AskSources(msgspec.Struct, frozen=True, tag="ask_sources"):

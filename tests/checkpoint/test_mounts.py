@@ -8,6 +8,8 @@ import errno
 import io
 import json
 import os
+import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -53,14 +55,16 @@ def never_overwrite(path, mode):
 
 @pytest.fixture
 def job(store, monkeypatch):
-    """Return a function that makes the lock of one job."""
+    """Return a function that makes the lock of one job. Its reports go to the list `reports`."""
     monkeypatch.setattr(claim, "RENEW_S", 0.02)
     monkeypatch.setattr(claim, "pid_space", lambda: os.urandom(4).hex())  # Each job has its own machine.
     made = []
 
     def make(*, runs):
+        reports = []
         made.append(one := claim.Claim(CheckpointStore(store.url), "job"))
-        one.token = one.propose()
+        one.on_outage(reports.append)
+        one.token, one.reports = one.propose(), reports
         if runs:
             one.renew()
             one.keep(lambda: True)
@@ -69,6 +73,13 @@ def job(store, monkeypatch):
     yield make
     for one in made:
         one.close()
+
+
+def wait_for(condition):
+    until = time.monotonic() + 30
+    while not condition():
+        assert time.monotonic() < until
+        time.sleep(0.01)
 
 
 def check_the_lock(job):
@@ -82,6 +93,7 @@ def check_the_lock(job):
     second.renew()
     with pytest.raises(CheckpointDirInUse):
         first.check()
+    assert first.reports == []
 
 
 @pytest.mark.parametrize("offset_s", [-86400, 86400])
@@ -117,6 +129,15 @@ def test_the_type_of_the_innermost_mount_counts(monkeypatch):
     assert [Storage(path).is_fuse for path in paths] == [True, True, False, False]
 
 
+def test_a_mount_that_cannot_delete_is_reported_and_does_not_fill_up(job, on_open, monkeypatch, tmp_path):
+    on_open(never_overwrite)
+    monkeypatch.setattr(LocalFileSystem, "rm_file", refuse)
+    one = job(runs=True)
+    wait_for(lambda: len(one.reports) > 3)
+    assert "could not delete" in one.reports[-1]
+    assert len(list((tmp_path / "owners").iterdir())) == 2
+
+
 def test_the_lock_of_an_earlier_release_is_understood(job, on_open, monkeypatch, tmp_path):
     """Such a job writes only `owner.json`, even if the directory has copies from another job."""
     on_open(never_overwrite)
@@ -141,6 +162,15 @@ def test_a_file_that_is_being_written_is_read_a_moment_later(store, on_open):
     on_open(refuse)
     with pytest.raises(StorageError, match="not permitted"):
         store.read_owner()
+
+
+def test_a_store_that_hangs_is_reported_until_it_answers(job, on_open, monkeypatch):
+    monkeypatch.setattr(claim, "SILENT_S", 0.1)
+    one, answers = job(runs=True), threading.Event()
+    on_open(lambda path, mode: not answers.wait(60))
+    wait_for(lambda: one.reports and "has not answered" in one.reports[-1])
+    answers.set()
+    wait_for(lambda: one.reports[-1] == "")
 
 
 def test_a_commit_is_repeated_and_exported_without_overwriting_or_renaming(

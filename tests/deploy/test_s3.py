@@ -3,11 +3,13 @@
 import json
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import fsspec
 import pytest
 
+from ftkit.etcd.embedded import find_etcd
 from tests.deploy.programs import TOOLS, from_conda
 from tests.deploy.sandbox import Sandbox
 
@@ -37,7 +39,7 @@ def box(tmp_path_factory):
         addresses = ["-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
         sizes = ["-master.volumeSizeLimitMB=256", "-volume.max=100"]
         server = (weed, "server", f"-dir={folder}", *addresses, *sizes, "-s3", "-s3.config=s3.json")
-        box.start("weed", "sh", "-c", 'echo $$ > weed.pid; exec "$@"', "sh", *server)
+        box.start("weed", "sh", "-c", '"$@" & echo $! > weed.pid; wait', "sh", *server)
         box.env |= {
             "WEED": weed,
             "AWS_ENDPOINT_URL": "http://127.0.0.1:8333",
@@ -93,3 +95,32 @@ def test_an_unchanged_script_resumes_from_s3(box):
     assert "resumed at step 5" in ran.stdout + ran.stderr
     verified = json.loads(box.run(*ftkit, "checkpoint", "verify", "s3://jobs/run", "--json").stdout)
     assert verified["checkpoints"][0]["step"] == 7
+
+
+def test_a_server_that_hangs_shows_in_the_status_within_ten_seconds(box):
+    """No checkpoint is due during the test, so only the renewals of the directory's lock can notice it."""
+    (box.folder / "slow.py").write_text(f"{SCRIPT}    __import__('time').sleep(0.2)\n")
+    make = "import s3fs; s3fs.S3FileSystem().mkdir('outage')"
+    box.wait_until(lambda: not box.run(sys.executable, "-c", make, check=False).returncode, "the bucket")
+    ftkit, etcd = (sys.executable, "-m", "ftkit.cli.main"), ("--etcd", "http://127.0.0.1:2379")
+    box.start("etcd", find_etcd(), "--data-dir=etcd", "--unsafe-no-fsync")
+    flags = ("--groups", 1, *etcd, "--checkpoint-dir", "s3://outage/run")
+
+    def status():
+        return box.run(*ftkit, "status", *etcd, check=False).stdout
+
+    box.start("job", *ftkit, "launch", *flags, "--", "slow.py", 10**9, env={"TMPDIR": str(box.folder)})
+    box.wait_until(lambda: "starts from step 0" in (box.folder / "job.log").read_text(), "the start")
+    box.wait_until(lambda: "newest checkpoint: none yet\n" in status(), "the job's status")
+    server = (box.folder / "weed.pid").read_text().strip()
+    box.run("sh", "-c", f"kill -STOP {server}")
+    try:
+        deadline = time.monotonic() + 10
+        while True:
+            is_late = time.monotonic() > deadline  # The time that the command needs does not count.
+            if "s3://outage/run has not answered" in (shown := status()):
+                break
+            assert not is_late, shown
+    finally:
+        box.run("sh", "-c", f"kill -CONT {server}")
+    box.wait_until(lambda: "newest checkpoint: none yet\n" in status(), "the end of the outage")

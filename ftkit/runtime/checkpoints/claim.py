@@ -5,6 +5,8 @@ every few seconds. A new job refuses to use the directory if that file keeps cha
 
 The file holds a number called the token, and each start of a job chooses a higher token. A replica that finds
 a higher token than its own is left over from an earlier run, and must not write.
+
+The renewals also show whether the store works, long before the next checkpoint is due.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
     job: str
     token: int
     time: float
-    """When the job last rewrote the file, in seconds since 1970.
+    """When the job last rewrote the file, in seconds since 1970 on the writer's clock.
 
     A job writes 0 to say that it no longer uses the directory.
     """
@@ -52,6 +54,8 @@ class Claim:
     def __init__(self, store: CheckpointStore, job: str) -> None:
         self._store = store
         self._job = job
+        self._report: Callable[[str], None] = lambda outage: None
+        self._outage = ""
         self.token = 0
         """The number that identifies this run of the job. A later run has a higher number.
 
@@ -61,6 +65,10 @@ class Claim:
         self._thread: threading.Thread | None = None
         self._wake = threading.Event()
         self._closed = False
+
+    def on_outage(self, report: Callable[[str], None]) -> None:
+        """Call `report` with the reason whenever a renewal fails, and with "" when the store works again."""
+        self._report = report
 
     def _read(self) -> Owner | None:
         with suppress(msgspec.ValidationError):
@@ -140,19 +148,37 @@ class Claim:
     def _run(self) -> None:
         while not self._closed:
             self._wake.clear()
-            self._renew_if(self._renews, time.time())
+            # A request to a store that is down can block for minutes before it fails.
+            why = f"{self._store.url} has not answered for {SILENT_S:g} s"
+            alarm = threading.Timer(SILENT_S, self._note, [why])
+            with suppress(RuntimeError):  # Python may refuse new threads while it exits.
+                alarm.start()
+            outage = self._renew_if(self._renews, time.time())
+            alarm.cancel()
+            self._note(outage)
             self._wake.wait(RENEW_S)
 
-    def _renew_if(self, is_member: Callable[[], bool] | None, at: float) -> None:
+    def _renew_if(self, is_member: Callable[[], bool] | None, at: float) -> str:
+        """Rewrite `owner.json` if this replica is still a member. Return the store's error, or ""."""
         try:
             if is_member is not None:
                 self.check()
                 if is_member():
                     self._write(at)
-        except (StorageError, CheckpointDirInUse) as error:  # The next checkpoint reports the error.
-            logger.debug(
-                "could not update this job's lock on the checkpoint directory %s: %s", self._store.url, error
-            )
+        except StorageError as error:
+            return str(error)
+        except CheckpointDirInUse as error:  # The next checkpoint reports the error.
+            logger.debug("could not update this job's lock on the checkpoint directory: %s", error)
+        return ""
+
+    def _note(self, outage: str) -> None:
+        before, self._outage = self._outage, outage
+        if (outage or before) and not self._closed:
+            self._report(outage)
+            if not before:
+                logger.warning("the checkpoint directory does not work, but training continues: %s", outage)
+            elif not outage:
+                logger.info("the checkpoint directory %s works again", self._store.url)
 
     def close(self, *, release: bool = False) -> None:
         """Stop rewriting `owner.json`.

@@ -75,6 +75,7 @@ class Saver:
         """
         self._used: set[str] = set()
         """The checkpoint names that this rank has already tried in `save`. A name must not be used twice."""
+        directory.claim.on_outage(lambda outage: quorums.tell_keeper(CheckpointReport(outage=outage)))
 
     @property
     def is_busy(self) -> bool:
