@@ -6,7 +6,9 @@ import threading
 
 import numpy as np
 import pytest
+import torch
 
+import ftkit
 from ftkit.checkpoint import buffer
 
 SIZE = 32 << 20
@@ -53,3 +55,17 @@ def test_the_preparation_never_writes_to_a_buffer_that_a_checkpoint_has_taken():
     data[::-4096] = 1
     wait_until_prepared()
     assert data[::-4096].all()
+
+
+def test_a_job_prepares_the_buffer_for_its_weights_and_its_optimizer_state(tmp_path):
+    model = torch.nn.Linear(2048, SIZE // 2 // 4 // 2048, bias=False)
+    inner = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    state = {"model": model, "optimizer": inner}
+    with ftkit.Manager(state=state, alone=True, checkpoint_dir=tmp_path) as manager:
+        net, optimizer = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, inner)
+        for _ in range(2):
+            optimizer.zero_grad()
+            net(torch.ones(2048)).sum().backward()
+            optimizer.step()
+        wait_until_prepared()
+        assert new_bytes(SIZE) < SIZE / 8

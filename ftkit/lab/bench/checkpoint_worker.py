@@ -125,9 +125,10 @@ class Replica:
         `stall_s` is the training time that each checkpoint has cost. For example, three steps may run during
         a checkpoint and each take 10 ms longer than usual. The stall is then 30 ms.
         """
-        for _ in range(QUIET_STEPS):
+        self.step()
+        watch = Stopwatch()  # The next step begins to prepare the memory for the first checkpoint.
+        for _ in range(QUIET_STEPS - 1):
             self.step()
-        watch = Stopwatch()
         steps: dict[int, tuple[float, float]] = {}
         during: list[range] = []
         done: list[float] = []

@@ -283,6 +283,8 @@ class Checkpointer(Feature):
         if self.schedule.due:
             with self._stalling():
                 self._saver.start()
+        elif self._settings.checkpoint_every or self._settings.checkpoint_interval:
+            self._saver.warm_up()
 
     def before_ballot(self) -> None:
         """Do the checkpoint work that must come before the replicas vote on whether a step succeeded.

@@ -24,7 +24,7 @@ from ftkit.errors import CheckpointError, GroupError, StorageError
 from ftkit.keeper.messages import CheckpointReport
 from ftkit.runtime.checkpoints.attempt import Assignment, Attempt, Directory, Outcome
 from ftkit.runtime.checkpoints.contents import DIRECTORY, INNER, Contents, Reason
-from ftkit.runtime.checkpoints.staging import Staging
+from ftkit.runtime.checkpoints.staging import Staging, prepare_memory
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 
@@ -75,6 +75,8 @@ class Saver:
         """
         self._used: set[str] = set()
         """The checkpoint names that this rank has already tried in `save`. A name must not be used twice."""
+        self._prepared_in: int | None = None
+        """The id of the last quorum for which `warm_up` has done its work."""
         directory.claim.on_outage(lambda outage: quorums.tell_keeper(CheckpointReport(outage=outage)))
 
     @property
@@ -144,6 +146,18 @@ class Saver:
         return any(entry.replica_id == self._settings.replica_id for entry in entries)
 
     # -- in the background -----------------------------------------------------------------------------
+
+    def warm_up(self) -> None:
+        """Prepare the memory for the next periodic checkpoint, once in each quorum.
+
+        This waits for the quorum's first committed step, which creates the state of a new optimizer.
+        """
+        quorum = self._quorums.quorum
+        if quorum is not None and self._prepared_in != quorum.id == self._quorums.rank.version.epoch:
+            self._prepared_in = quorum.id
+            if not self.is_busy and self._is_among(writers := self.holders()):
+                copies = self._settings.group_world_size // self._contents.place(self._settings)[1]
+                prepare_memory(self._contents.trained(), len(writers) * copies)
 
     def start(self) -> None:
         """Start writing a periodic checkpoint in the background. All replicas have agreed that it is due."""

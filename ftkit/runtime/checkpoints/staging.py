@@ -10,13 +10,18 @@ copies that tensor immediately.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Set
 from itertools import compress
 
 import torch
 
+from ftkit.checkpoint import buffer
 from ftkit.checkpoint.share import Share, storages
 from transport.state.staging import beside_training
+from transport.state.tree import flatten
+
+logger = logging.getLogger(__name__)
 
 SMALL_BYTES = 64 << 10
 """Tensors of at most this many bytes are copied immediately instead of in the background.
@@ -68,6 +73,20 @@ class Staging:
                 differs = [before.ne(_sample(tensor)).any() for tensor, before in pairs.values()]
                 changed.update(compress(pairs, torch.stack(differs).tolist()))
         return changed
+
+
+def prepare_memory(trained: Iterable[torch.Tensor], writers: int) -> None:
+    """Prepare the buffer for this rank's next copy in the background.
+
+    The size is estimated from the tensors in `trained`, which `writers` replicas will divide among
+    themselves. The exact size would need the script's `state_dict`, which may run collectives.
+    """
+    try:
+        nbytes = sum(leaf.tensor.nbytes for leaf in flatten(list(trained))[1]) // writers
+        if nbytes > buffer.PIECE_BYTES:
+            buffer.prepare(nbytes)
+    except Exception as error:  # The checkpoint itself reports an unsupported tensor or a lack of memory.
+        logger.debug("could not prepare the memory for the next checkpoint: %r", error)
 
 
 def _sample(tensor: torch.Tensor) -> torch.Tensor:
