@@ -141,6 +141,7 @@ class JobKeys:
         self.stats = self.prefix + "stats/"
         self.sizes = self.prefix + "sizes/"
         self.spent = self.prefix + "spent"  # It sorts after the keys that every keeper watches.
+        self.storage = self.prefix + "storage"  # No keeper watches this key either.
 
     def member_of(self, replica_id: str) -> str:
         """Return the etcd key under which a live replica group is registered."""

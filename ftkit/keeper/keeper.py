@@ -35,6 +35,7 @@ from ftkit.keeper.goodput_key import GoodputKey
 from ftkit.keeper.hangs import HangMonitor
 from ftkit.keeper.job_size import JobSize
 from ftkit.keeper.liveness import LivenessMonitor
+from ftkit.keeper.lock_key import LockKey
 from ftkit.keeper.processes import pid_space
 from ftkit.keeper.progress import ProgressReader, RankProgress, StepPhase
 from ftkit.keeper.rank_connections import listen_for_ranks, tell
@@ -120,6 +121,7 @@ class Keeper:
         self._space = SpaceWarner(etcd)
         self._times = StepTimes()
         self._goodput = GoodputKey(etcd, self._keys)
+        self._lock_key = LockKey(etcd, self._keys)
         self._stall = StallClock(settings.timeout)
         self._is_first = False
         """Whether this replica group is the first member of the current quorum, and so reports for the job.
@@ -357,6 +359,10 @@ class Keeper:
                 tell(peer, msgspec.structs.replace(answer, checkpoint=unfinished))
         elif isinstance(message, msg.CheckpointReport):
             self._checkpoints.hear(message)
+        elif isinstance(message, msg.Renewal):
+            self._lock_key.write(message, self._core.lease.id)
+        elif isinstance(message, msg.AskRenewal):
+            self._lock_key.read(lambda renewal: self._soon(tell, peer, renewal))
         elif isinstance(message, msg.AskSources):
             self._tell_sources(peer, rank)
         elif isinstance(message, ev.Goodbye):

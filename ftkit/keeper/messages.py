@@ -261,5 +261,26 @@ class Sources(msgspec.Struct, frozen=True, tag="sources"):
     sources: tuple[Source, ...]
 
 
-ToKeeper: TypeAlias = Hello | AskSources | Moved | Size | Timings | WhoRemains | CheckpointReport | RankEvent
-ToRank: TypeAlias = Welcome | Sources | Stored | RankEffect | Heartbeat | Remaining | Refused | Gone
+class AskRenewal(msgspec.Struct, frozen=True, tag="ask_renewal"):
+    """A new rank's request for the job's last `Renewal`."""
+
+
+class Renewal(msgspec.Struct, frozen=True, kw_only=True, tag="renewal"):
+    """A rank's report that it has renewed the job's lock on the checkpoint directory.
+
+    The keeper stores it in etcd, and sends it in reply to `AskRenewal`.
+    """
+
+    token: int = 0
+    """The lock's token, or 0 if no job holds a lock."""
+    time: float = 0.0
+    host: str = ""
+    directory: str = ""
+    """The checkpoint directory, without credentials."""
+    training: int = 0
+    """The index of the script's training that uses the directory."""
+
+
+_AboutCheckpoints: TypeAlias = CheckpointReport | AskRenewal | Renewal
+ToKeeper: TypeAlias = Hello | AskSources | Moved | Size | Timings | WhoRemains | _AboutCheckpoints | RankEvent
+ToRank: TypeAlias = Welcome | Sources | Stored | RankEffect | Heartbeat | Remaining | Renewal | Refused | Gone

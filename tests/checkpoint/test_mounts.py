@@ -63,7 +63,7 @@ def job(store, monkeypatch):
     def make(*, runs):
         reports = []
         made.append(one := claim.Claim(CheckpointStore(store.url), "job"))
-        one.on_outage(reports.append)
+        one.on_outage = reports.append
         one.token, one.reports = one.propose(), reports
         if runs:
             one.renew()

@@ -53,6 +53,8 @@ def disturb(args: argparse.Namespace) -> None:
         write(*given, **options)
 
     Storage.write = write_unless_full
+    if args.mount and int(os.environ.get("RANK", 0)) == int(os.environ.get("WORLD_SIZE", 1)) - 1:
+        Storage._full = lambda self, path: os.path.join(args.mount, path).rstrip("/")
     replica_id, _, method = args.stall.partition(":")
     if replica_id == os.environ["FTKIT_REPLICA_ID"]:
         real = getattr(CheckpointStore, method)
@@ -61,7 +63,7 @@ def disturb(args: argparse.Namespace) -> None:
             say(event="stalled")
             while not os.path.exists(args.until):
                 time.sleep(0.02)
-            say(event="returned", detail={"allowed": options["allowed"]()})
+            say(event="returned", detail={"allowed": options.get("allowed", bool)()})
             return real(*given, **options)
 
         setattr(CheckpointStore, method, stalled)
@@ -155,6 +157,7 @@ def main() -> None:
     parser.add_argument("--stall", default="", help="replica id and method of the store, as in a:write")
     parser.add_argument("--until", help="a stalled method continues when this file exists")
     parser.add_argument("--visible-s", type=float, default=probe.VISIBLE_S)
+    parser.add_argument("--mount", help="what the last rank really finds under the path of checkpoint_dir")
     args = parser.parse_args()
     probe.VISIBLE_S = args.visible_s
     logging.basicConfig(level=logging.INFO)

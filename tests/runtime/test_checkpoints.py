@@ -187,7 +187,7 @@ def test_a_replica_that_restarts_into_a_running_job_does_not_use_storage(run: Jo
     run.stop(groups[:1])
     unreadable = run.cluster.folder / "loop"
     unreadable.symlink_to(unreadable)
-    restarted = run.start(1, *ENDLESS, checkpoint_dir=unreadable)
+    restarted = run.start(1, *ENDLESS, "--mount", unreadable)
     run.wait_step(restarted, last_step(groups) + 2)
     assert restarted[0].events("healed")
     assert "checkpoint" not in restarted[0].stderr()

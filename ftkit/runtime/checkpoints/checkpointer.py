@@ -23,6 +23,7 @@ from ftkit.runtime.activity.sections import section
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.claim import Claim
 from ftkit.runtime.checkpoints.contents import PROVISIONAL, Contents, Reason, version_of
+from ftkit.runtime.checkpoints.joiner import JoinerCheck
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.checkpoints.resume import Resumer
 from ftkit.runtime.checkpoints.saver import Saver
@@ -74,6 +75,7 @@ class Checkpointer(Feature):
         self._membership = Membership(quorums)
         directory = Directory(settings, store, self._claim, self._membership, training)
         self._origin = directory.origin
+        self.joiner = JoinerCheck(directory, quorums)
         self.schedule = Schedule(settings.checkpoint_every, settings.checkpoint_interval, time.monotonic())
         self.contents = Contents(registry, settings.job)
         self._saver = Saver(directory, quorums, self.contents, self.schedule)

@@ -54,7 +54,6 @@ class Claim:
     def __init__(self, store: CheckpointStore, job: str) -> None:
         self._store = store
         self._job = job
-        self._report: Callable[[str], None] = lambda outage: None
         self._outage = ""
         self.token = 0
         """The number that identifies this run of the job. A later run has a higher number.
@@ -65,12 +64,15 @@ class Claim:
         self._thread: threading.Thread | None = None
         self._wake = threading.Event()
         self._closed = False
+        self.on_renewal: Callable[[Owner], None] = lambda owner: None
+        """A callback that runs after each successful renewal of the lock."""
+        self.on_outage: Callable[[str], None] = lambda outage: None
+        """A callback that gets the reason whenever a renewal fails, and "" when the store works again."""
+        self.is_probed = False
+        """Whether this rank has taken part in the check of the directory at the job's start (`probe.py`)."""
 
-    def on_outage(self, report: Callable[[str], None]) -> None:
-        """Call `report` with the reason whenever a renewal fails, and with "" when the store works again."""
-        self._report = report
-
-    def _read(self) -> Owner | None:
+    def read(self) -> Owner | None:
+        """Return the content of `owner.json`, or None if the file is missing or malformed."""
         with suppress(msgspec.ValidationError):
             return msgspec.convert(self._store.read_owner(), Owner | None)
         return None
@@ -79,13 +81,15 @@ class Claim:
         host, pids, pid = socket.gethostname(), pid_space(), os.getpid()
         owner = Owner(job=self._job, token=self.token, time=at, host=host, pids=pids, pid=pid)
         self._store.write_owner(msgspec.structs.asdict(owner))
+        if at:
+            self.on_renewal(owner)
 
     def propose(self) -> int:
         """Suggest a number (token) that identifies this run of the job in `owner.json`.
 
         Every rank makes a suggestion, and all ranks then use the highest one.
         """
-        owner = self._read()
+        owner = self.read()
         if owner is not None and owner.token == self.token:
             return self.token
         by_time = time.time_ns() // 1_000_000 << 16 | secrets.randbits(16)
@@ -97,14 +101,14 @@ class Claim:
         Raises:
             CheckpointDirInUse: another job is running in the directory.
         """
-        owner = self._read()
+        owner = self.read()
         if owner is None or owner.token == self.token or (owner.pids == pid_space() and is_ending(owner.pid)):
             return
         # The age of the file says nothing, because the owner's clock may differ from this one.
         until = time.monotonic() + SILENT_S
         while owner.time and time.monotonic() < until:
             time.sleep(RENEW_S / 8)
-            now = self._read() or owner
+            now = self.read() or owner
             if now.token == self.token or not now.time:
                 return
             if now != owner:
@@ -112,7 +116,7 @@ class Claim:
 
     def check(self) -> None:
         """Raise `CheckpointDirInUse` if a newer job has taken over the checkpoint directory."""
-        owner = self._read()
+        owner = self.read()
         if owner is not None and owner.token > self.token:
             raise self._in_use(owner)
 
@@ -174,7 +178,7 @@ class Claim:
     def _note(self, outage: str) -> None:
         before, self._outage = self._outage, outage
         if (outage or before) and not self._closed:
-            self._report(outage)
+            self.on_outage(outage)
             if not before:
                 logger.warning("the checkpoint directory does not work, but training continues: %s", outage)
             elif not outage:

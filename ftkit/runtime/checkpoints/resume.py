@@ -122,6 +122,7 @@ class Resumer:
             if own is None and not self._store.has_been_used():
                 self._refuse_to_start_over(has_other_state=version.step > 0 or store is self._source)
             probe(self._store, lambda number: self._everyone(number, limit_s), leads=leads)
+            claim.is_probed = True
         if leads:
             try:
                 claim.renew()

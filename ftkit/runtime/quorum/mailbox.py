@@ -54,6 +54,7 @@ class Mailbox:
         self.welcome: msg.Welcome | None = None
         self.stored: msg.Stored | None = None
         self.remaining: msg.Remaining | None = None
+        self.renewal: msg.Renewal | None = None
         self.sources: msg.Sources | None = None
         self.fatal: BaseException | None = None
         """The error with which this rank must exit."""
@@ -109,6 +110,8 @@ class Mailbox:
                 self.stored = message
             elif isinstance(message, msg.Remaining):
                 self.remaining = message
+            elif isinstance(message, msg.Renewal):
+                self.renewal = message
             elif isinstance(message, msg.Sources):
                 self.sources = message
             elif isinstance(message, msg.Refused):
