@@ -36,7 +36,13 @@ from ftkit.runtime.checkpoints.contents import Reason
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.peers import Peers
-from ftkit.runtime.exit_code import before_thread_pools_close, has_crashed, has_run_to_its_end, running_script
+from ftkit.runtime.exit_code import (
+    before_thread_pools_close,
+    describe_exit,
+    has_crashed,
+    has_run_to_its_end,
+    running_script,
+)
 from ftkit.runtime.features.batch_check import BatchCheck
 from ftkit.runtime.features.final_check import PATIENCE_S, FinalCheck
 from ftkit.runtime.features.hyperparameter_check import HyperparameterCheck
@@ -382,7 +388,7 @@ class Engine:
                 self.step.close(PATIENCE_S if ended and self.settings.digest_every else 0.0)
                 if ended or not has_crashed():
                     self._before_exit(ended=ended)
-                self.step.quorums.say_goodbye(finished=finished)
+                self.step.quorums.say_goodbye(how="left" if ended else describe_exit(), finished=finished)
         finally:
             self._batch_check.stop()
             for replica in self.step.passes.replicas:  # The script may keep training without this manager.

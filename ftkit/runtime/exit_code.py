@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType, TracebackType
 
-from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, LEFT_EXIT, ConfigError
+from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, LEFT_EXIT, ConfigError, Overtaken
 
 _GRACEFUL = (None, 0, LEFT_EXIT, 128 + signal.SIGTERM)
 """The exit codes that do not mean a failure. Many SIGTERM handlers use the last one."""
@@ -80,6 +80,17 @@ def has_crashed() -> bool:
     """
     error = sys.exc_info()[1] or getattr(sys, "last_value", None)
     return error is not None and not (isinstance(error, SystemExit) and error.code in _GRACEFUL)
+
+
+def describe_exit() -> str:
+    """Return how the script is ending, for the record of this replica's exit: `left`, or the failure.
+
+    The exception's message is omitted, because it may hold a secret.
+    """
+    error = sys.exc_info()[1] or getattr(sys, "last_value", None)
+    if isinstance(error, SystemExit) and has_crashed():
+        return f"exit {error.code if isinstance(error.code, int) else 1}"
+    return f"raised {type(error).__name__}" if has_crashed() and not isinstance(error, Overtaken) else "left"
 
 
 def before_thread_pools_close(function: Callable[..., None], *arguments: object) -> None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from ftkit.etcd.client import Etcd, EtcdSettings
 
 SCRIPT = """
 import atexit, sys
@@ -32,3 +35,32 @@ def test_a_module_that_is_run_by_name_exits_like_a_script_file(
         [sys.executable, *how, last], cwd=tmp_path, capture_output=True, text=True, timeout=60
     )
     assert run.stdout.split() == [str(ended)], run.stderr
+
+
+JOINS = """
+import sys, torch, ftkit
+manager = ftkit.Manager(state={"model": torch.nn.Linear(1, 1)})
+manager.join()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("last", "how"),
+    [
+        ("1 / 0", "raised ZeroDivisionError"),
+        ("with manager: 1 / 0", "raised ZeroDivisionError"),
+        ("with manager: sys.exit(3)", "exit 3"),
+        ("with manager: sys.exit()", "left"),
+    ],
+)
+def test_a_crash_is_not_recorded_as_a_graceful_exit(
+    cluster, etcd_url: str, tmp_path: Path, last: str, how: str
+) -> None:
+    """Monitoring counts a replica as lost only if it has not left gracefully."""
+    c = cluster(etcd_url)
+    c.trainer = tmp_path / "train.py"
+    c.trainer.write_text(JOINS + last)
+    c.start("a").process.wait(60)
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
+        assert json.loads(etcd.get(f"/ftkit/{c.env['FTKIT_JOB']}/departed/a").value)["how"] == how

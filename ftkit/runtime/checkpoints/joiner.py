@@ -57,9 +57,7 @@ class JoinerCheck:
             self._quorums.say_goodbye(how=f"gave up: {error}")
             raise error
         if not job.token:
-            Thread(
-                target=self._watch, args=[interrupted], name="ftkit-checkpoint-joiner", daemon=True
-            ).start()
+            Thread(target=self._watch, args=[interrupted], name="ftkit-checkpoint-look", daemon=True).start()
 
     def _watch(self, interrupted: Callable[[], bool]) -> None:
         """Check a rank that starts with the job but misses the first quorum, such as a spare."""
