@@ -135,6 +135,32 @@ def test_sigterm_to_all_replicas_loses_no_committed_step(run: Job, kind: str) ->
     assert run.steps()[0] == max(event["step"] for group in groups for event in group.events("left"))
 
 
+STAGES = """
+import os, torch, ftkit
+
+torch.distributed.init_process_group("gloo")
+stage = torch.nn.Linear(2, 2 + int(os.environ["RANK"]))
+with ftkit.Manager(state={"stage": stage}) as manager:
+    optimizer = ftkit.Optimizer(manager, torch.optim.SGD(stage.parameters()))
+    ftkit.replicate(manager, [stage])
+    for _ in range(2):
+        optimizer.zero_grad()
+        stage(torch.ones(2)).sum().backward()
+        optimizer.step()
+    manager.save_checkpoint()
+    raise SystemExit
+"""
+
+
+def test_ranks_with_different_shapes_resume(run: Job) -> None:
+    """The stages of a pipeline have different parameters, but the manifest lists only those of rank 0."""
+    run.cluster.train_with(STAGES)
+    for _ in range(2):
+        ranks = run.start(1, ranks=2)
+        assert run.wait_exit(ranks) == [0, 0], ranks[1].stderr()
+    assert all("resumed at step 2" in rank.stderr() for rank in ranks)
+
+
 def status(run: Job) -> Report:
     with Etcd(EtcdSettings(endpoints=(run.etcd_url,))) as etcd:
         found = read(etcd, run.cluster.env["FTKIT_JOB"])

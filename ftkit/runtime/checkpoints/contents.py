@@ -109,7 +109,7 @@ class Contents:
         self.layout: tuple[str, ...] | None = None
         """One line of text for each model parameter, recorded when this rank joined the job.
 
-        Checkpoints store these lines, so that `check` can recognize a checkpoint of a different model.
+        Checkpoints store these lines, so that `difference` can recognize a checkpoint of a different model.
         """
         self.edits: Edits | None = None
         """The comparison of checkpoints with the script. It is None in local training."""
@@ -222,15 +222,12 @@ class Contents:
                 "pass this one as resume_from if the new job should start from it"
             )
 
-    def check(self, checkpoint: Checkpoint, url: str) -> None:
-        """Raise an error if a checkpoint belongs to another model."""
+    def difference(self, checkpoint: Checkpoint) -> str | None:
+        """Return how this rank's model differs from that of rank 0 in a checkpoint, or None."""
         own, saved = self.layout or (), tuple(checkpoint.info.get("layout", ()))
         if self.edits is not None:
             own, saved = comparable(own, saved), comparable(saved, own)
-        if own and saved and own != saved:
-            difference = first_difference(own, saved, where="the checkpoint")
-            if difference is not None:
-                raise mismatch(checkpoint, url, difference)
+        return first_difference(own, saved, "the checkpoint") if own and saved and own != saved else None
 
     @staticmethod
     def covers(checkpoint: Checkpoint, version: Version, reason: Reason) -> bool:

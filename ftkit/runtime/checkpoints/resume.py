@@ -116,8 +116,10 @@ class Resumer:
         if own is not None:
             self._contents.check_job(own, self._store)
         store, chosen = self._pick(own)
-        if chosen is not None:
-            self._contents.check(chosen, store.url)
+        difference = None if chosen is None else self._contents.difference(chosen)
+        # Only rank 0 can compare its model, because the other ranks may hold other stages of a pipeline.
+        if self._agree(bool(difference) and self._settings.group_rank == 0) and chosen is not None:
+            raise mismatch(chosen, store.url, difference or "the model of rank 0 differs")
         if is_start:
             if own is None and not self._store.has_been_used():
                 self._refuse_to_start_over(has_other_state=version.step > 0 or store is self._source)
@@ -229,8 +231,9 @@ class Resumer:
         `live` is the script's current state. If the checkpoint has the same structure, the data is read
         directly into the tensors of `live`. Otherwise new tensors are allocated.
         """
-        self._contents.check(checkpoint, store.url)
         rank, ranks = self._contents.place(self._settings)
+        if rank == 0 and (difference := self._contents.difference(checkpoint)):
+            raise mismatch(checkpoint, store.url, difference)
         self._quorums.rank.begin_heal()
         self._own = store.reader(checkpoint).own(rank % checkpoint.ranks)
         into = self._contents.destination(checkpoint, live, rank if checkpoint.ranks == ranks else 0)
