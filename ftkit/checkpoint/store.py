@@ -60,6 +60,12 @@ logger = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
 
+VERIFY_BYTES, VERIFY_S = 256 << 20, 5.0
+"""How much of the data that it reuses a process reads back per checkpoint, and for how many seconds at most.
+
+Reading all of a large frozen model each time would be costly in a bucket, and too slow after SIGTERM.
+"""
+
 
 class Receipt(msgspec.Struct, frozen=True):
     """Proof that one process has finished saving its part of a checkpoint.
@@ -110,6 +116,8 @@ class CheckpointStore:
         """
         self._owned: tuple[Lineage | None, set[str]] = None, set()
         """The last lineage that was passed to `commit`, and the checkpoints that it is known to own."""
+        self._verified: set[str] = set()
+        """The reused shards that `write` has read back in its current pass over all of them."""
 
     @staticmethod
     def for_reading(url: str) -> CheckpointStore:
@@ -135,28 +143,38 @@ class CheckpointStore:
 
     # -- writing -----------------------------------------------------------------------------------------
 
-    def write(self, name: str, share: Share, *, stage: bool = True, verify_s: float = math.inf) -> Receipt:
+    def write(self, name: str, share: Share, *, stage: bool = True, verify_all: bool = False) -> Receipt:
         """Durably save this process's part of the checkpoint `name`.
 
         The tensors are first copied to a buffer in CPU memory, which is released afterwards. With
         `stage=False`, CPU tensors are written without that copy, so they must not change during the call.
 
         Unchanged data of an earlier checkpoint is read back before it is reused, and written again if it is
-        damaged. After `verify_s` seconds, the remaining data is reused without that check.
+        damaged. Unless `verify_all` is set, the call stops reading after about `VERIFY_BYTES` or `VERIFY_S`.
+        It reuses the remaining shards unread, and the next call continues with them.
         """
         step_of(name)
+        budget, has_skipped = math.inf if verify_all else 1.0, False
+
+        def is_intact(path: str, chunks: list[tuple[Chunk, str]]) -> bool:
+            nonlocal budget, has_skipped
+            assert base is not None, "only the chunks of an earlier checkpoint are reused"
+            if budget <= 0 or (path in self._verified and not verify_all):
+                has_skipped |= path not in self._verified
+                return True
+            began, result = time.monotonic(), self._is_intact(base, path, chunks)
+            budget -= max(base.shards[path].size / VERIFY_BYTES, (time.monotonic() - began) / VERIFY_S)
+            return result
+
         try:
             if stage:  # Training may be waiting for the copy, so it comes before any request to the store.
                 share.stage()
-            base, until = Catalog(self._storage).latest_intact(), time.monotonic() + verify_s
-
-            def is_intact(path: str, chunks: list[tuple[Chunk, str]]) -> bool:
-                assert base is not None, "only the chunks of an earlier checkpoint are reused"
-                return time.monotonic() >= until or self._is_intact(base, path, chunks)
-
+            base = Catalog(self._storage).latest_intact()
             index = write_share(self._storage, name, share, base, is_intact)
         finally:
             share.release()
+        if not has_skipped:
+            self._verified.clear()
         raw = dump(index)
         receipt = _receipt(index, raw)
         self._storage.write(f"{name}/{receipt.file}", [raw], durable=False)
@@ -173,6 +191,7 @@ class CheckpointStore:
                     if one.manifest is not None and path in one.manifest.shards:
                         self._mark_damaged(one, str(error))
             return False
+        self._verified.add(path)
         return True
 
     def _mark_damaged(self, checkpoint: Checkpoint, problem: str) -> None:

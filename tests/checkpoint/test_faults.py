@@ -16,6 +16,7 @@ import torch
 from fsspec.implementations.local import LocalFileSystem
 
 from ftkit.checkpoint import manifest as format_
+from ftkit.checkpoint.reader import Reader
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.storage import Storage
 from ftkit.checkpoint.store import CheckpointStore
@@ -172,11 +173,18 @@ def test_the_next_checkpoint_replaces_a_corrupt_shard_that_all_checkpoints_share
     same(resume(store), (4, tuned(4)))
 
 
-def test_a_writer_without_time_reuses_data_without_reading_it(store, tmp_path, monkeypatch):
-    first = save(store, tuned(1), 1)
-    monkeypatch.setattr(Storage, "read_into", pytest.fail)
-    second = store.commit("step-000000002-a", [store.write("step-000000002-a", Share(tuned(2)), verify_s=0)])
-    assert set(first.manifest.shards) < set(second.manifest.shards)
+@pytest.mark.parametrize("limit", ["VERIFY_BYTES", "VERIFY_S"])
+def test_the_shards_of_a_large_frozen_model_are_read_back_in_turns(store, monkeypatch, limit):
+    """No checkpoint but the final one reads the whole model, and yet every shard is checked now and then."""
+    monkeypatch.setattr("ftkit.checkpoint.writer.SHARD_BYTES", 1)
+    monkeypatch.setattr(f"ftkit.checkpoint.store.{limit}", 1e-9)
+    state, read = {name: torch.ones(9) for name in "abc"}, []
+    paths = sorted(save(store, state, 1).manifest.shards)
+    monkeypatch.setattr(Reader, "verify_chunks", lambda _, chunks: read.append(chunks[0][0].shard))
+    for step in range(2, 6):
+        assert sorted(save(store, state, step).manifest.shards) == paths
+    store.write("step-000000006-a", Share(state), verify_all=True)
+    assert read == [*paths, paths[0], *paths]
 
 
 def test_retention_deletes_only_what_ftkit_wrote(store, tmp_path):

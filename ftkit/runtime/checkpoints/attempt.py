@@ -27,7 +27,7 @@ from ftkit.config import Settings
 from ftkit.core.model import Quorum, QuorumMember, Version
 from ftkit.errors import CheckpointError
 from ftkit.runtime.checkpoints.claim import Claim
-from ftkit.runtime.checkpoints.contents import PROVISIONAL
+from ftkit.runtime.checkpoints.contents import PROVISIONAL, Reason
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.checkpoints.origin import Origin
 
@@ -37,11 +37,6 @@ PROOF_S = 0.5
 """For how many seconds a replica may assume that it is still in the job after it has checked that.
 
 A replica needs such a check before it completes or deletes a checkpoint.
-"""
-VERIFY_AT_EXIT_S = 5.0
-"""How long an exiting replica may verify the data that it reuses, in seconds.
-
-Reading all of a large frozen model could use up the time between SIGTERM and SIGKILL.
 """
 _FIRST_PAUSE_S, _LAST_PAUSE_S = 0.005, 1.0
 
@@ -93,8 +88,6 @@ class Assignment:
 
     An example is the checkpoint that all replicas write together at the end of training.
     """
-    is_urgent: bool = False
-    """Whether the replica may be killed soon."""
 
 
 class Attempt:
@@ -125,10 +118,9 @@ class Attempt:
 
     def write(self) -> bool:
         """Write this rank's part of the checkpoint to storage, and return whether that succeeded."""
-        verify_s = VERIFY_AT_EXIT_S if self.assignment.is_urgent else math.inf
-        began = time.monotonic()
+        began, is_final = time.monotonic(), self.assignment.info["reason"] == Reason.FINAL.value
         with self._catching():
-            self._store.write(self.assignment.name, self.share, stage=False, verify_s=verify_s)
+            self._store.write(self.assignment.name, self.share, stage=False, verify_all=is_final)
         self.write_s = time.monotonic() - began
         return self.error is None
 

@@ -125,7 +125,6 @@ class Saver:
                 KEEP_EVERY: settings.checkpoint_keep_every,
             },
             is_last=reason in (Reason.FINAL, Reason.EXIT) and len(writers) == len(quorum.members),
-            is_urgent=reason in (Reason.EXIT, Reason.VALIDATION),
         )
         (rank, ranks), own = self._contents.place(settings), self._contents.own
         copies = settings.group_world_size // ranks  # Ranks with the same state divide it among themselves.
