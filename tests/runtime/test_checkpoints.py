@@ -161,6 +161,15 @@ def test_ranks_with_different_shapes_resume(run: Job) -> None:
     assert all("resumed at step 2" in rank.stderr() for rank in ranks)
 
 
+def test_a_save_that_hangs_does_not_kill_the_last_holder(run: Job) -> None:
+    limits = {"quorum_timeout": 2, "join_timeout": 1}
+    groups = run.start(1, *ENDLESS, "--save-at", 2, "--stall", "trainer-0:commit", **limits)
+    run.cluster.wait(lambda: bool(groups[0].events("stalled")), "the save", groups)
+    time.sleep(3)
+    run.cluster.until.touch()
+    run.wait_step(groups, 4)
+
+
 def status(run: Job) -> Report:
     with Etcd(EtcdSettings(endpoints=(run.etcd_url,))) as etcd:
         found = read(etcd, run.cluster.env["FTKIT_JOB"])

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import compress
 
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
@@ -124,23 +124,15 @@ class Checkpointer(Feature):
         loaded = self._resumer.loaded
         return loaded if loaded is not None and version_of(loaded) == self._rank.version else None
 
-    @contextmanager
-    def _stalling(self) -> Iterator[None]:
+    def _stalling(self) -> AbstractContextManager[None]:
         """Mark a `with` block in which training waits for a checkpoint.
 
-        Without the mark, hang detection could mistake a slow write for a stuck rank.
+        Without the mark, hang detection could mistake a slow write for a stuck rank. The section has no time
+        limit of its own, because such a limit would kill even the last holder of the state (invariant I16).
         """
-        with ExitStack() as stack:
-            if self.contents.local is None:  # Otherwise this is not the training thread.
-                stack.enter_context(
-                    section(
-                        self._quorums.progress,
-                        self._quorums.timer,
-                        "checkpoint",
-                        self._settings.quorum_timeout,
-                    )
-                )
-            yield
+        if self.contents.local is not None:  # This is not the training thread.
+            return nullcontext()
+        return section(self._quorums.progress, self._quorums.timer, "checkpoint", None)
 
     # -- a new quorum ----------------------------------------------------------------------------------
 
