@@ -39,9 +39,11 @@ from ftkit.runtime.drivers.peers import Peers
 from ftkit.runtime.exit_code import (
     before_thread_pools_close,
     describe_exit,
+    failed_exit,
     has_crashed,
     has_run_to_its_end,
     running_script,
+    stack,
 )
 from ftkit.runtime.features.batch_check import BatchCheck
 from ftkit.runtime.features.final_check import PATIENCE_S, FinalCheck
@@ -89,6 +91,12 @@ class Engine:
 
         They need a process group that can send CPU tensors. If the current group cannot and this attribute is
         False, they raise an error.
+        """
+        self._creators = {frame.f_code for frame in stack()}
+        self.callers: list[FrameType] = []
+        """The frames that have created the manager and were still running when it joined the job.
+
+        They last as long as the training, so keeping them holds no memory that the script has released.
         """
         self.state.register("ftkit", self._load_counters, self._save_counters)
         self.opened = ExitStack()
@@ -267,6 +275,8 @@ class Engine:
     def _enter_job(self) -> None:
         """Register this rank with the job, now that the script has declared its state."""
         quorums = self.step.quorums
+        self.callers = [frame for frame in stack() if frame.f_code in self._creators]
+        self.opened.callback(self.callers.clear)
         self.state.declare_objects()
         self._copies.settle()
         if not self.driver.is_local:
@@ -418,11 +428,16 @@ def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None
     if engine is None:
         return
     ended = has_run_to_its_end(script)
-    if ended is None:
+    if ended is None and not engine.driver.data_has_ended() and (failure := failed_exit(engine.callers)):
+        try:
+            raise failure
+        except SystemExit:  # The engine now sees what a `with` block would show it.
+            engine.leave(ended=False)
+    elif ended is None:
         ended = engine.exits_at_end()
         if engine.checkpoints is not None and not engine.step.rank.leaving:
             engine.checkpoints.contents.is_exit_unknown = True
-    engine.leave(ended=ended)
+    engine.leave(ended=bool(ended))
 
 
 def _shut_down_early(reference: weakref.ref[Engine], script: FrameType | None) -> None:

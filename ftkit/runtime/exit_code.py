@@ -12,7 +12,8 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable
+import traceback
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from types import FrameType, TracebackType
 
@@ -20,6 +21,7 @@ from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, LEFT_EXIT, ConfigError, Overt
 
 _GRACEFUL = (None, 0, LEFT_EXIT, 128 + signal.SIGTERM)
 """The exit codes that do not mean a failure. Many SIGTERM handlers use the last one."""
+_AROUND_A_CALL = ("PUSH_NULL", "PRECALL", "EXTENDED_ARG", "RAISE_VARARGS")
 
 
 @functools.cache
@@ -71,6 +73,26 @@ def has_run_to_its_end(script: FrameType | None) -> bool | None:
     # If an exception, including `SystemExit`, has ended a frame, its last instruction is not a return.
     last = dis.opname[script.f_code.co_code[script.f_lasti]]
     return True if last.startswith("RETURN_") else None
+
+
+def stack() -> list[FrameType]:
+    """Return the frames of the calling thread, innermost first."""
+    return [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]
+
+
+def failed_exit(frames: Iterable[FrameType]) -> SystemExit | None:
+    """Return the failure with which one of these finished frames has exited, as in `sys.exit(1)`, or None.
+
+    Python has dropped the exit code when it shuts down. A frame still shows its last instruction, so the code
+    is known if that instruction is a call of `exit` or `SystemExit` with a constant.
+    """
+    for frame in frames:
+        done = (one for one in dis.get_instructions(frame.f_code) if one.offset <= frame.f_lasti)
+        match [(one.opname, one.argval) for one in done if one.opname not in _AROUND_A_CALL]:
+            case [*_, (_, "exit" | "quit" | "SystemExit"), (load, code), (call, 1)]:
+                if load in ("LOAD_CONST", "LOAD_SMALL_INT") and "CALL" in call and code not in _GRACEFUL:
+                    return SystemExit(code)
+    return None
 
 
 def has_crashed() -> bool:

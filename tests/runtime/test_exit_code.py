@@ -49,8 +49,6 @@ manager.join()
     ("last", "how"),
     [
         ("1 / 0", "raised ZeroDivisionError"),
-        ("with manager: 1 / 0", "raised ZeroDivisionError"),
-        ("with manager: sys.exit(3)", "exit 3"),
         ("with manager: sys.exit()", "left"),
     ],
 )

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+from textwrap import indent
 
 import pytest
 
 import ftkit
+from ftkit.etcd.client import Etcd, EtcdSettings
+from ftkit.runtime.exit_code import failed_exit
 from tests.runtime.cluster import Cluster
 from tests.runtime.test_resume import backward, build, stored, train
 
@@ -24,7 +29,7 @@ for _ in range(2):
     optimizer.zero_grad()
     model(torch.ones(2)).sum().backward()
     optimizer.step()
-sys.exit(1)
+sys.exit(len(sys.argv))
 """
 
 
@@ -61,3 +66,37 @@ def test_an_exit_with_an_unknown_code_deletes_no_checkpoint(
         c.wait(lambda group=group: not group.alive, "the script to end")
     assert stored(tmp_path / "saved") == [4, 2], group.stderr()
     assert "may have failed" in group.stderr()
+
+
+@pytest.mark.parametrize(
+    ("last", "code"),
+    [
+        ("sys.exit(1)", 1),
+        ("raise SystemExit('loss is NaN')", "loss is NaN"),
+        ("if frames: exit(300)", 300),
+        ("sys.exit(0)", None),
+        ("sys.exit(0 if frames else 1)", None),
+        ("sys.exit(int(False))", None),
+        ("return print(1)", None),
+    ],
+)
+def test_a_finished_frame_shows_a_constant_exit_code(last: str, code: object) -> None:
+    frames, names = [], {"sys": sys, "exit": sys.exit}
+    exec(f"def train(frames):\n    frames.append(sys._getframe())\n    {last}", names)
+    with suppress(SystemExit):
+        names["train"](frames)
+    assert getattr(failed_exit(frames), "code", None) == code
+
+
+@pytest.mark.slow
+def test_a_failure_outside_a_with_block_saves_nothing_and_is_recorded(
+    cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
+) -> None:
+    c = cluster(etcd_url)
+    body = WITHOUT_BLOCK.replace("alone=True, ", "").replace("len(sys.argv)", "1")
+    c.train_with(f"def main():{indent(body, '    ')}main()")
+    group = c.start("a", checkpoint_dir=tmp_path / "saved")
+    assert group.process.wait(60) == 1
+    assert stored(tmp_path / "saved") == [], group.stderr()
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
+        assert json.loads(etcd.get(f"/ftkit/{c.env['FTKIT_JOB']}/departed/a").value)["how"] == "exit 1"
