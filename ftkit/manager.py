@@ -35,7 +35,7 @@ from ftkit.runtime.drivers.peers import Peers
 from ftkit.runtime.engine import Engine
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.reporting import choose_log_format
-from ftkit.runtime.state.objects import Stateful, check_objects
+from ftkit.runtime.state.objects import StateObject, check_objects
 from ftkit.runtime.state.registry import Load, Save
 from ftkit.runtime.step.collectives import Collective
 from ftkit.runtime.telemetry import TimelineEvent
@@ -83,7 +83,7 @@ class Manager(DeprecatedManagerNames):
         state_dict: Save | None = None,
         min_replicas: int | None = None,
         *,
-        state: Mapping[str, Stateful] | None = None,
+        state: Mapping[str, StateObject] | None = None,
         min_replica_size: int | None = None,
         transport: Transport | str | None = None,
         user_data: Mapping[str, str] | None = None,
@@ -357,8 +357,9 @@ class Manager(DeprecatedManagerNames):
 
         The seed depends only on `base`, the `replica_id` and the rank within the group, so it is the same in
         every run. Call this after the model is built. With a constant `base`, a restarted replica repeats its
-        earlier random numbers. To avoid that, call `manager.seed(base + manager.start_step())`. Use a
-        separate generator for numbers that must be equal on all replicas.
+        earlier random numbers. To avoid that, call `manager.seed(base + manager.start_step())`, which
+        also replaces the generators that a checkpoint has restored. Use a separate generator
+        for numbers that must be equal on all replicas.
         """
         name = f"{base}/{self.settings.group_rank}/{self.replica_id}".encode()
         seed = int.from_bytes(hashlib.blake2b(name, digest_size=8).digest(), "big") >> 1
@@ -371,7 +372,7 @@ class Manager(DeprecatedManagerNames):
 
     # -- state -------------------------------------------------------------------------------------
 
-    def register_state(self, state: Mapping[str, Stateful]) -> None:
+    def register_state(self, state: Mapping[str, StateObject]) -> None:
         """Register objects whose state a joining replica receives from its peers.
 
         This has the same effect as `Manager(state=...)`. Call it before the first step. ftkit's own wrappers

@@ -8,12 +8,12 @@ import json
 import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
 
-_KINDS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
+AnyGenerator: TypeAlias = torch.Generator | random.Random | np.random.RandomState | np.random.Generator
 
 
 class RandomGenerator:
@@ -81,7 +81,7 @@ def find_generators(
 
 def is_generator(value: object) -> bool:
     """Return whether `value` is a generator whose state ftkit can save."""
-    return isinstance(value, _KINDS) and not isinstance(value, random.SystemRandom)
+    return isinstance(value, AnyGenerator) and not isinstance(value, random.SystemRandom)
 
 
 def _used_by(save: Callable[[], object]) -> Iterator[tuple[str, object]]:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from ftkit.errors import ConfigError
-from ftkit.runtime.state.generators import RandomGenerator, is_generator
+from ftkit.runtime.state.generators import AnyGenerator, RandomGenerator, is_generator
 from ftkit.runtime.state.optimizer_state import load_optimizer_state, members_of
 
 _METHODS = ("state_dict", "load_state_dict")
@@ -25,6 +25,10 @@ class Stateful(Protocol):
 
     def load_state_dict(self, state: Any, /) -> Any:
         """Load what `state_dict` returned."""
+
+
+StateObject: TypeAlias = Stateful | AnyGenerator
+"""What a script may pass in `state`."""
 
 
 def check_objects(objects: object) -> dict[str, Stateful]:
