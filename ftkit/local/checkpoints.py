@@ -19,6 +19,7 @@ from typing import Any
 import torch
 
 from ftkit.local.handover import Handover
+from ftkit.runtime.checkpoints.edits import report_overrides
 from ftkit.runtime.drivers.peers import Peers, hand_over
 from ftkit.runtime.state.registry import map_tensors
 
@@ -118,6 +119,7 @@ class InnerState:
         def load() -> None:
             self.counter[0](loaded["local_step"])
             if self._peers.inner is not None:
+                report_overrides(loaded.get("state"), self._peers.inner[1]())
                 hand_over(self._peers.inner[0], loaded)
 
         if loaded:

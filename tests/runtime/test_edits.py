@@ -294,3 +294,22 @@ def test_the_replicas_and_a_joiner_of_an_edited_job_agree(cluster: Any, etcd_url
     assert first["frozen"] == before["frozen"]
     assert first["trained"] != before["trained"]
     assert not groups[-1].events("resumed")
+
+
+@pytest.mark.parametrize("has_schedule", [False, True])
+def test_local_training_names_the_rate_that_a_checkpoint_overrides(tmp_path, caplog, has_schedule):
+    for rate in (0.5, 0.5, 0.25):
+        assert "overrides" not in caplog.text
+        model = nn.Linear(1, 1)
+        inner = torch.optim.SGD(model.parameters(), rate)
+        schedulers = [torch.optim.lr_scheduler.CosineAnnealingLR(inner, int(4 / rate))] * has_schedule
+        state = {} if has_schedule else {"optimizer": inner}
+        with (
+            ftkit.Manager(state=state, alone=True, checkpoint_dir=tmp_path) as manager,
+            ftkit.DiLoCo(manager, model, inner, sync_every=2, schedulers=schedulers),
+        ):
+            for _ in range(2):
+                model(torch.ones(1)).backward()
+                inner.step()
+    assert "lr is 0.5, not 0.25" in caplog.text
+    assert ("T_max is 8, not 16" in caplog.text) == has_schedule

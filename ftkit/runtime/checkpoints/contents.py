@@ -20,7 +20,7 @@ from ftkit.config import Settings
 from ftkit.core.model import BROKEN, Version
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch
 from ftkit.keeper.admission import first_difference
-from ftkit.runtime.checkpoints.edits import Edits, comparable, destination
+from ftkit.runtime.checkpoints.edits import Edits, comparable, destination, report_overrides
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.state.registry import STRUCTURE, StateRegistry
 
@@ -181,6 +181,7 @@ class Contents:
         """Load a checkpoint's state into the script's objects, whose own state is `live`."""
         inner = state.pop(INNER, None) if isinstance(state, dict) else None
         if self.edits is None:
+            report_overrides(state, live)
             self._registry.load(state, is_rebuild=is_rebuild)
         else:
             self.edits.load(state, live, is_rebuild=is_rebuild)

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -143,6 +144,27 @@ class Edits:
         if text and not self._has_reported:
             logger.warning("the script differs from the checkpoint. %s See docs/changing-models.md", text)
         self._has_reported = True
+
+
+def report_overrides(saved: Any, live: Any) -> None:
+    """Warn of the learning rates and schedule arguments in the state `live` that loading `saved` replaces.
+
+    Local training calls this instead of using `Edits`, because its state has no description of the structure.
+    """
+
+    def compare(saved: Any, live: Any) -> Iterator[str]:
+        if type(saved) is list and type(live) is list:
+            yield from chain.from_iterable(map(compare, saved, live))
+        elif isinstance(saved, Mapping) and isinstance(live, Mapping):
+            constants = _SCHEDULE if SCHEDULER_KEYS & live.keys() else _BASE_RATES
+            for key in (key for key in live if key in saved):
+                is_constant = key in constants or (key == "lr" and "initial_lr" not in saved)
+                if is_constant and str(saved[key]) != str(live[key]):
+                    yield f"{key} is {saved[key]}, not {live[key]}"
+                yield from compare(saved[key], live[key])
+
+    if found := "; ".join(dict.fromkeys(compare(saved, live))):
+        logger.warning("the checkpoint overrides the script's learning rate or schedule: %s", found)
 
 
 def comparable(layout: tuple[str, ...], other: tuple[str, ...]) -> tuple[str, ...]:
