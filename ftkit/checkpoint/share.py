@@ -25,7 +25,7 @@ from transport.state.boxes import Box, pieces
 from transport.state.dtypes import ITEMSIZES, NAMES
 from transport.state.manifest import TensorEntry
 from transport.state.staging import beside_training, host_buffer, on_device, wait_for_device
-from transport.state.tensors import is_gapless, memory_of, memory_view, overlaps_itself
+from transport.state.tensors import is_gapless, local_tensor, memory_of, memory_view, overlaps_itself
 from transport.state.tree import Leaf, flatten
 
 CHUNK_BYTES: Final = 4 << 20
@@ -40,6 +40,7 @@ PRIVATE_BYTES: Final = 1 << 20
 Such a tensor may differ between replicas, as the state of a random number generator does. The first process
 (writer 0) therefore saves all of it.
 """
+_PLAIN: Final = (torch.Tensor, torch.nn.Parameter)
 _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -182,7 +183,7 @@ class Share:
             self._memory = buffer.take(self.nbytes)
             self._buffer = torch.frombuffer(self._memory, dtype=torch.uint8)
         for box in merge(part.chunks):
-            piece = source[box.within(whole)]
+            piece = source if box == whole else source[box.within(whole)]
             copy(self._buffer[start : start + piece.nbytes].view(piece.dtype).view(box.shape), piece)
             start += piece.nbytes
 
@@ -259,7 +260,8 @@ def identity(tensor: torch.Tensor) -> tuple[object, ...]:
 
 def storages(tensors: Iterable[torch.Tensor]) -> set[int]:
     """Return the addresses of the tensors' memory. For a DTensor, that is the memory of the local shard."""
-    return {leaf.tensor.untyped_storage().data_ptr() for leaf in flatten(list(tensors))[1]}
+    local = (one if type(one) in _PLAIN else local_tensor(one, "")[0] for one in tensors)
+    return {one.untyped_storage().data_ptr() for one in local if one.layout == torch.strided}
 
 
 def whole_box(entry: TensorEntry) -> Box:
