@@ -8,6 +8,7 @@ from __future__ import annotations
 import dis
 import functools
 import importlib
+import io
 import os
 import signal
 import sys
@@ -33,6 +34,9 @@ def install_exit_code() -> None:
     report = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if isinstance(error, FINAL_ERRORS) and isinstance(sys.stderr, io.StringIO):
+            # torch.distributed's hook collects the report, and would print it only if this hook returned.
+            sys.stderr = sys.__stderr__
         if isinstance(error, FINAL_ERRORS) and not isinstance(error, ConfigError):
             report(kind, error.with_traceback(None), None)  # The script has not caused this error.
         else:
