@@ -1,4 +1,4 @@
-"""Provide an `Accelerator` whose processes are the replicas of a fault tolerant job.
+"""Provide an `Accelerator` whose processes are the ranks of all replicas of a fault tolerant job.
 
 The script keeps its own training loop. A replica that joins receives from its peers the state of every object
 that the script has prepared or registered for checkpointing.
@@ -13,25 +13,29 @@ from typing import Any
 
 import accelerate
 import torch
+from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.state import GradientState
-from accelerate.utils import InitProcessGroupKwargs, recursively_apply, send_to_device
+from accelerate.utils import DistributedType, InitProcessGroupKwargs, send_to_device
 
 from ftkit.accelerate import options
 from ftkit.accelerate.processes import Processes
 from ftkit.accelerate.saving import Checkpoints
-from ftkit.frameworks.accelerated import LoaderState, is_prepared
+from ftkit.algorithms.optimizer import Optimizer
+from ftkit.frameworks.accelerated import LoaderState, is_prepared, without_models, without_wrappers
+from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
+from ftkit.frameworks.proxy import patched
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.state.registry import can_be_sent
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate has no types that mypy could follow
-    """Accelerate's `Accelerator`, where each process is one replica that may fail and rejoin.
+    """Accelerate's `Accelerator`, whose processes form replicas that may fail and rejoin.
 
     A step that fails changes nothing, and its batches are drawn again. Count epochs with
     `accelerator.epochs(3)` instead of `range(3)`, so that a restarted replica continues in the job's current
-    epoch. `num_processes` is the number of replicas in the quorum. See docs/transformers.md.
+    epoch. `num_processes` counts the ranks of all replicas in the quorum. See docs/transformers.md.
 
     Args:
         arguments: the positional arguments of Accelerate's class.
@@ -46,6 +50,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         signature = inspect.signature(accelerate.Accelerator)
         own = {name: settings.pop(name) for name in [*settings] if name in signature.parameters}
         options.check_arguments(signature.bind(*arguments, **own).arguments)
+        if "parallelism_config" in own:
+            own["parallelism_config"] = options.within_group(own["parallelism_config"])
         super().__init__(*arguments, **own)
         options.check_accelerator(self)
         handler = self.init_handler
@@ -54,6 +60,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
                 options.check_backend("InitProcessGroupKwargs.backend", handler.backend, self.device)
             settings = options.with_timeout(settings, handler.timeout)
         self._prepared = Prepared(**settings)
+        self._prepared.needs_equal_ranks = True
         self._checkpoints = Checkpoints(self._prepared, self.project_configuration)
         super().register_for_checkpointing(self._checkpoints)
         scaler: Any = getattr(self, "scaler", None)
@@ -89,18 +96,39 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
 
         The value is False while this replica is excluded from the quorum, because its state is then outdated.
         """
-        prepared = self.__dict__.get("_prepared")  # Accelerate reads this property in its constructor
-        is_excluded = prepared is not None and driver_of(prepared.manager).is_left_out()
+        processes = self.__dict__.get("_processes")  # Accelerate reads this property in its constructor
+        is_excluded = processes and processes.is_distributed and driver_of(self.manager).is_left_out()
         return bool(super().is_main_process) and not is_excluded
 
     # -- preparing ---------------------------------------------------------------------------------------
+
+    @property
+    def _shards(self) -> bool:
+        return bool(self.distributed_type == DistributedType.FSDP)
+
+    def prepare(self, *objects: Any, **more: Any) -> Any:
+        """Prepare models, optimizers, schedulers and loaders. FSDP2 shards a model within this replica."""
+        if not self._shards:
+            return super().prepare(*objects, **more)
+        # Sharding replaces the parameters, so ftkit wraps the optimizers afterwards.
+        with self._processes.in_group(), patched(self, prepare_optimizer=super().prepare_optimizer):
+            found = super().prepare(*objects, **more)
+        for part in found if len(objects) > 1 else [found]:
+            if isinstance(part, torch.nn.Module) and self._prepared.model(part) is None:
+                self._heal(part)
+            if isinstance(part, AcceleratedOptimizer) and not isinstance(part.optimizer, Optimizer):
+                AcceleratedOptimizer.__init__(
+                    part, self._prepared.optimizer(part.optimizer), False, self.scaler
+                )
+        return found
 
     def prepare_model(self, model: Any, device_placement: Any = None, evaluation_mode: bool = False) -> Any:
         """Set up the model so that its gradients are averaged and joining replicas receive its weights.
 
         Gradients are not averaged if the model is frozen or is used only for evaluation.
         """
-        model = super().prepare_model(model, device_placement, evaluation_mode)
+        # The evaluation mode only keeps Accelerate from wrapping the model in DDP.
+        model = super().prepare_model(model, device_placement, evaluation_mode or not self._shards)
         if evaluation_mode or self._prepared.model(model, **options.ddp_options(self)) is None:
             self._heal(model)
         return model
@@ -173,7 +201,12 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
 
     def no_sync(self, model: Any) -> AbstractContextManager[None]:
         """Return a context in which gradients accumulate locally, without being averaged over replicas."""
-        return self._prepared.no_sync(model)
+        return super().no_sync(model) if self._shards else self._prepared.no_sync(model)
+
+    def clip_grad_norm_(self, *arguments: Any, **more: Any) -> Any:
+        """Clip the averaged gradients by their norm, which is the same on all replicas."""
+        clip = super().clip_grad_norm_
+        return self._processes.clip(clip, *arguments, **more) if self._shards else clip(*arguments, **more)
 
     def join_uneven_inputs(self, joinables: Any, even_batches: Any = None) -> AbstractContextManager[Any]:
         """Return a context manager that does nothing.
@@ -191,17 +224,24 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         """Write a checkpoint atomically, so that a crash leaves either the old files or the new ones.
 
         With `automatic_checkpoint_naming`, only the main process writes, using the next free checkpoint
-        number. The other replicas return None.
+        number. The other replicas return None. With FSDP2, all ranks must call this method.
         """
-        if driver_of(self.manager).is_left_out():
+        agree = any_in_group if self._shards else bool
+        if agree(driver_of(self.manager).is_left_out()):
             return None  # its state is out of date
-        self._processes.refresh(place_to_save(self.manager))
-        if self.project_configuration.automatic_checkpoint_naming and not self.is_main_process:
+        rank = place_to_save(self.manager)
+        writes = agree(rank == 0)
+        self._processes.refresh(self.manager.settings.group_rank if writes else max(rank, 1))
+        if self.project_configuration.automatic_checkpoint_naming and not writes:
             return None
         save = super().save_state
-        return self._checkpoints.save(
-            lambda folder: save(folder, safe_serialization, **more), output_dir, is_main=self.is_main_process
-        )
+        with (without_wrappers if writes else without_models)(self) if self._shards else nullcontext():
+            return self._checkpoints.save(
+                lambda folder: save(folder, safe_serialization, **more),
+                output_dir,
+                is_main=self.process_index == 0,
+                shards=self._shards,
+            )
 
     def load_state(self, input_dir: Any = None, *arguments: Any, **more: Any) -> None:
         """Load a checkpoint.
@@ -210,19 +250,28 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         when this replica joins the job and finds no peer with a trained state.
         """
         load = super().load_state
-        self._checkpoints.load(lambda folder: load(folder, *arguments, **more), input_dir)
+
+        def read(folder: str | None) -> None:
+            if self._shards:
+                with self._processes.in_group(), without_wrappers(self):
+                    load(folder, *arguments, **more)
+            # Each process reads the random states of its rank in the whole job.
+            with without_models(self) if self._shards else nullcontext():
+                load(folder, *arguments, **more)
+
+        self._checkpoints.load(read, input_dir)
 
     # -- collectives -------------------------------------------------------------------------------------
 
     def _scope(self) -> AbstractContextManager[None]:
         """Return a context manager that decides who takes part in a collective.
 
-        In training, all replicas take part. In evaluation, this replica acts alone, because it reads all
+        In training, all replicas take part. In evaluation, this process acts alone, because it reads all
         samples itself.
         """
         loader = self.gradient_state.active_dataloader
         with torch.set_grad_enabled(torch.is_grad_enabled() or getattr(loader, "trains", False)):
-            return nullcontext() if self._prepared.is_training() else self._processes.single()
+            return nullcontext() if self._prepared.is_training() else self._processes.alone()
 
     def gather(self, tensor: Any) -> Any:
         """Concatenate the tensors of all replicas.
@@ -237,11 +286,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
 
         The last batch of an epoch may be filled up with repeated samples. A metric should not count those.
         """
-        if not use_gather_object and _holds_only_tensors(input_data):
-            return super().gather_for_metrics(input_data)
         with self._scope():
-            gathered = self._processes.gather_object(input_data)
-        return super().gather_for_metrics(gathered, use_gather_object=True)
+            return self._processes.gather_for_metrics(
+                super().gather_for_metrics, input_data, use_gather_object
+            )
 
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
         """Reduce tensors over the replicas.
@@ -271,7 +319,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         return bool(self._processes.reduce(torch.tensor(0 if flag is None else int(flag))))
 
     def wait_for_everyone(self) -> None:
-        """Wait for the other replicas. Return at once if this replica has not joined the job yet."""
+        """Wait for the other processes. Before joining the job, wait only for this replica's ranks."""
         self._processes.wait_for_everyone()
 
     # -- logging and shutdown ----------------------------------------------------------------------------
@@ -294,16 +342,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
 
     def end_training(self) -> None:
         """Finish the trackers and leave the job."""
+        self.manager.shutdown()  # first, because Accelerate destroys the process group
         super().end_training()
-        self.manager.shutdown()
-
-
-def _holds_only_tensors(data: Any) -> bool:
-    try:
-        recursively_apply(lambda tensor: tensor, data, error_on_other_type=True)
-    except TypeError:
-        return False
-    return True
 
 
 class _Loader(PreparedLoader, LoaderState):

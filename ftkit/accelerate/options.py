@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
+import math
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any
@@ -10,25 +12,26 @@ from typing import Any
 import torch
 from accelerate.utils import DistributedDataParallelKwargs, DistributedType, InitProcessGroupKwargs
 
+from ftkit.config.settings import given
 from ftkit.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
-WHOLE_MODEL = (
-    "each replica is one process that holds the whole model. To shard a model, use ftkit.fully_shard in "
-    "your own training loop"
+OWN_ENGINE = (
+    "its engine averages the gradients and updates the weights itself, before the replicas agree that the "
+    "step succeeded. Shard the model with FSDP2 instead"
 )
+
+_SAME_BATCH = "each rank must train on its own batches. Shard the model with FSDP2 alone"
 
 ONE_WRITER = "one replica writes each checkpoint. Use a folder that all replicas share"
 
-_PLUGINS = (
-    "deepspeed_plugin",
-    "deepspeed_plugins",
-    "fsdp_plugin",
-    "torch_tp_plugin",
-    "megatron_lm_plugin",
-    "parallelism_config",
-)
+_PLUGINS = {
+    "deepspeed_plugin": OWN_ENGINE,
+    "deepspeed_plugins": OWN_ENGINE,
+    "megatron_lm_plugin": OWN_ENGINE,
+    "torch_tp_plugin": _SAME_BATCH,
+}
 
 _DEFAULT_TIMEOUTS_S = (600, 1800)
 """The default process group timeouts of Accelerate and of the Trainer, in seconds."""
@@ -50,9 +53,10 @@ def warn_of_unsendable(name: str) -> None:
 
 def check_arguments(arguments: Mapping[str, Any]) -> None:
     """Check the arguments of `Accelerator` before Accelerate acts on them."""
-    for name in _PLUGINS:
+    for name, reason in _PLUGINS.items():
         if arguments.get(name) is not None:
-            raise refuse(name, WHOLE_MODEL)
+            raise refuse(name, reason)
+    _check_sharding(arguments.get("fsdp_plugin"), arguments.get("parallelism_config"))
     for kind in arguments.get("rng_types") or ():
         if getattr(kind, "value", kind) != "generator":
             raise refuse(f"rng_types={kind!r}", "only 'generator' is synchronized between replicas")
@@ -65,16 +69,37 @@ def check_arguments(arguments: Mapping[str, Any]) -> None:
             raise refuse("InitProcessGroupKwargs.init_method", "replicas find each other through etcd")
 
 
+def _check_sharding(plugin: Any, config: Any) -> None:
+    if plugin is not None and getattr(plugin, "fsdp_version", 1) != 2:
+        raise refuse("an fsdp_plugin for FSDP1", "set the FSDP version to 2")
+    for name in ("tp_size", "cp_size", "sp_size"):
+        if getattr(config, name, 1) > 1:
+            raise refuse(f"parallelism_config.{name}", _SAME_BATCH)
+
+
+def within_group(config: Any) -> Any:
+    """Return a `ParallelismConfig` for one replica group in place of one that describes a whole job.
+
+    Accelerate builds its device mesh from the ranks of one group, and ftkit replicates across the groups. Any
+    other value is returned unchanged.
+    """
+    ranks = int(given("group_world_size", {}) or 1)
+    if config is None or config.total_size in (1, ranks) or config.total_size % ranks:
+        return config
+    shards = math.gcd(config.dp_shard_size, ranks)
+    return dataclasses.replace(config, dp_shard_size=shards, dp_replicate_size=ranks // shards)
+
+
 def check_accelerator(accelerator: Any) -> None:
     """Raise a `ConfigError` if an `Accelerator` has a setting that ftkit does not support.
 
     This check runs after the constructor. It therefore also sees settings from environment variables.
     """
-    if accelerator.distributed_type != DistributedType.NO:
-        raise ConfigError(
-            "Accelerate is running in distributed mode, but each process is a replica with ftkit; start the "
-            "processes with `ftkit launch --groups N`, not with torchrun or accelerate launch"
-        )
+    kind = accelerator.distributed_type
+    if kind in (DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM, DistributedType.XLA):
+        raise refuse(f"distributed_type={kind.value}", OWN_ENGINE)
+    state = vars(accelerator.state)
+    _check_sharding(state.get("fsdp_plugin"), state.get("parallelism_config"))
     handler = accelerator.ddp_handler
     if handler is not None and handler.comm_hook.value not in ("no", "fp16", "bf16"):
         raise refuse(f"comm_hook={handler.comm_hook.value}", "only the FP16 and BF16 hooks are available")

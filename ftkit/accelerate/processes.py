@@ -1,55 +1,74 @@
-"""Present the replicas of the current quorum to Accelerate as its processes.
+"""Present the ranks of all replicas in the current quorum to Accelerate as its processes.
 
-Accelerate believes that it runs in a single process, so its collectives return their input. `Processes`
-implements these collectives across the replicas. It also keeps `process_index` and `num_processes` up to
-date. Code that was written for DDP, such as the Trainer's token count or TRL's reward normalization, then
-runs unchanged.
+Accelerate's own process group holds only the ranks of this replica. `Processes` implements its collectives
+across the replicas. It also keeps `process_index` and `num_processes` up to date. Code that was written for
+DDP, such as the Trainer's token count or TRL's reward normalization, then runs unchanged.
+
+Accelerate's code that uses the process group directly, for example to shard or save a model, runs inside
+`in_group`.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
+import math
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
+import torch.distributed as dist
+from accelerate import utils
 from accelerate.state import PartialState
-from accelerate.utils import recursively_apply
+from accelerate.utils import DistributedType, recursively_apply
 
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks import numbers
+from ftkit.frameworks.group import any_in_group, gather_in_group
 from ftkit.frameworks.prepared import place_of
+from ftkit.frameworks.proxy import patched
 from ftkit.manager import Manager, driver_of
 
 
 class Processes:
-    """Implements Accelerate's process index, process count and collectives, with one process per replica.
+    """Implements Accelerate's process index, process count and collectives over all replicas.
 
     Args:
         manager: the manager of this replica.
         state: the `state` of the Accelerator.
-        distributed: whether Accelerate initially sees all replicas (True) or only this one (False).
+        distributed: whether Accelerate initially sees all replicas (True) or only this one's ranks (False).
     """
 
     def __init__(self, manager: Manager, state: Any, *, distributed: bool) -> None:
         self._manager, self._driver = manager, driver_of(manager)
         self._states = (PartialState(), state)
         self.is_distributed = distributed
+        self._own_place = rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
+        if ranks == 1 and state.distributed_type != DistributedType.FSDP:
+            self._set(distributed_type=DistributedType.NO)
+        elif state.distributed_type == DistributedType.NO:  # on CPUs, Accelerate needs `cpu=True` for this
+            if not dist.is_initialized():
+                dist.init_process_group("gloo")
+            self._set(distributed_type=DistributedType.MULTI_CPU, backend="gloo")
+            self._set(local_process_index=dist.get_node_local_rank(rank))
         self._driver.on_quorum(self.refresh)
         self.refresh()
 
-    def distribute(self, distributed: bool) -> None:
-        """Switch between acting together with the other replicas (True) and acting alone (False).
+    def _set(self, **attributes: object) -> None:
+        for state in self._states:
+            vars(state).update(attributes)
 
-        When this replica acts alone, Accelerate sees one process, and collectives do not communicate.
+    def distribute(self, distributed: bool) -> None:
+        """Switch between acting together with the other replicas (True) and acting without them (False).
+
+        Without them, Accelerate sees the ranks of this replica, and runs its own collectives.
         """
         self.is_distributed = distributed
         self.refresh()
 
     @contextmanager
-    def single(self) -> Iterator[None]:
-        """Let this replica act as the only process within the context."""
+    def in_group(self) -> Iterator[None]:
+        """Let the ranks of this replica act as the only processes within the context."""
         before = self.is_distributed
         self.distribute(False)
         try:
@@ -57,27 +76,53 @@ class Processes:
         finally:
             self.distribute(before)
 
+    @contextmanager
+    def alone(self) -> Iterator[None]:
+        """Let this rank act as the only process within the context."""
+        one = {"distributed_type": DistributedType.NO, "process_index": 0, "num_processes": 1}
+        partial, state = self._states
+        with self.in_group(), patched(partial, **one), patched(state, **one, device_mesh=None):
+            yield
+
     def refresh(self, rank: int | None = None) -> None:
         """Update Accelerate's `process_index` and `num_processes`.
 
         Both can change when replicas fail or join. If `rank` is given, it is used as the `process_index`.
         """
-        own, size = place_of(self._manager) if self.is_distributed else (0, 1)
-        for state in self._states:
-            state.process_index = state.local_process_index = own if rank is None else rank
-            state.num_processes = size
+        own, size = place_of(self._manager) if self.is_distributed else self._own_place
+        self._set(process_index=own if rank is None else rank, num_processes=size)
+        if self._states[1].distributed_type == DistributedType.NO:  # otherwise this index selects the GPU
+            self._set(local_process_index=self._states[1].process_index)
+
+    def clip(
+        self, clip: Callable[..., Any], parameters: Iterable[Any], max_norm: float, norm_type: float = 2
+    ) -> torch.Tensor:
+        """Clip sharded gradients by the same norm on all replicas. `clip` is Accelerate's method."""
+        parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
+        norm = clip(parameters, math.inf, norm_type)
+        return numbers.clip_alike(self._manager, parameters, max_norm, norm)
 
     # -- collectives, with Accelerate's signatures ---------------------------------------------------------
 
     def gather(self, tensor: Any) -> Any:
         """Concatenate the tensors of all replicas along the first dimension."""
         if not self.is_distributed:
-            return tensor
+            return utils.gather(tensor)
         return recursively_apply(
             lambda own: torch.cat(self._tensors(own if own.dim() else own[None])),
             tensor,
             error_on_other_type=True,
         )
+
+    def gather_for_metrics(
+        self, method: Callable[..., Any], input_data: Any, use_gather_object: bool = False
+    ) -> Any:
+        """Gather tensors or lists over all replicas. Accelerate's `method` then removes the padding."""
+        if not self.is_distributed or (not use_gather_object and _holds_only_tensors(input_data)):
+            return method(input_data, use_gather_object)
+        gathered = self.gather_object(input_data)
+        with self.alone():
+            return method(gathered, use_gather_object=True)
 
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
         """Reduce tensors over the replicas.
@@ -111,13 +156,18 @@ class Processes:
 
         return recursively_apply(pad_one, tensor, error_on_other_type=True)
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other process takes part in a collective now."""
+        return not self.is_distributed and self._states[1].num_processes == 1
+
     def gather_object(self, objects: Any) -> Any:
         """Concatenate the lists of all replicas. The lists are sent as JSON, because pickle is unsafe.
 
         Raises:
             ConfigError: a list holds something that JSON cannot represent.
         """
-        if not self.is_distributed:
+        if self.is_alone:
             return objects
         try:
             payload = json.dumps(list(objects)).encode()
@@ -129,27 +179,28 @@ class Processes:
         return [item for part in self.exchange(payload) for item in json.loads(part)]
 
     def wait_for_everyone(self) -> None:
-        """Wait for the other replicas. Return at once if this replica has not joined the job yet."""
-        if self._manager.quorum_id:
+        """Wait for the other processes. Before joining the job, wait only for this replica's ranks."""
+        with nullcontext() if self._manager.quorum_id else self.in_group():
             self.exchange(b"")
 
     def _tensors(self, own: torch.Tensor) -> list[torch.Tensor]:
-        if not self.is_distributed:
+        if self.is_alone:
             return [own]
         return [numbers.decode(part, own.device) for part in self.exchange(numbers.encode(own))]
 
     def exchange(self, payload: bytes) -> list[bytes]:
         """All-gather a byte string.
 
-        The result has `num_processes` entries, one from each replica.
+        The result has `num_processes` entries, one from each process.
         """
         manager, driver = self._manager, self._driver
-        if not self.is_distributed or driver.closed:
+        if self.is_alone:
             return [payload]
-        if driver.in_step:
+        if self.is_distributed and driver.in_step and not driver.closed:
             return self._exchange_in_step(payload)
-        if driver.is_left_out():  # an excluded replica has no peers until its next step
-            return [payload]
+        # An excluded replica has no peers until its next step.
+        if not self.is_distributed or driver.closed or any_in_group(driver.is_left_out()):
+            return gather_in_group(payload)
         parts = numbers.exchange(manager, payload)
         self.refresh()  # replicas may have been lost
         return parts
@@ -161,13 +212,20 @@ class Processes:
         because the loss may depend on the missing bytes.
         """
         manager, driver = self._manager, self._driver
-        size = len(driver.step_members())
+        size = len(driver.step_members()) * manager.settings.group_world_size
         if size == 1:
             return [payload]
-        with driver.channel() as channel:
-            parts = channel.all_gather(payload, binds=True)
+        parts = numbers.try_exchange(manager, payload, binds=True)
         if parts is not None and len(parts) == size:
             return parts
         if not manager.errored():
             manager.report_error(FtkitError("a replica was lost before its values were gathered"))
         return [payload] * size  # the step will be repeated; the caller only needs the right shapes
+
+
+def _holds_only_tensors(data: Any) -> bool:
+    try:
+        recursively_apply(lambda tensor: tensor, data, error_on_other_type=True)
+    except TypeError:
+        return False
+    return True

@@ -8,7 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from ftkit.frameworks.prepared import Prepared
+from ftkit.frameworks.group import first_rank_folders, shared_folder
+from ftkit.frameworks.prepared import Prepared, holds_shards
 from ftkit.frameworks.saving import LoadFailure, numbered, readable, staged, with_older
 from ftkit.manager import driver_of
 
@@ -63,25 +64,25 @@ class Checkpoints:
     def _automatic(self) -> dict[int, Path]:
         return numbered(Path(self._project.project_dir, "checkpoints"), _PREFIX)
 
-    def save(self, write: Callable[[str], object], output_dir: Any, *, is_main: bool) -> Path:
+    def save(self, write: Callable[[str], object], output_dir: Any, *, is_main: bool, shards: bool) -> Path:
         """Write a checkpoint with `write`, and only then delete old checkpoints beyond `total_limit`.
 
         Only the main process writes the models and optimizers. The others write their random states.
+        With `shards`, all ranks of this replica call this method, and write into the same folder.
         """
         project, is_automatic = self._project, self._project.automatic_checkpoint_naming
         if is_automatic:
             project.iteration = max(project.iteration, max(self._automatic(), default=-1) + 1)
             output_dir = Path(project.project_dir, "checkpoints", f"{_PREFIX}{project.iteration}")
         project.automatic_checkpoint_naming = False  # Accelerate would delete old checkpoints first
+        rank = self._manager.settings.group_rank
+        place = staged(Path(output_dir), f"{self._manager.replica_id}.{rank}", together=is_main)
         try:
-            with (
-                self._manager.section("saving"),
-                staged(Path(output_dir), self._manager.replica_id, together=is_main) as staging,
-            ):
+            with self._manager.section("saving"), shared_folder(place) if shards else place as staging:
                 write(str(staging))
         finally:
             project.automatic_checkpoint_naming = is_automatic
-        if is_automatic and project.total_limit is not None:
+        if is_automatic and is_main and project.total_limit is not None:
             folders = list(self._automatic().values())
             kept = [folder for folder in folders if _is_committed(folder)][: max(project.total_limit, 1)]
             for folder in set(folders) - set(kept):
@@ -99,6 +100,8 @@ class Checkpoints:
         else:
             given = Path(input_dir).expanduser()
             folders = with_older(given) if given.is_dir() else []
+        if holds_shards(self._manager):
+            folders = first_rank_folders([folder for folder in folders if _is_committed(folder)] or folders)
         if not folders:
             read(input_dir)  # raises Accelerate's own error
         elif self._manager.quorum_id:  # for example, the best weights after training; the job's step stays
@@ -114,6 +117,8 @@ class Checkpoints:
             try:
                 read(str(readable(folder)))
             except Exception as error:  # the loaders of the various files raise errors of any type
+                if holds_shards(self._manager):  # the other ranks may be waiting in a collective
+                    raise
                 self._failure.record(folder, error)
             else:
                 self._prepared.load_state_dict(self._loaded)

@@ -8,5 +8,6 @@ take that batch.
 `sharding.py` runs the framework's sampler for any rank, `indexed.py` loads batches by index, and
 `streamed.py` reads iterable datasets. `accelerated.py` implements Accelerate's ways to split batches,
 `randomness.py` replicates the states of random number generators, and `proxy.py` forwards attribute access to
-the wrapped loader. `saving.py` protects the frameworks' own checkpoints from crashes.
+the wrapped loader. `saving.py` protects the frameworks' own checkpoints from crashes. `group.py` coordinates
+the ranks of one replica group.
 """

@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import chain, islice
 from typing import Any
 
@@ -27,7 +28,7 @@ from torch.utils.data import DataLoader
 
 from ftkit.errors import ConfigError
 from ftkit.frameworks import sharding
-from ftkit.frameworks.proxy import inner_loader, length_of
+from ftkit.frameworks.proxy import inner_loader, length_of, patched
 from ftkit.frameworks.streamed import Split, iterate, iterate_whole
 from ftkit.frameworks.torch_inside import KEPT_ITERATOR
 
@@ -41,6 +42,23 @@ class LoaderState(DataLoaderStateMixin):  # type: ignore[misc]  # accelerate has
 def is_prepared(part: object) -> bool:
     """Return whether an optimizer or a scheduler is the result of Accelerate's `prepare`."""
     return bool(getattr(part, "_is_accelerate_prepared", False))
+
+
+@contextmanager
+def without_wrappers(accelerator: Any) -> Iterator[None]:
+    """Remove ftkit's wrappers from the prepared optimizers within the context.
+
+    torch steps an empty optimizer before it saves or loads its sharded state. That step must not be voted on.
+    """
+    with ExitStack() as stack:
+        for prepared in accelerator._optimizers:
+            stack.enter_context(patched(prepared, optimizer=prepared.optimizer.optimizer))
+        yield
+
+
+def without_models(accelerator: Any) -> AbstractContextManager[None]:
+    """Return a context in which `save_state` and `load_state` leave out the models and the optimizers."""
+    return patched(accelerator, _models=[], _optimizers=[])
 
 
 def prepare(loader: Any, config: Any, world_size: int) -> tuple[Any, Split | None]:

@@ -80,6 +80,7 @@ class Batches(LoaderProxy):
         restarts: whether `iter()` skips the rest of a partly read epoch and starts the next epoch.
         epoch_of: returns the framework's epoch number. When the number increases, a new data epoch begins.
         on_iter: called at the start of `iter()`.
+        tensor_parallel: the number of consecutive ranks that read the same batches, and count as one rank.
     """
 
     def __init__(
@@ -93,10 +94,13 @@ class Batches(LoaderProxy):
         restarts: bool = False,
         epoch_of: Callable[[], int] | None = None,
         on_iter: Callable[[], None] = lambda: None,
+        tensor_parallel: int = 1,
     ) -> None:
         self._manager, self._driver, self._follow = manager, driver_of(manager), follow
         self._name, self._splits, self._restarts, self._epoch_of = name, splits, restarts, epoch_of
         self._on_iter = on_iter
+        self._rank = manager.settings.group_rank // tensor_parallel
+        self._num_ranks = manager.settings.group_world_size // tensor_parallel
         self._open: dict[int, IndexedEpoch | StreamedEpoch] = {}
         self._use(loader)
         # The replicated state.
@@ -117,8 +121,8 @@ class Batches(LoaderProxy):
 
         It is None until the step has drawn a batch.
         """
-        self._assigned: list[tuple[str, int]] = []
-        """Which replica got which batch in the current step, as (replica id, batch position) pairs.
+        self._assigned: list[tuple[tuple[str, int], int]] = []
+        """Which rank got which batch in the current step, as ((replica id, rank), batch position) pairs.
 
         If a replica dies before the commit, this list tells which batches must be handed out again.
         """
@@ -154,7 +158,7 @@ class Batches(LoaderProxy):
         self._driver.declare_data(lambda: False, self._close)
 
     def _use(self, loader: Any) -> None:
-        split, planned = None, planned_world_size(self._manager)
+        split, planned = None, self._manager.planned_replicas() * self._num_ranks
         if self._splits:
             from ftkit.frameworks import accelerated  # Accelerate is optional
 
@@ -190,7 +194,11 @@ class Batches(LoaderProxy):
         return self._source.num_steps(self._world_size())
 
     def _world_size(self) -> int:
-        return planned_world_size(self._manager) if self._is_planned else self._source.world_size
+        return (
+            self._manager.planned_replicas() * self._num_ranks
+            if self._is_planned
+            else self._source.world_size
+        )
 
     @property
     def data_epoch(self) -> int:
@@ -284,8 +292,7 @@ class Batches(LoaderProxy):
         A replica takes one batch for each of its ranks. The dict includes replicas that have died since the
         step began. This keeps the dict equal on all survivors, which notice a death at different times.
         """
-        own = self._manager.settings.group_world_size
-        return {member: self._ranks.get(member, own) for member in self._driver.step_members()}
+        return {member: self._ranks.get(member, self._num_ranks) for member in self._driver.step_members()}
 
     def _epoch(self, place: _Place) -> IndexedEpoch | StreamedEpoch:
         """Return the batches of an epoch, and run the samplers for it if they have not run yet."""
@@ -352,8 +359,8 @@ class Batches(LoaderProxy):
         self._after = _Place(start.epoch + 1) if is_last else _Place(start.epoch, within)
         share = 0
         if self._source.is_shared:
-            owners = [member for member, number in self._takes().items() for _ in range(number)]
-            share = owners.index(self._manager.replica_id) + self._manager.settings.group_rank
+            owners = [(member, rank) for member, number in self._takes().items() for rank in range(number)]
+            share = owners.index((self._manager.replica_id, self._rank))
             self._assigned += zip(owners, positions, strict=False)
             if is_last or self._ranks:
                 self._bind(weighted=len(positions) < count or bool(self._ranks))
@@ -372,12 +379,13 @@ class Batches(LoaderProxy):
         epoch.
 
         Set `weighted` if the replicas have unequal numbers of batches. Each replica's gradients are then
-        weighted by its number of batches.
+        weighted by its number of batches. Ranks that hold copies of the model each have their own weight.
         """
         manager = self._manager
         try:
             if weighted:
-                manager.set_weight(float(sum(owner == manager.replica_id for owner, _ in self._assigned)))
+                ranks = [rank for (owner, rank), _ in self._assigned if owner == manager.replica_id]
+                manager.set_weight(float(ranks.count(self._rank) if self._driver.copies > 1 else len(ranks)))
             else:
                 self._driver.gather(0)
             if manager.members() != self._driver.step_members():
@@ -398,7 +406,7 @@ class Batches(LoaderProxy):
         if self._after is None:
             return
         voters = self._manager.members()
-        lost: list[Span] = [(at, at + 1) for owner, at in self._assigned if owner not in voters]
+        lost: list[Span] = [(at, at + 1) for (owner, _), at in self._assigned if owner not in voters]
         self._num_failed = 0
         self._move_to(_Place(self._after.epoch, self._after.within.without(lost)))
 
@@ -422,7 +430,7 @@ class Batches(LoaderProxy):
         The replicas agree on the world size, the epoch, and how many ranks each replica has. They also decide
         whether to skip the batches of a step that keeps failing.
         """
-        highest, own = self._driver.highest, self._manager.settings.group_world_size
+        highest, own = self._driver.highest, self._num_ranks
         self._ranks = {}
         if self._driver.shardings_differ():
             me = self._manager.replica_id

@@ -6,10 +6,15 @@ import json
 import logging
 from typing import Any, TypeVar
 
+import msgspec
 import torch
 import torch.distributed as dist
+from torch.distributed.tensor import DTensor
 
-from ftkit.frameworks.prepared import place_of
+from ftkit.algorithms.gradients import local
+from ftkit.algorithms.torch_inside import scale_all
+from ftkit.frameworks.group import gather_in_group
+from ftkit.frameworks.prepared import holds_shards, place_of
 from ftkit.manager import Manager, driver_of
 
 logger = logging.getLogger(__name__)
@@ -34,7 +39,9 @@ def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tens
         reduced = torch.tensor(sums, dtype=torch.double).reshape(own.shape) / count * factor
     dtype = tensor.dtype if tensor.is_floating_point() or kind in ("sum", "max", "min") else torch.float32
     ranks = manager.settings.group_world_size
-    if ranks > 1:  # within a step, each rank has only reduced with the same rank of the other groups
+    if holds_shards(
+        manager
+    ):  # within a step, each rank has only reduced with the same rank of the other groups
         operations = {"max": dist.ReduceOp.MAX, "min": dist.ReduceOp.MIN}
         reduced = reduced.to(tensor.device)
         dist.all_reduce(reduced, operations.get(kind, dist.ReduceOp.SUM))
@@ -45,7 +52,7 @@ def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tens
 
 
 def gather(manager: Manager, tensor: torch.Tensor) -> list[torch.Tensor]:
-    """Return the tensor of each replica, bit for bit. The shapes and dtypes may differ between replicas."""
+    """Return the tensor of each process, bit for bit. The shapes and dtypes may differ between processes."""
     return [decode(part, tensor.device) for part in exchange(manager, encode(tensor))]
 
 
@@ -66,12 +73,38 @@ def decode(payload: bytes, device: torch.device) -> torch.Tensor:
 
 
 def exchange(manager: Manager, payload: bytes) -> list[bytes]:
-    """All-gather a byte string across the replicas, and return the strings in rank order.
+    """All-gather a byte string across all processes, and return the strings in rank order.
 
     Replicas that do not answer are left out.
     """
-    with driver_of(manager).channel() as channel:
-        return channel.all_gather(payload) or _alone(manager, [payload])
+    return try_exchange(manager, payload) or _alone(manager, [payload])
+
+
+def try_exchange(manager: Manager, payload: bytes, *, binds: bool = False) -> list[bytes] | None:
+    """Run `Channel.all_gather` over all ranks of all replicas, also within a step of a sharded model."""
+    driver = driver_of(manager)
+    with driver.channel() as channel:
+        parts = channel.all_gather(payload, binds=binds)
+    if not holds_shards(manager) or driver.shardings_differ() or not (driver.in_step or driver.is_committing):
+        return parts
+    planes = [msgspec.msgpack.decode(part) for part in gather_in_group(msgspec.msgpack.encode(parts or []))]
+    if not parts or any(len(plane) != len(parts) for plane in planes):
+        return None
+    return [part for ranks in zip(*planes, strict=True) for part in ranks]
+
+
+def clip_alike(manager: Manager, parameters: list[Any], max_norm: float, norm: torch.Tensor) -> torch.Tensor:
+    """Clip sharded gradients by the largest `norm` that any group has computed, and return that norm.
+
+    The groups may round their sums differently (invariant H6). Unlike `ftkit.clip_grad_norm_`, this function
+    also works after the vote, which is when the frameworks' trainers clip.
+    """
+    norm = norm.full_tensor() if isinstance(norm, DTensor) else norm
+    norm = torch.stack(gather(manager, norm)).amax(0)
+    grads = [local(parameter.grad) for parameter in parameters if parameter.grad is not None]
+    with torch.no_grad():
+        scale_all(grads, (max_norm / (norm + 1e-6)).clamp(max=1.0))
+    return norm
 
 
 def _alone(manager: Manager, own: T) -> T:

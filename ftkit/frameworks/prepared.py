@@ -9,18 +9,20 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, cast
 
 import torch
 from torch import nn
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
 
 from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
-from ftkit.errors import ConfigError, Overtaken
+from ftkit.errors import JobMismatch, Overtaken
 from ftkit.frameworks.batches import Batches, planned_world_size, real_loader
 from ftkit.frameworks.proxy import LoaderProxy, inner_loader
 from ftkit.frameworks.rounds import Round
@@ -33,21 +35,45 @@ from ftkit.runtime.state.optimizer_state import ScheduleBefore
 logger = logging.getLogger(__name__)
 
 
-def refuse_ranks(manager: Manager) -> None:
-    """Raise a `ConfigError` if this replica has several ranks. Integrations that cannot shard call this."""
-    if manager.settings.group_world_size > 1:
-        manager.shutdown()
-        raise ConfigError(
-            "this replica was started with several processes, but the framework integration in use needs one "
-            "process per replica; start the processes with `ftkit launch --groups N` and without torchrun. "
-            "To shard a model over several processes, use FtkitStrategy(shard=True) or your own training loop"
+def is_sharded(module: nn.Module) -> bool:
+    """Return whether the script or its framework has sharded this module."""
+    if any(isinstance(part, FSDPModule) for part in module.modules()):
+        return True  # after a forward pass, the parameters themselves are unsharded
+    return any(isinstance(parameter, DTensor) for parameter in module.parameters())
+
+
+def replicate_model(manager: Manager, module: nn.Module, **ddp_options: Any) -> Replica:
+    """Average a model's gradients over all ranks of all replicas, whether or not the model is sharded."""
+    if not is_sharded(module):
+        driver_of(manager).replicate_ranks()
+    return replicate(manager, module, **ddp_options)
+
+
+def holds_shards(manager: Manager) -> bool:
+    """Return whether this replica has several ranks that each hold only a part of the model."""
+    return driver_of(manager).copies < manager.settings.group_world_size
+
+
+def check_ranks(manager: Manager, saved: Mapping[str, Any]) -> None:
+    """Raise `JobMismatch` if the state `saved` comes from a live peer with another number of ranks.
+
+    Accelerate and the Trainer derive their schedules and loss scales from one size for all replicas.
+    """
+    own = manager.settings.group_world_size
+    if driver_of(manager).state.edits is None and saved.get("ranks", own) != own:
+        raise JobMismatch(
+            f"this replica has {own} rank(s), but its peers have {saved['ranks']}. With Accelerate and the "
+            "Trainer, start all replicas with the same number of ranks"
         )
 
 
-def planned_place(manager: Manager) -> tuple[int, int]:
-    """Return `(rank, world_size)` as if the job had exactly its planned number of replicas."""
+def planned_place(manager: Manager, tensor_parallel: int = 1) -> tuple[int, int]:
+    """Return `(rank, world_size)` as if the job had exactly its planned number of replicas.
+
+    Each `tensor_parallel` consecutive ranks count as one, because they read the same batches.
+    """
     world_size = planned_world_size(manager)
-    return place_of(manager)[0] % world_size, world_size
+    return place_of(manager)[0] % world_size // tensor_parallel, world_size // tensor_parallel
 
 
 def place_of(manager: Manager) -> tuple[int, int]:
@@ -93,14 +119,12 @@ class Prepared:
     """Holds the `Manager` and the models, optimizers and loaders of a Fabric or Accelerate script.
 
     Args:
-        shards: whether a replica may have several processes, over which the model is sharded.
+        tensor_parallel: the number of consecutive ranks that read the same batches.
         settings: the arguments of `ftkit.Manager`, such as `min_replicas`, `job`, `etcd` and `replica_id`.
     """
 
-    def __init__(self, *, shards: bool = False, **settings: Any) -> None:
-        self.manager = Manager(**settings)
-        if not shards:
-            refuse_ranks(self.manager)
+    def __init__(self, *, tensor_parallel: int = 1, **settings: Any) -> None:
+        self.manager, self.tensor_parallel = Manager(**settings), tensor_parallel
         self._replicas: dict[nn.Module, Replica] = {}
         self._schedules: list[Any] = []
         self._num_optimizers = 0
@@ -143,7 +167,7 @@ class Prepared:
 
         Its argument is True if the step is a retry of a failed step.
         """
-        self._has_failed = False
+        self._has_failed = self.needs_equal_ranks = False
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
         self.manager.on_abort(self._keep_schedules)
         self.manager.on_commit(self._failed.clear)
@@ -157,9 +181,12 @@ class Prepared:
             "epoch": self._epoch,
             "has_ended": bool(ends) and all(ends),
             "finished": max(finished, self._finished),
+            "ranks": self.manager.settings.group_world_size,
         }
 
     def _load_epoch(self, state: Any) -> None:
+        if self.needs_equal_ranks:
+            check_ranks(self.manager, state)
         # A replica that is within `epochs` counts the end of the epoch itself.
         self._epoch = int(state["epoch"]) + (state["has_ended"] and not self._limit)
         self._finished = int(state["finished"])
@@ -177,7 +204,7 @@ class Prepared:
         if module in self._replicas or not any(p.requires_grad for p in module.parameters()):
             return self._replicas.get(module)
         name = f"model{len(self._replicas)}"
-        self._replicas[module] = replicate(self.manager, module, **ddp_options)
+        self._replicas[module] = replicate_model(self.manager, module, **ddp_options)
         self.manager.register_state_dict_fn(name, cast(Any, module.load_state_dict), module.state_dict)
         self.parts.append(module)
         return self._replicas[module]
@@ -326,7 +353,13 @@ class PreparedLoader(LoaderProxy):
         """Wrap a loader. `splits` has the same meaning as in `Batches`."""
         self._prepared = prepared
         self._batches = Batches(
-            prepared.manager, loader, lambda _: None, name=name, splits=splits or self._splits, restarts=True
+            prepared.manager,
+            loader,
+            lambda _: None,
+            name=name,
+            splits=splits or self._splits,
+            restarts=True,
+            tensor_parallel=prepared.tensor_parallel,
         )
         self._loader = real_loader(self._batches)
         self._is_new_epoch = True

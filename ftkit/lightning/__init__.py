@@ -13,6 +13,7 @@ and `attributes.py` define the state that a joiner receives.
 from __future__ import annotations
 
 import importlib
+import inspect
 import sys
 from collections.abc import Iterable
 from functools import lru_cache
@@ -21,13 +22,13 @@ from typing import Any
 from ftkit.errors import ConfigError
 from ftkit.runtime.exit_code import install_exit_code
 
-__all__ = ["FtkitStrategy"]
+__all__ = ["FtkitStrategy", "ModelParallelStrategy"]
 
 _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 
 
 class FtkitStrategy:
-    """A fault-tolerant replacement for the Trainer's `DDPStrategy`, in which each process is one replica.
+    """A fault-tolerant replacement for the Trainer's `DDPStrategy`, whose replicas may fail and rejoin.
 
     Each committed step is one `global_step`. The training batches are split across the current replicas, and
     each replica evaluates on the whole validation set. One replica writes logs and checkpoints. See
@@ -44,6 +45,25 @@ class FtkitStrategy:
         """Return a strategy for the Lightning package that the script uses."""
         install_exit_code()  # an option may be refused before the manager exists
         return _strategy_of(_lightning(), shard)(**settings)
+
+
+class ModelParallelStrategy:
+    """Lightning's `ModelParallelStrategy` within each replica group, replicated across the groups.
+
+    Args:
+        arguments: the positional arguments of Lightning's class.
+        settings: its keyword arguments, and those of `ftkit.Manager`.
+    """
+
+    def __new__(cls, *arguments: Any, **settings: Any) -> Any:
+        """Return a strategy for the Lightning package that the script uses."""
+        install_exit_code()
+        return create_parallel(_strategy_of(_lightning(), shard=None), arguments, settings)
+
+
+def create_parallel(kind: type, arguments: tuple[Any, ...], settings: dict[str, Any]) -> Any:
+    """Create a strategy, naming the positional `arguments` as its last base class, Lightning's, does."""
+    return kind(**inspect.signature(kind.__bases__[-1]).bind_partial(*arguments).arguments, **settings)
 
 
 def _lightning() -> Any:
@@ -66,11 +86,16 @@ def first_of(packages: Iterable[str]) -> Any:
 
 
 @lru_cache(maxsize=4)
-def _strategy_of(package: Any, shard: bool) -> Any:
+def _strategy_of(package: Any, shard: bool | None) -> Any:
+    """Return the strategy's class. If `shard` is None, Lightning's `ModelParallelStrategy` shards."""
     from ftkit.lightning.lightning_inside import early_end  # this imports torch
-    from ftkit.lightning.sharded import ShardedStrategy
+    from ftkit.lightning.parallel import TrainerWithinGroup
+    from ftkit.lightning.sharded import GroupStrategy, ShardedStrategy
     from ftkit.lightning.strategy import ReplicaStrategy
 
+    members = {"_stop": early_end(package)}
+    if shard is None:
+        bases = (GroupStrategy, TrainerWithinGroup, package.strategies.ModelParallelStrategy)
+        return type("ModelParallelStrategy", bases, members)
     ours = ShardedStrategy if shard else ReplicaStrategy
-    stop = early_end(package)
-    return type("FtkitStrategy", (ours, package.strategies.SingleDeviceStrategy), {"_stop": stop})
+    return type("FtkitStrategy", (ours, package.strategies.SingleDeviceStrategy), members)

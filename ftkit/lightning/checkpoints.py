@@ -13,6 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from ftkit.frameworks.group import any_in_group
+from ftkit.frameworks.prepared import holds_shards
 from ftkit.frameworks.saving import staged
 from ftkit.manager import Manager, driver_of
 
@@ -55,7 +57,8 @@ def is_confirmed(manager: Manager, *, wrote: bool) -> bool:
         return True
     limit = manager.settings.heal_timeout
     answer = driver.ask(lambda votes: votes.totals([float(wrote)], timeout_s=limit))
-    return wrote or answer is not None or driver.is_left_out()
+    is_missing = not wrote and answer is None and not driver.is_left_out()
+    return not (any_in_group(is_missing) if holds_shards(manager) else is_missing)
 
 
 class UnreadableCheckpoint:

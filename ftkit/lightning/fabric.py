@@ -26,16 +26,16 @@ from ftkit.algorithms.gather import all_gather
 from ftkit.algorithms.hsdp import shard
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.frameworks.numbers import gather, reduce, tell
-from ftkit.frameworks.prepared import Prepared, place_of, place_to_save, planned_place
-from ftkit.lightning import first_of
+from ftkit.frameworks.prepared import Prepared, is_sharded, place_of, place_to_save, planned_place
+from ftkit.lightning import create_parallel, first_of
 from ftkit.lightning.checkpoints import UnreadableCheckpoint, is_confirmed, make_atomic
 from ftkit.lightning.loose_metrics import connect_metrics, disconnect_metrics
 from ftkit.lightning.objects import broadcast
 from ftkit.lightning.options import Options, check_processes, refuse_group
-from ftkit.lightning.place import tell_rank
+from ftkit.lightning.parallel import FabricWithinGroup
+from ftkit.lightning.place import device_at, tell_rank
 from ftkit.lightning.ranks import (
     RanksOfGroup,
-    is_sharded,
     load_whole_model,
     tell_first,
     whole_model,
@@ -45,7 +45,7 @@ from ftkit.manager import Manager, driver_of
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 
-__all__ = ["FtkitStrategy"]
+__all__ = ["FtkitStrategy", "ModelParallelStrategy"]
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ else:
 
 
 class FtkitStrategy:
-    """A fault-tolerant replacement for Fabric's `DDPStrategy`, in which each process is one replica.
+    """A fault-tolerant replacement for Fabric's `DDPStrategy`, whose replicas may fail and rejoin.
 
     The script keeps its own loop. A step that fails changes nothing, and its batches are drawn again. Loop
     over `fabric.strategy.epochs(10)` instead of `range(10)`, so that a restarted replica resumes in the job's
@@ -77,22 +77,42 @@ class FtkitStrategy:
         return _strategy_of(_fabric(), shard)(**settings)
 
 
+class ModelParallelStrategy:
+    """Fabric's `ModelParallelStrategy` within each replica group, replicated across the groups.
+
+    Args:
+        arguments: the positional arguments of Fabric's class.
+        settings: its keyword arguments, and those of `ftkit.Manager`.
+    """
+
+    def __new__(cls, *arguments: Any, **settings: Any) -> Any:
+        """Return a strategy for the Fabric package that the script uses."""
+        install_exit_code()
+        return create_parallel(_strategy_of(_fabric(), shard=None), arguments, settings)
+
+
 def _fabric() -> Any:
     """Return the Fabric package that the script has imported, or otherwise the first one installed."""
     return first_of(sorted(_PACKAGES, key=lambda name: name not in sys.modules))
 
 
 @lru_cache(maxsize=4)
-def _strategy_of(package: Any, shard: bool) -> Any:
+def _strategy_of(package: Any, shard: bool | None) -> Any:
+    """Return the strategy's class. If `shard` is None, Fabric's `ModelParallelStrategy` shards."""
     strategies = importlib.import_module(f"{package.__name__}.strategies")
+    if shard is None:
+        bases = (_GroupStrategy, FabricWithinGroup, strategies.ModelParallelStrategy)
+        # Fabric's class has no checkpoint plugin, and moves a model only after sharding it.
+        members = {"checkpoint_io": None, "module_to_device": bases[-1].module_to_device}
+        return type("ModelParallelStrategy", bases, members)
     ours = _ShardedStrategy if shard else _ReplicaStrategy
     return type("FtkitStrategy", (ours, strategies.Strategy), {})
 
 
 class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
-    """Fabric's strategy for one process and one device per replica."""
+    """Fabric's strategy for replicas whose processes each hold the whole model."""
 
-    _shards = False
+    shards = False
     """Whether a replica has several processes, over which the models are sharded."""
     _mesh: DeviceMesh | None = None
     """The device mesh over which this replica shards its models, or None without sharding."""
@@ -107,7 +127,8 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         **settings: Any,
     ) -> None:
         self._options = Options(settings)
-        super().__init__(accelerator=accelerator, checkpoint_io=checkpoint_io, precision=precision)
+        super().__init__(**self._options.parallel)
+        self.accelerator, self.checkpoint_io, self.precision = accelerator, checkpoint_io, precision
         # Fabric fills in these two attributes from `devices` and `num_nodes`.
         self.parallel_devices = parallel_devices
         self._num_nodes = 1
@@ -123,7 +144,9 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
         That includes the models, optimizers and loaders. The object is created when Fabric launches.
         """
-        prepared = Prepared(shards=self._shards, **self._options.manager)
+        prepared = Prepared(tensor_parallel=getattr(self, "tensor_parallel", 1), **self._options.manager)
+        if not self.shards:
+            driver_of(prepared.manager).replicate_ranks()
         driver_of(prepared.manager).on_quorum(self._update_rank)
         driver_of(prepared.manager).on_quorum(self._check_recovery)
         return prepared
@@ -144,7 +167,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
         They are based on the expected number of replicas, not on how many are alive.
         """
-        rank, size = planned_place(self.manager)
+        rank, size = planned_place(self.manager, self._prepared.tensor_parallel)
         return {"num_replicas": size, "rank": rank}
 
     def epochs(self, number: int) -> Iterator[int]:
@@ -161,10 +184,11 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         """
         num_devices = len(self.parallel_devices or ()) or 1
         check_processes(self.manager, num_devices, self.num_nodes)
-        if num_devices > 1:
+        if self.manager.settings.group_world_size == 1:
             self._device_index = planned_place(self.manager)[0] % num_devices
         self._options.choose_backend(self.manager, self.root_device)
-        make_atomic(self.checkpoint_io)
+        if self.checkpoint_io is not None:
+            make_atomic(self.checkpoint_io)
         connect_metrics(self._prepared)
         super().setup_environment()
         self._update_rank()
@@ -176,8 +200,8 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
     @property
     def root_device(self) -> torch.device:
-        """The device of this replica."""
-        return self.parallel_devices[self._device_index] if self.parallel_devices else torch.device("cpu")
+        """The device of this process."""
+        return device_at(self.parallel_devices, self._device_index)
 
     @property
     def is_global_zero(self) -> bool:
@@ -218,8 +242,9 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
     # -- setting up objects ------------------------------------------------------------------------------
 
     def module_to_device(self, module: torch.nn.Module) -> None:
-        """Move a module to the device of this replica."""
-        module.to(self.root_device)
+        """Move a module to the device of this process, unless the script has already sharded the module."""
+        if not is_sharded(module):
+            module.to(self.root_device)
 
     def setup_module(self, module: Any) -> Any:
         """Set up the module so that its gradients are averaged across the replicas."""
@@ -290,7 +315,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         own = (tensor if sync_grads else tensor.detach())[None]
         if not self._prepared.is_training():
             return own
-        if driver_of(self.manager).in_step or sync_grads or self._shards:
+        if driver_of(self.manager).in_step or sync_grads or self.shards:
             return all_gather(self.manager, own, mesh=self._mesh).rows
         if not self.manager.quorum_id:
             self.manager.join()
@@ -339,12 +364,11 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         ftkit adds the step number and the read position of the loaders to the checkpoint.
         """
         self.global_rank = place_to_save(self.manager)
-        state = self._convert_stateful_objects_in_state(state, filter=filter or {})
-        state["ftkit"] = self._prepared.state_dict()
-        super().save_checkpoint(path, state, storage_options)
+        state = {**state, "ftkit": self._prepared.state_dict()}
+        super().save_checkpoint(path, state, storage_options, filter)
         if not is_confirmed(self.manager, wrote=self.is_global_zero):
             self.global_rank = self.manager.settings.group_rank  # the writer may have died during the save
-            super().save_checkpoint(path, state, storage_options)
+            super().save_checkpoint(path, state, storage_options, filter)
 
     def load_checkpoint(self, path: Any, state: Any = None, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Load a checkpoint.
@@ -380,10 +404,26 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         super().teardown()
 
 
-class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
+class _GroupStrategy(RanksOfGroup, _ReplicaStrategy):
     """Fabric's strategy for replica groups in which each process holds a shard of each model."""
 
-    _shards = True
+    def _clip(self, *args: Any, **options: Any) -> torch.Tensor:
+        """Clip by the norm of the full gradient instead of this rank's shard."""
+        return clip_grad_norm_(self.manager, *args, **options)
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        """Broadcast a value.
+
+        A number is sent from rank `src` to all replicas. Any other value is sent only within this replica,
+        from its first process.
+        """
+        told = tell(self.manager, obj, src) if self._is_in_job else None
+        self._update_rank()
+        return tell_first(obj) if told is None else told
+
+
+class _ShardedStrategy(_GroupStrategy):
+    """The `_GroupStrategy` for `shard=True`, which shards the models itself."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
@@ -394,11 +434,6 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
         reference detects when Python has reused the id for another object.
         """
         self._optimizers: list[torch.optim.Optimizer] = []
-
-    def module_to_device(self, module: torch.nn.Module) -> None:
-        """Move a module to the device of this process, unless the script has already sharded the module."""
-        if not is_sharded(module):
-            super().module_to_device(module)
 
     def setup_module(self, module: Any) -> Any:
         """Shard a module if it is not sharded yet, and set up gradient averaging across the replicas."""
@@ -431,25 +466,6 @@ class _ShardedStrategy(RanksOfGroup, _ReplicaStrategy):
     def _part_of(self, parameter: torch.Tensor) -> torch.Tensor:
         known, part = self._parts.get(id(parameter), (lambda: None, parameter))
         return part if known() is parameter else parameter
-
-    def _clip(self, *args: Any, **options: Any) -> torch.Tensor:
-        """Clip by the norm of the full gradient instead of this rank's shard."""
-        return clip_grad_norm_(self.manager, *args, **options)
-
-    def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Broadcast a value.
-
-        A number is sent from rank `src` to all replicas. Any other value is sent only within this replica,
-        from its first process.
-        """
-        told = tell(self.manager, obj, src) if self._is_in_job else None
-        self._update_rank()
-        return tell_first(obj) if told is None else told
-
-    def barrier(self, name: str | None = None) -> None:
-        """Wait for the other processes of this group, and then for the other groups."""
-        RanksOfGroup.barrier(self, name)
-        _ReplicaStrategy.barrier(self, name)
 
     # -- checkpoints hold the full model -------------------------------------------------------------------
 

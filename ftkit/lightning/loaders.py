@@ -78,6 +78,7 @@ class TrainingLoaders:
             name=f"data{number}",
             epoch_of=self._epoch,
             on_iter=self._begin_iteration,
+            tensor_parallel=self._trainer.strategy.tensor_parallel,
         )
         if number < len(self.resumed):
             batches.load_state_dict(self.resumed[number])

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 import torch
-import torch.distributed as dist
 
 from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import Prepared
@@ -85,9 +84,9 @@ class _Job:
 def connect_metrics(prepared: Prepared) -> None:
     """Make torchmetrics combine the training samples of all replicas.
 
-    Nothing happens if the models are sharded, or if torchmetrics is not installed.
+    Nothing happens if torchmetrics is not installed.
     """
-    if prepared.manager.settings.group_world_size == 1 and importlib.util.find_spec("torchmetrics"):
+    if importlib.util.find_spec("torchmetrics"):
         job = _Job(prepared)
         prepared.on_batch, _Job.latest = job.begin_step, weakref.ref(job)
         _Job.unwrap = _Job.unwrap or wrap_all_metrics(_before_update, _gather_for)
@@ -108,4 +107,7 @@ def _before_update(metric: Any, is_added: bool) -> None:
 
 def _gather_for(metric: Any) -> Callable[..., list[torch.Tensor]] | None:
     job = _Job.running()
-    return job.gather if job and vars(metric).get(_IS_DIVIDED) and not dist.is_initialized() else None
+    if job is None:
+        return None
+    # In evaluation each process has seen all samples, so the ranks of a sharded replica must not add them up.
+    return job.gather if vars(metric).get(_IS_DIVIDED) else lambda tensor, group=None: [tensor]

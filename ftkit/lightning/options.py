@@ -22,6 +22,8 @@ _REFUSED = {
     "model_averaging_period": "use ftkit.LocalSGD for post-local SGD",
 }
 
+_PARALLEL = ("parallelize_fn", "data_parallel_size", "tensor_parallel_size", "save_distributed_checkpoint")
+
 _FINDERS = ("BatchSizeFinder", "LearningRateFinder")
 """The callbacks that Lightning's `Tuner` adds to the Trainer."""
 
@@ -35,6 +37,8 @@ class Options:
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         rest = dict(given)
+        self.parallel = {name: rest.pop(name) for name in _PARALLEL if name in rest}
+        """The arguments that are left to Lightning's `ModelParallelStrategy`."""
         for name, reason in _REFUSED.items():
             if rest.pop(name, None) is not None:
                 raise ConfigError(f"FtkitStrategy does not support {name}: {reason}")

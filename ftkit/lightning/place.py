@@ -1,4 +1,4 @@
-"""Decide which replica does the work that Lightning leaves to rank zero."""
+"""Decide which device a process uses, and which process does the work that Lightning leaves to rank zero."""
 
 from __future__ import annotations
 
@@ -9,6 +9,16 @@ import zlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+
+import torch
+import torch.distributed as dist
+
+
+def device_at(devices: list[torch.device] | None, index: int) -> torch.device:
+    """Return the device of this process: that of its local rank, counted from `index`."""
+    if devices == [torch.device("cuda", 0)]:  # `devices=1` means one device for each process
+        devices, index = [torch.device("cuda", at) for at in range(torch.cuda.device_count())], 0
+    return devices[(index + dist.get_node_local_rank(0)) % len(devices)] if devices else torch.device("cpu")
 
 
 def tell_rank(rank: int) -> None:

@@ -1,7 +1,7 @@
 """Support replica groups in which each process holds a shard of the model (FSDP2).
 
-The sharded strategies for the Trainer and for Fabric share this code. Their checkpoints hold the full model,
-like those of a single process.
+The sharded strategies for the Trainer and for Fabric share this code. With `shard=True`, their checkpoints
+hold the full model, like those of a single process.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.checkpoint import state_dict as states
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
-from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from ftkit.errors import ConfigError
+from ftkit.frameworks.group import gather_in_group
 from ftkit.lightning.objects import deserialize, serialize
 from ftkit.runtime.state.registry import reshard
 from transport.errors import UnsupportedState
@@ -34,6 +34,9 @@ class RanksOfGroup(Base):  # type: ignore[misc]  # see above
     The sharded strategies for the Trainer and for Fabric both inherit from this class.
     """
 
+    shards = True
+    global_rank: int
+
     def setup_environment(self) -> None:
         """Initialize the process group of this replica group, and then create the manager."""
         on_gpu = self.root_device.type == "cuda"
@@ -43,20 +46,13 @@ class RanksOfGroup(Base):  # type: ignore[misc]  # see above
             backend = "cpu:gloo,cuda:nccl" if on_gpu else "gloo"
             dist.init_process_group(backend, device_id=self.root_device if on_gpu else None)
         self._mesh: DeviceMesh | None = init_device_mesh(self.root_device.type, (dist.get_world_size(),))
+        self.global_rank = self.global_rank or dist.get_rank()  # only one rank writes, also outside a fit
         super().setup_environment()
 
-    @property
-    def root_device(self) -> torch.device:
-        """The device of this process."""
-        devices: list[torch.device] = self.parallel_devices or [torch.device("cpu")]
-        if devices == [torch.device("cuda", 0)]:  # `devices=1` means one device for each process
-            devices = [torch.device("cuda", index) for index in range(torch.cuda.device_count())]
-        return devices[dist.get_node_local_rank(0) % len(devices)]
-
     def barrier(self, name: str | None = None) -> None:
-        """Wait for the other processes of this group, for example until the first has written a file."""
-        if dist.is_initialized():
-            dist.barrier()
+        """Wait for the other processes of this group, and then for the other groups."""
+        gather_in_group(b"")
+        super().barrier(name)
 
 
 def tell_first(value: Any) -> Any:
@@ -72,22 +68,10 @@ def tell_first(value: Any) -> Any:
         data = serialize({"value": value if is_first else None})
     except UnsupportedState as error:
         data = serialize({"refusal": str(error)})
-    device = "cpu" if "cpu:" in dist.get_backend_config() else "cuda"
-    size = torch.tensor([len(data)], device=device)
-    dist.broadcast(size, 0)
-    buffer = torch.frombuffer(bytearray(data if is_first else int(size)), dtype=torch.uint8).to(device)
-    dist.broadcast(buffer, 0)
-    found = deserialize(buffer.cpu().numpy().tobytes())
+    found = deserialize(gather_in_group(data)[0])
     if "refusal" in found:
         raise ConfigError(f"broadcast() cannot send this value without pickle: {found['refusal']}")
     return value if is_first else found["value"]
-
-
-def is_sharded(module: nn.Module) -> bool:
-    """Return whether the script has already sharded this module."""
-    if any(isinstance(part, FSDPModule) for part in module.modules()):
-        return True  # after a forward pass, the parameters themselves are unsharded
-    return any(isinstance(parameter, DTensor) for parameter in module.parameters())
 
 
 def whole_model(module: nn.Module) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Shard a LightningModule over the processes of each replica group with FSDP2.
 
-Lightning calls `training_step` instead of the module's `forward`, so the root cannot be an FSDP unit. Each
-child module becomes one unit, and so does each item of a `ModuleList`.
+Lightning calls `training_step` instead of the module's `forward`, so the root cannot be an FSDP unit. With
+`shard=True`, each child module becomes one unit, and so does each item of a `ModuleList`.
 """
 
 from __future__ import annotations
@@ -13,11 +13,12 @@ from torch import nn
 
 from ftkit.algorithms.hsdp import shard
 from ftkit.errors import ConfigError
-from ftkit.frameworks.numbers import average_statistics
+from ftkit.frameworks.numbers import average_statistics, clip_alike
+from ftkit.frameworks.prepared import is_sharded
+from ftkit.frameworks.proxy import patched
 from ftkit.lightning.lightning_inside import unwrap_optimizer
 from ftkit.lightning.ranks import (
     RanksOfGroup,
-    is_sharded,
     load_whole_model,
     tell_first,
     whole_model,
@@ -28,35 +29,29 @@ from ftkit.runtime.state.optimizer_state import load_optimizer_state
 from ftkit.runtime.state.registry import reshard
 
 
-class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
+class GroupStrategy(RanksOfGroup, ReplicaStrategy):
     """The Trainer's strategy for replica groups in which each process holds a shard of the model."""
 
-    shards = True
     _averaged_at = 0
     """The step at which BatchNorm's running statistics were last averaged."""
 
-    def model_to_device(self) -> None:
-        """Move the model to this process's device. Do nothing if `configure_model` has sharded the model."""
-        if not is_sharded(self.lightning_module):
-            super().model_to_device()
-
-    def _setup_model(self, model: Any) -> Any:
-        """Shard the model before the optimizers are created, unless `configure_model` has done so."""
-        module, trainer = self.lightning_module, self._trainer
-        reshard(module)  # otherwise the optimizers of a second fit would get the gathered weights
+    def setup(self, trainer: Any) -> None:
+        """Set up the model, the optimizers, and gradient averaging across the replicas."""
+        reshard(
+            self.lightning_module
+        )  # otherwise the optimizers of a second fit would get the gathered weights
         loops = (trainer.validate_loop, trainer.test_loop, trainer.predict_loop)
         for loop in (trainer.fit_loop.epoch_loop.val_loop, *loops):
             loop.inference_mode = False  # weights gathered in an evaluation are reused in training
-        if trainer.state.fn == "fit" and not is_sharded(module):
-            own = [name for name, _ in module.named_parameters(recurse=False)]
-            if own:
-                raise ConfigError(
-                    "FtkitStrategy(shard=True) cannot shard parameters that belong directly to the "
-                    f"LightningModule; move {', '.join(own)} into a submodule"
-                )
-            for part in _parts(module):
-                shard(part, mesh=self._mesh)
-        return model
+        super().setup(trainer)
+        if trainer.state.fn == "fit":
+            self._until_teardown.enter_context(patched(self.precision_plugin, clip_grad_by_norm=self._clip))
+
+    def _clip(self, optimizer: Any, clip_val: float) -> None:
+        assert self.manager is not None, "a fit is running"
+        parameters = [*self.precision_plugin.main_params(optimizer)]
+        norm = nn.utils.get_total_norm([p.grad for p in parameters if p.grad is not None])
+        clip_alike(self.manager, parameters, clip_val, norm)
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a validation step, after averaging BatchNorm's running statistics across the replicas.
@@ -79,10 +74,28 @@ class ShardedStrategy(RanksOfGroup, ReplicaStrategy):
             return super().broadcast(obj, src)
         return tell_first(obj)
 
-    def barrier(self, name: str | None = None) -> None:
-        """Wait for the other processes of this group, and then for the other groups."""
-        RanksOfGroup.barrier(self, name)
-        ReplicaStrategy.barrier(self, name)
+
+class ShardedStrategy(GroupStrategy):
+    """The `GroupStrategy` for `shard=True`, which shards the model itself."""
+
+    def model_to_device(self) -> None:
+        """Move the model to this process's device. Do nothing if `configure_model` has sharded the model."""
+        if not is_sharded(self.lightning_module):
+            super().model_to_device()
+
+    def _setup_model(self, model: Any) -> Any:
+        """Shard the model before the optimizers are created, unless `configure_model` has done so."""
+        module = self.lightning_module
+        if self._trainer.state.fn == "fit" and not is_sharded(module):
+            own = [name for name, _ in module.named_parameters(recurse=False)]
+            if own:
+                raise ConfigError(
+                    "FtkitStrategy(shard=True) cannot shard parameters that belong directly to the "
+                    f"LightningModule; move {', '.join(own)} into a submodule"
+                )
+            for part in _parts(module):
+                shard(part, mesh=self._mesh)
+        return model
 
     # -- checkpoints hold the full model -------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.replica import Replica
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.numbers import gather
-from ftkit.frameworks.prepared import place_of, place_to_save, planned_place, refuse_ranks
+from ftkit.frameworks.prepared import place_of, place_to_save, planned_place
 from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.trainings import settings_of_training
@@ -24,15 +24,16 @@ from ftkit.lightning.checkpoints import UnreadableCheckpoint, is_confirmed, make
 from ftkit.lightning.collectives import Collectives
 from ftkit.lightning.loaders import TrainingLoaders, whole
 from ftkit.lightning.metrics import SharedMetrics
+from ftkit.lightning.objects import broadcast
 from ftkit.lightning.options import Options, check_processes, check_trainer
-from ftkit.lightning.place import one_at_a_time, tell_rank
+from ftkit.lightning.place import device_at, one_at_a_time, tell_rank
 from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
 from ftkit.manager import Manager, driver_of
 
 
 class ReplicaStrategy(Steps, Collectives):
-    """The methods that turn Lightning's `SingleDeviceStrategy` into one replica of a fault tolerant job."""
+    """The methods that turn Lightning's `SingleDeviceStrategy` into one process of a fault tolerant job."""
 
     _stop: type[Exception]
     """Lightning's exception that ends a fit as if it had finished."""
@@ -51,10 +52,10 @@ class ReplicaStrategy(Steps, Collectives):
         **settings: Any,
     ) -> None:
         """Check the options; the manager is created when a fit begins."""
-        super().__init__(
-            accelerator=accelerator, checkpoint_io=checkpoint_io, precision_plugin=precision_plugin
-        )
         self._options = Options(settings)
+        super().__init__(**self._options.parallel)
+        self.accelerator, self.checkpoint_io = accelerator, checkpoint_io
+        self.precision_plugin = precision_plugin
         # The Trainer fills in these three attributes from `devices`, `num_nodes` and `sync_batchnorm`.
         self.parallel_devices = parallel_devices
         self.num_nodes = 1
@@ -75,8 +76,13 @@ class ReplicaStrategy(Steps, Collectives):
 
     @property
     def root_device(self) -> torch.device:
-        """The device of this replica."""
-        return self.parallel_devices[self._device_index] if self.parallel_devices else torch.device("cpu")
+        """The device of this process."""
+        return device_at(self.parallel_devices, self._device_index)
+
+    @property
+    def tensor_parallel(self) -> int:
+        """The number of consecutive ranks that read the same batches."""
+        return getattr(super(), "tensor_parallel", 1)
 
     @property
     def is_distributed(self) -> bool:
@@ -94,7 +100,7 @@ class ReplicaStrategy(Steps, Collectives):
 
         They are based on the expected number of replicas, not on how many are alive.
         """
-        rank, size = (0, 1) if self.manager is None else planned_place(self.manager)
+        rank, size = (0, 1) if self.manager is None else planned_place(self.manager, self.tensor_parallel)
         return {"num_replicas": size, "rank": rank}
 
     @property
@@ -149,9 +155,10 @@ class ReplicaStrategy(Steps, Collectives):
         )
         self.loaders = TrainingLoaders(manager, trainer, splits=self._splits_data, on_step=self._follow)
         self.round = Round(manager, self._updated_parts)
+        driver_of(manager).on_quorum(self._share_folders)
         manager.__enter__()  # this allows skipping a fit that the peers have finished
         if not self.shards:
-            refuse_ranks(manager)
+            driver_of(manager).replicate_ranks()
         if before is not None:
             manager.load_state_dict(before)
         self._on_sigterm = signal.getsignal(signal.SIGTERM)
@@ -159,7 +166,7 @@ class ReplicaStrategy(Steps, Collectives):
             signal.signal(signal.SIGTERM, found)
         num_devices = len(self.parallel_devices or ()) or 1
         check_processes(manager, num_devices, self.num_nodes)
-        if num_devices > 1:
+        if manager.settings.group_world_size == 1:
             self._device_index = planned_place(manager)[0] % num_devices
         self._options.choose_backend(manager, self.root_device)
         self._update_rank()
@@ -175,6 +182,18 @@ class ReplicaStrategy(Steps, Collectives):
         if manager.settings.checkpoint_dir is not None:
             driver_of(manager).reports_validation, loop = True, trainer.fit_loop.epoch_loop.val_loop
             self._until_teardown.enter_context(patched(loop, run=partial(self._shared.validate, loop.run)))
+
+    def _share_folders(self) -> None:
+        """Give each `ModelCheckpoint` the folder that rank 0 uses, as DDP's broadcast during setup does.
+
+        The folder depends on the logger's version. Processes that resume from `ckpt_path` receive no state
+        from each other, and may have chosen different versions.
+        """
+        assert self.manager is not None, "a fit is running"
+        savers = {c.state_key: c for c in self._trainer.checkpoint_callbacks if hasattr(c, "dirpath")}
+        folders = broadcast(self.manager, {key: saver.dirpath for key, saver in savers.items()}, 0)
+        for key in savers.keys() & folders.keys():
+            savers[key].dirpath = folders[key]
 
     def _prepare_data(self, prepare_data: Callable[[], None]) -> None:
         assert self.manager is not None, "a fit is running"
@@ -212,12 +231,11 @@ class ReplicaStrategy(Steps, Collectives):
         assert len(self.states) == len(self.optimizers), "wrapping an optimizer declares it to the manager"
         self._replica = replicate(manager, self.lightning_module, **self._options.ddp)
         self._options.register_hook(self._replica)
-        if not self.shards:
-            self._metrics = SharedMetrics(
-                self.lightning_module,
-                lambda: self._reachable is not None and trainer.training,
-                lambda tensor, group=None: gather(manager, tensor),
-            )
+        self._metrics = SharedMetrics(
+            self.lightning_module,
+            lambda: self._reachable is not None and trainer.training,
+            lambda tensor, group=None: gather(manager, tensor),
+        )
 
     def process_dataloader(self, dataloader: Any) -> Any:
         """Split a training loader across the replicas. Make an evaluation loader cover its whole dataset."""
@@ -272,7 +290,7 @@ class ReplicaStrategy(Steps, Collectives):
         super().on_train_end()
         self._shared.leave_loop()
         if self._reachable is not None:
-            self._reachable.average_metrics({"written": 1.0})
+            self._reachable.average_metrics({"written": 1.0}, by_all_ranks=True)
             self._update_rank()  # the writer may have died since the last step
         past.fits.append(save_place(self._trainer))
 

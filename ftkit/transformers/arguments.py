@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from ftkit.accelerate.options import ONE_WRITER, WHOLE_MODEL, check_backend, refuse
+from ftkit.accelerate.options import ONE_WRITER, OWN_ENGINE, check_backend, refuse
 
 _REFUSED = {
-    "fsdp": WHOLE_MODEL,
-    "deepspeed": WHOLE_MODEL,
-    "parallelism_config": WHOLE_MODEL,
+    "deepspeed": OWN_ENGINE,
     "auto_find_batch_size": (
         "all replicas need the same batch size. Find the batch size in a run without FtkitCallback, and set "
         "per_device_train_batch_size"

@@ -18,7 +18,8 @@ from transformers.trainer_utils import TrainOutput
 
 from ftkit.accelerate.options import check_accelerator, with_timeout
 from ftkit.errors import ConfigError
-from ftkit.frameworks.prepared import refuse_ranks
+from ftkit.frameworks.group import any_in_group
+from ftkit.frameworks.prepared import is_sharded
 from ftkit.frameworks.trainings import settings_of_training
 from ftkit.manager import Manager
 from ftkit.runtime.exit_code import install_exit_code
@@ -36,7 +37,7 @@ The section tells ftkit that the process is busy, so that the long pause is not 
 
 
 class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has no types that mypy could follow
-    """Make each process that runs a `Trainer` one replica of a fault tolerant job.
+    """Make each group of processes that runs a `Trainer` one replica of a fault tolerant job.
 
     Pass the callback to the Trainer's constructor. Each `global_step` is a step that all replicas have
     committed. The number of steps per epoch is fixed, and is computed for `expected_replicas` replicas. One
@@ -59,6 +60,7 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         """Check the arguments, and wrap the Trainer's methods."""
         trainer = inside.calling_trainer()
         check_training_arguments(args)
+        check_accelerator(trainer.accelerator)
         train, save_model = trainer.train, trainer.save_model
 
         @wraps(train)
@@ -67,7 +69,8 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
 
         @wraps(save_model)
         def save_on_writer(*args: Any, **kwargs: Any) -> None:
-            if trainer.is_world_process_zero():
+            agree = any_in_group if is_sharded(trainer.model) else bool  # all shards are needed
+            if agree(trainer.is_world_process_zero()):
                 save_model(*args, **kwargs)
 
         trainer.train, trainer.save_model = train_on_replicas, save_on_writer
@@ -95,8 +98,6 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         settings = settings_of_training(self._settings, self._num_trainings)
         self.manager = Manager(**with_timeout(settings, timedelta(seconds=trainer.args.ddp_timeout)))
         with self.manager as manager:  # the manager suppresses the error if its peers are past this call
-            refuse_ranks(manager)
-            check_accelerator(trainer.accelerator)
             self._run = Run(manager, trainer)
             try:
                 return self._run.train(lambda folder: train(folder, *args, **kwargs), resume_from_checkpoint)

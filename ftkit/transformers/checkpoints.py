@@ -6,8 +6,8 @@ import json
 import logging
 import shutil
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.errors import FtkitError
+from ftkit.frameworks.group import shared_folder
 from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.saving import UNFINISHED, copy_missing, numbered, unfinished, with_older
 
@@ -46,7 +47,14 @@ def _backup_of(folder: Path) -> Path:
 
 
 def write(trainer: Any, save: Callable[[], None], position: dict[str, Any]) -> None:
-    """Write the checkpoint of the current step with `save`, and only then delete older checkpoints."""
+    """Write the checkpoint of the current step with `save`. All ranks of one replica must call this."""
+    with shared_folder(_replaced(trainer, position)), patched(trainer.args, save_total_limit=None):
+        save()
+
+
+@contextmanager
+def _replaced(trainer: Any, position: dict[str, Any]) -> Iterator[Path]:
+    """Yield the folder for the current step's checkpoint, and only afterwards delete older checkpoints."""
     args = trainer.args
     folder = folder_of(args, trainer.state.global_step)
     backup, limit = _backup_of(folder), args.save_total_limit
@@ -59,8 +67,7 @@ def write(trainer: Any, save: Callable[[], None], position: dict[str, Any]) -> N
                 copy_missing(folder, backup)
     with unfinished(folder):
         (folder / _POSITION).write_text(json.dumps(position), encoding="utf-8")
-        with patched(args, save_total_limit=None):
-            save()
+        yield folder
         copy_missing(backup, folder)  # a callback may have added files after the earlier save
     shutil.rmtree(backup, ignore_errors=True)
     if limit is not None and limit > 0:

@@ -1,8 +1,9 @@
 """Divide TRL's `generation_batch_size` among the replicas, as TRL divides it among the ranks of DDP.
 
 A TRL config derives `steps_per_generation` from `generation_batch_size`, or the reverse, assuming a single
-process. The config does not record which of the two the script has set, so importing this module patches
-`TrainingArguments` to record the script's value.
+replica. The config does not record which of the two the script has set, so importing this module patches
+`TrainingArguments` to record the script's value. The same patch fits `parallelism_config` to one replica,
+because the Trainer builds its device mesh before it calls any callback.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import Any
 
 from transformers import TrainingArguments
 
+from ftkit.accelerate.options import within_group
 from ftkit.errors import ConfigError
 
 _GIVEN = "_ftkit_generation_batch_size"
@@ -28,14 +30,17 @@ _post_init = TrainingArguments.__post_init__
 def _record_and_post_init(args: Any) -> None:
     if hasattr(args, "generation_batch_size"):  # TRL's configs call this before they derive anything
         setattr(args, _GIVEN, args.generation_batch_size)
+    args.parallelism_config = within_group(args.parallelism_config)
     _post_init(args)
 
 
 TrainingArguments.__post_init__ = _record_and_post_init
 
 
-def divide_generation_batch(args: Any, replicas: int) -> None:
+def divide_generation_batch(args: Any, replicas: int, ranks: int = 1) -> None:
     """Reduce `args.generation_batch_size` to one replica's share, and adjust `steps_per_generation`.
+
+    `ranks` is the number of ranks in each replica.
 
     Raises:
         ConfigError: the batch cannot be divided evenly, or the TRL config was created before this module
@@ -55,11 +60,12 @@ def divide_generation_batch(args: Any, replicas: int) -> None:
     total = getattr(args, _GIVEN)
     if total is None:
         return
-    if total % (replicas * args.per_device_train_batch_size) or total % (replicas * args.num_generations):
+    per_step = ranks * args.per_device_train_batch_size
+    if total % (replicas * per_step) or total % (replicas * args.num_generations):
         raise ConfigError(
             f"generation_batch_size={total} cannot be divided among {replicas} replicas: each replica's part "
-            f"must be a multiple of per_device_train_batch_size={args.per_device_train_batch_size} and of "
-            f"num_generations={args.num_generations}"
+            f"must be a multiple of {per_step} (per_device_train_batch_size times the replica's ranks) and "
+            f"of num_generations={args.num_generations}"
         )
     args.generation_batch_size = total // replicas
-    args.steps_per_generation = args.generation_batch_size // args.per_device_train_batch_size
+    args.steps_per_generation = args.generation_batch_size // per_step

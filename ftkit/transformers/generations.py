@@ -4,7 +4,7 @@ Such a trainer reads each batch of prompts several times in a row. On the first 
 the completions. On every read, it trains on one slice of those completions.
 
 Under DDP, the ranks take consecutive batches of prompts, and each rank repeats its own batch. `PromptBatches`
-does the same for the replicas of the quorum.
+does the same for the replicas of the quorum. The ranks of a replica divide its batch among themselves.
 
 Only this module uses private parts of TRL (invariant H7). `tests/frameworks/test_private_interfaces.py` shows
 which of them a new release has changed.
@@ -25,6 +25,7 @@ from transformers import set_seed
 from ftkit.accelerate.processes import Processes
 from ftkit.errors import ConfigError
 from ftkit.frameworks import numbers
+from ftkit.frameworks.prepared import place_of
 from ftkit.manager import Manager, driver_of
 
 LOCAL_TO_TRL = frozenset({"_buffered_inputs", "_current_train_step_time", "_entropy_window_stats", "_step"})
@@ -55,6 +56,7 @@ class PromptBatches:
         self._manager, self._driver = manager, driver_of(manager)
         self._trainer, self._loader, self._processes = trainer, loader, processes
         args = trainer.args
+        self._rank, self._ranks = manager.settings.group_rank, manager.settings.group_world_size
         per_generation = getattr(args, "steps_per_generation", args.gradient_accumulation_steps)
         self._repeats: int = per_generation * getattr(trainer, "num_iterations", 1)
         self._committed = {"epoch": 0, "first": 0, "count": 0}
@@ -93,7 +95,7 @@ class PromptBatches:
     def __len__(self) -> int:
         """Return the number of micro-batches in an epoch, assuming the expected number of replicas."""
         replicas = self._manager.planned_replicas()
-        return len(self._loader) // self._repeats // replicas * self._repeats
+        return len(self._loader) // (self._repeats * self._ranks * replicas) * self._repeats
 
     def __iter__(self) -> PromptBatches:
         """Return this object, which continues from the job's current data position."""
@@ -129,7 +131,7 @@ class PromptBatches:
             self._reader_epoch, self._num_read = self._reader_epoch + 1, 0
             if hasattr(self._loader, "set_epoch"):
                 self._loader.set_epoch(self._reader_epoch)
-            self._reader = islice(self._loader, 0, None, self._repeats)
+            self._reader = islice(self._loader, self._rank, None, self._repeats * self._ranks)
             if self._reader_epoch < epoch:
                 next(self._reader, None)  # the sampler draws one permutation from its generator per epoch
         while self._reader_epoch == epoch and self._num_read <= index:
@@ -147,15 +149,14 @@ class PromptBatches:
     def _begin_quorum(self) -> None:
         """Prepare for a step after replicas may have joined or left.
 
-        The trainer's completions are reloaded before the next batch. On the first call, each rank other than
-        0 also gets its own random seed.
+        The trainer's completions are reloaded before the next batch. On the first call, each rank outside
+        the first replica also gets its own random seed.
         """
         self._must_restore = True
-        members = self._driver.step_members()
-        rank = members.index(self._manager.replica_id)
-        if rank and not self._is_seeded:
-            # TRL adds the rank to the seed, but it was 0 on all replicas when the trainer was created.
-            set_seed((self._trainer.args.seed + rank + len(members) * self._committed["count"]) % 2**32)
+        rank, size = place_of(self._manager)
+        if rank != self._rank and not self._is_seeded:
+            # TRL adds the rank to the seed, but it knew only the rank within the replica.
+            set_seed((self._trainer.args.seed + rank + size * self._committed["count"]) % 2**32)
         self._is_seeded = True
 
     def _share_completions(self) -> None:
@@ -172,9 +173,9 @@ class PromptBatches:
         If the number of ranks has changed, the buffer is cleared, so that the trainer generates new
         completions.
         """
-        members = self._driver.step_members()
-        usable = len(self._completions) == len(members) and _NOTHING not in self._completions
-        own = self._completions[members.index(self._manager.replica_id)] if usable else None
+        rank, size = place_of(self._manager)
+        usable = len(self._completions) == size and _NOTHING not in self._completions
+        own = self._completions[rank] if usable else None
         self._trainer._buffered_inputs = own and _decode(own, self._trainer.args.device)
         self._must_restore, self._has_generated = False, not usable
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from ftkit.frameworks.prepared import check_ranks
 from ftkit.manager import Manager, driver_of
 
 logger = logging.getLogger(__name__)
@@ -44,6 +45,7 @@ class Limits:
         return {
             "arguments": self._arguments,
             "replicas": replicas,
+            "ranks": self._manager.settings.group_world_size,
             "steps": self._totals[0],
             "finished": self._has_finished,
         }
@@ -57,6 +59,7 @@ class Limits:
 
         Call this method after loading `TrainerState`, which contains the saved total.
         """
+        check_ranks(self._manager, saved)
         state, replicas = self._trainer.state, self._manager.planned_replicas()
         has_same_arguments = list(saved["arguments"]) == self._arguments
         self._has_finished = saved["finished"] and has_same_arguments

@@ -16,7 +16,7 @@ from accelerate.utils import send_to_device
 from packaging.version import Version
 
 from ftkit.accelerate.processes import Processes
-from ftkit.frameworks.batches import deal
+from ftkit.frameworks.batches import deal, planned_world_size
 from ftkit.frameworks.proxy import LoaderProxy, inner_loader
 from ftkit.frameworks.sharding import sharder_of
 from ftkit.manager import Manager
@@ -59,8 +59,8 @@ class EpochLoader(LoaderProxy):
     @property
     def total_batch_size(self) -> int:
         """The batch size of all replicas together, assuming the expected number of replicas."""
-        replicas = 1 if self._trainer.accelerator.split_batches else self._manager.planned_replicas()
-        return batch_size_of(self._trainer) * replicas
+        ranks = 1 if self._trainer.accelerator.split_batches else planned_world_size(self._manager)
+        return batch_size_of(self._trainer) * ranks
 
     def set_epoch(self, epoch: int) -> None:
         """Ignore the Trainer's epoch number.
@@ -120,7 +120,7 @@ class EpochLoader(LoaderProxy):
             per_step = self._num_batches % per_step or per_step
         if self._num_drawn >= per_step or (self._num_drawn and self.stream_has_ended):
             raise StopIteration
-        with self._processes.single():  # Accelerate's loader must not split the data a second time
+        with self._processes.in_group():  # Accelerate's loader must not split the data a second time
             try:
                 batch = next(self.batches)
             except StopIteration:

@@ -14,11 +14,12 @@ from typing import Any
 
 from ftkit.accelerate.options import ddp_options
 from ftkit.accelerate.processes import Processes
-from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError, FtkitError
+from ftkit.frameworks.group import any_in_group, first_rank_folders
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
+from ftkit.frameworks.prepared import place_of, replicate_model
 from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.saving import LoadFailure
 from ftkit.manager import Manager, driver_of
@@ -79,7 +80,9 @@ class Run:
     def train(self, train: Callable[[str | None], Any], resume: Any) -> Any:
         """Call `train` with the newest checkpoint that can be loaded, or with None if none can be."""
         args = self._trainer.args
-        divide_generation_batch(args, self._manager.planned_replicas())
+        divide_generation_batch(
+            args, self._manager.planned_replicas(), self._manager.settings.group_world_size
+        )
         if resume is None:
             folders = checkpoints.newer_than_own(self._manager.settings.checkpoint_dir, args)
         else:
@@ -88,12 +91,13 @@ class Run:
         _TRAINER_LOG.addFilter(self._is_relevant)
         try:
             with routed(self._trainer, self._processes):
-                for folder in folders:
+                for folder in first_rank_folders(folders):
                     try:
                         self._position = checkpoints.read_position(folder)
                         return train(str(folder))
                     except Exception as error:  # the loaders of the various files raise errors of any type
-                        if self._has_begun or isinstance(error, FtkitError):
+                        # With FSDP2, the other ranks may be waiting in a collective.
+                        if self._has_begun or self._trainer.is_fsdp_enabled or isinstance(error, FtkitError):
                             raise
                         self._failure.record(folder, error)
                 self._position = None
@@ -112,17 +116,18 @@ class Run:
         Before training begins, the result yields only this replica's batches. A later call returns an
         ordinary loader over all the data.
         """
-        if self._has_begun:
-            return self.as_single_process(method)
-        if not self._has_loader:
-            self._loader = EpochLoader(self._manager, self._trainer, method(), self._processes)
-            self._has_loader = True
+        with self._processes.alone():
+            if self._has_begun:
+                return method()
+            if not self._has_loader:
+                self._loader = EpochLoader(self._manager, self._trainer, method(), self._processes)
+                self._has_loader = True
         return self._loader
 
     def load_rng_state(self, method: Method, checkpoint: str | None) -> None:
         """Restore the random number generators from a checkpoint. If that fails, only log a warning."""
         try:
-            self.as_single_process(method, checkpoint)
+            self.in_group(method, checkpoint)
         except Exception as error:  # torch.load raises errors of any type
             logger.warning("cannot restore the random state from %s: %s", checkpoint, error)
 
@@ -135,7 +140,8 @@ class Run:
         manager, trainer = self._manager, self._trainer
         self._has_begun = True
         optimizer = Optimizer(manager, getattr(trainer.optimizer, "optimizer", trainer.optimizer))
-        self._replica = replicate(manager, trainer.model, **ddp_options(trainer.accelerator))
+        options = {} if trainer.is_fsdp_enabled else ddp_options(trainer.accelerator)
+        self._replica = replicate_model(manager, trainer.model, **options)
         self._limits = Limits(manager, trainer)
         self._parts = TrainerParts(trainer, optimizer, self._limits)
         manager.register_state_dict_fn("trainer", self._parts.load_state_dict, self._parts.state_dict)
@@ -274,9 +280,9 @@ class Run:
 
     # -- between steps -----------------------------------------------------------------------------------
 
-    def as_single_process(self, method: Method, *args: Any, **kwargs: Any) -> Any:
-        """Call a method as if this replica were the only process, for example to evaluate all samples."""
-        with self._processes.single():
+    def in_group(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+        """Call a method as if this replica were the only one, for example to evaluate all samples."""
+        with self._processes.in_group():
             return method(*args, **kwargs)
 
     def evaluate(self, method: Method, *args: Any, **kwargs: Any) -> Any:
@@ -290,7 +296,7 @@ class Run:
             }
             before = {**self._parts.counters(), "evaluation": todo}
         with patched(self, _before_evaluation=before):
-            return self.as_single_process(method, *args, **kwargs)
+            return self.in_group(method, *args, **kwargs)
 
     def pause_evaluation(self) -> None:
         """Let a replica that has been asked to leave write a checkpoint between two evaluation batches."""
@@ -338,11 +344,11 @@ class Run:
         trainer, state = self._trainer, self._trainer.state
         self._average({"ready": 1.0})  # the writer may have been lost since the last step
         for _ in range(_SAVE_ATTEMPTS):
-            is_writer = state.is_world_process_zero
+            is_writer = any_in_group(state.is_world_process_zero)
             if is_writer:
                 position = {"manager": self._manager.state_dict(), "data": self._loader.batches.state_dict()}
                 position |= checkpoints.stamp(self._manager.settings.checkpoint_dir)
-                checkpoints.write(trainer, lambda: self.as_single_process(method, *args, **kwargs), position)
+                checkpoints.write(trainer, lambda: self.in_group(method, *args, **kwargs), position)
             if self._average({"saved": float(is_writer)})["saved"]:
                 break
 
@@ -366,14 +372,16 @@ class Run:
 
         The replica that logs and saves may have died, so that role is assigned again afterwards.
         """
-        if not self._driver.is_left_out():  # an excluded replica has no peers until its next step
-            numbers = self._manager.average_metrics(numbers)
+        if not any_in_group(
+            self._driver.is_left_out()
+        ):  # an excluded replica has no peers until its next step
+            numbers = self._manager.average_metrics(numbers, by_all_ranks=True)
         self._choose_writer()
         return numbers
 
     def _choose_writer(self) -> None:
         state = self._trainer.state
-        is_writer = not self._driver.is_left_out() and self._manager.participating_rank() == 0
+        is_writer = not self._driver.is_left_out() and place_of(self._manager)[0] == 0
         # Only the writer prints, also when several replicas share a host.
         state.is_world_process_zero = state.is_local_process_zero = is_writer
         self._processes.refresh()
@@ -387,6 +395,7 @@ WRAPPED: dict[str, Method] = {
     "predict": Run.evaluate,
     "log": Run.log,
     inside.COUNT_TOKENS: Run.track_tokens,
+    inside.LOAD_BEST_MODEL: Run.in_group,
     inside.LOAD_RNG_STATE: Run.load_rng_state,
     inside.SAVE_CHECKPOINT: Run.save_checkpoint,
 }

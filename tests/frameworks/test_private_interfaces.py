@@ -28,7 +28,7 @@ USED = {
         "torch/utils/data/dataloader.py": "_iterator",
     },
     "frameworks/accelerated.py": {
-        "accelerate/accelerator.py": "_is_accelerate_prepared",
+        "accelerate/accelerator.py": "_is_accelerate_prepared _models _optimizers",
         "accelerate/data_loader.py": (
             "BatchSamplerShard DataLoaderStateMixin IterableDatasetShard SeedableRandomSampler "
             "get_sampler(dataloader)"
@@ -90,6 +90,7 @@ USED = {
     "transformers/trainer_inside.py": {
         "transformers/trainer.py": (
             "_globalstep_last_logged _initial_global_step _load_rng_state(checkpoint) _save_checkpoint() "
+            "_load_best_model() "
             "_total_loss_scalar _tr_loss _track_num_input_tokens(inputs) _train_batch_size "
             "_maybe_log_save_evaluate(tr_loss,grad_norm,model,trial,epoch,ignore_keys_for_eval,start_time)"
         ),
@@ -106,8 +107,10 @@ A function is followed by the leading parameters that ftkit passes.
 """
 
 INHERITED = {
-    "lightning/fabric/strategies/strategy.py": (
-        "_backward_sync_control _convert_stateful_objects_in_state(state,filter)"
+    "lightning/fabric/strategies/strategy.py": "_backward_sync_control",
+    **dict.fromkeys(
+        (f"lightning/{package}/strategies/model_parallel.py" for package in ("fabric", "pytorch")),
+        "_data_parallel_size _save_distributed_checkpoint _setup_distributed() _tensor_parallel_size",
     ),
     "lightning/fabric/connector.py": "_num_nodes",
     f"{TRAINER}/connectors/accelerator_connector.py": "_layer_sync",

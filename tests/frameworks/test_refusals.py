@@ -17,8 +17,17 @@ arguments = TrainingArguments("out", use_cpu=True, save_on_each_node=True)
 Trainer(torch.nn.Linear(1, 1), arguments, callbacks=[FtkitCallback()])
 """
 
+IN_A_GROUP = """
+from ftkit.runtime.exit_code import install_exit_code
+install_exit_code()
+import torch.distributed as dist
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)  # this wraps the exception hook
+from ftkit.accelerate import Accelerator
+Accelerator(fsdp_plugin=1)
+"""
+
 SCRIPTS = [
-    pytest.param("from ftkit.accelerate import Accelerator; Accelerator(fsdp_plugin=1)", id="accelerate"),
+    pytest.param(IN_A_GROUP, id="accelerate"),
     pytest.param(TRAINER, id="transformers", marks=pytest.mark.extended),
     *(
         pytest.param(
