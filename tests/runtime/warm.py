@@ -274,6 +274,9 @@ def _serve(connection: socket.socket) -> list[str]:
 def _become(request: dict, streams: list[int], connection: socket.socket) -> list[str]:
     """Give this process the state that `exec` would have given it, and report its pid."""
     command = request["command"]
+    if request["namespace"]:  # first, because the server of a launcher must be on the launcher's host
+        with open(f"/run/netns/{request['namespace']}", "rb") as namespace:
+            assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
     if is_launcher := any(word.endswith(LAUNCHERS) for word in command[1:3]):
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if not os.fork():
@@ -287,9 +290,6 @@ def _become(request: dict, streams: list[int], connection: socket.socket) -> lis
         )
     else:
         subprocess.Popen._execute_child = _execute_cold
-    if request["namespace"]:
-        with open(f"/run/netns/{request['namespace']}", "rb") as namespace:
-            assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
     if request["new_session"]:
         os.setsid()
     if request["die_with_parent"]:
