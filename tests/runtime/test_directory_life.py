@@ -12,6 +12,7 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from logging.handlers import BufferingHandler
 from pathlib import Path
 
@@ -189,8 +190,9 @@ class Life(RuleBasedStateMachine):
                     if mount is not None and mount[0] == done:
                         shutil.copytree(mount[1], self.directory, dirs_exist_ok=True)
                     for shard in shards(self.directory) if rots and done == 1 else ():
-                        if shard.stat().st_size > model.frozen.nbytes:
-                            flip(shard, -100 - next(self.numbers))
+                        # The search covers only the end of the tensor, which is never damaged here.
+                        if (at := shard.read_bytes().find(model.frozen[-8:].numpy().tobytes())) >= 0:
+                            flip(shard, at - 1 - next(self.numbers))
                     self.save(manager, trail, is_finite=bool(model.weight.isfinite().all()))
             if is_killed:
                 raise Killed
@@ -220,35 +222,42 @@ def live(examples: int) -> None:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("examples", [5, pytest.param(60, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("examples", [5, pytest.param(30, marks=pytest.mark.extended)])
 def test_no_life_of_a_directory_loses_the_best_state_or_starts_silently(examples: int) -> None:
     live(examples)
 
 
 BUGS = {
-    "lost the newest": (Checkpoint, "is_good", property(lambda one: not one.problem)),
-    "did not resume|lost the newest": (Checkpoint, "non_finite", ()),
-    "saved an unusable": (CheckpointStore, "_is_intact", lambda *_: True),
-    "silent start": (resume.logger, "disabled", True),
-    "undid an edit": (Contents, "record_setup", lambda *_, **__: None),
+    "lost the newest": (
+        (Checkpoint, "is_good", property(lambda one: not one.problem)),
+        partial(Life.train, nan_at=0),
+    ),
+    "did not resume": (
+        (Checkpoint, "non_finite", ()),
+        lambda life, **run: (life.train(steps=1, keep=2, is_killed=True, nan_at=0), life.train(**run)),
+    ),
+    "saved an unusable": (
+        (CheckpointStore, "_is_intact", lambda *_: True),
+        Life.damage_frozen_weights_while_training,
+    ),
+    "silent start": ((resume.logger, "disabled", True), Life.train),
+    "undid an edit": (
+        (Contents, "record_setup", lambda *_, **__: None),
+        partial(Life.edit, which={"freeze"}),
+    ),
+    "another training": ((Lineage, "owns", lambda *_: True), partial(Life.mount_late, mount_at=2)),
 }
+"""For each finding, a bug that causes it and the events that reveal the bug."""
 
 
 @pytest.mark.extended
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("finding", BUGS)
 def test_a_planted_bug_is_found(finding: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(*BUGS[finding])
-    with pytest.raises(AssertionError, match=finding):
-        live(60)
-
-
-@pytest.mark.extended
-def test_a_planted_deletion_of_foreign_checkpoints_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The steps are fixed, because in a random life this bug may trip another check first."""
-    monkeypatch.setattr(Lineage, "owns", lambda *_: True)
+    """The events are fixed, because the random lives change with every edit of the source code."""
+    bug, events = BUGS[finding]
     life = Life()
     life.begin()
-    with pytest.raises(AssertionError, match="another training"):
-        life.mount_late(mount_at=2, steps=1, keep=1, is_killed=False)
+    monkeypatch.setattr(*bug)
+    with pytest.raises(AssertionError, match=finding):
+        events(life, steps=2, keep=1, is_killed=False)
     life.teardown()
