@@ -9,7 +9,6 @@ import time
 
 import pytest
 
-from ftkit.cli.main import main
 from ftkit.lab.faults.netns import Machines, missing
 
 RECEIVE = """
@@ -51,11 +50,13 @@ def test_a_slow_link_adds_latency_and_limits_bandwidth() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timing
 @pytest.mark.timeout(600)
-def test_local_training_beats_data_parallel_over_a_slow_link(capsys: pytest.CaptureFixture[str]) -> None:
+def test_local_training_beats_data_parallel_over_a_slow_link() -> None:
+    """The command needs its own process, because it stays in the network namespace of a simulated host."""
     words = ["--link", "100mbit", "--delay", "20ms", "--sync-every", "10", "--steps", "40", "--json"]
-    assert main(["bench", "local", "--quantize", "int8", *words]) == 0
-    result = json.loads(capsys.readouterr().out)
+    command = [sys.executable, "-m", "ftkit.cli.main", "bench", "local", "--quantize", "int8", *words]
+    result = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     assert (result["link_mbit"], result["delay_ms"]) == (100.0, 20.0)
     assert result["times_ddp"] > 3
     assert result["loss_over_ddp"] < 1.2
