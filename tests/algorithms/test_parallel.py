@@ -20,7 +20,7 @@ IN_EVERY_CHECK = ("fsdp", "tensors", "experts", "context", "1F1B+fsdp")
 WAYS = [
     pytest.param(way, marks=() if way in IN_EVERY_CHECK else pytest.mark.extended)
     for way in cases.WAYS
-    if way not in ("whole", "offloaded")
+    if way not in ("whole", "offloaded", *cases.SCHEDULES[1:])  # These schedules run together with FSDP.
 ]
 
 

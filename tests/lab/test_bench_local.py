@@ -41,6 +41,7 @@ def test_a_sync_interval_too_short_for_a_kill_between_rounds_is_rejected(
 
 
 @pytest.mark.long
+@pytest.mark.timing
 def test_a_slow_group_barely_delays_a_fast_group(capsys: pytest.CaptureFixture[str]) -> None:
     """The fast group makes twice as many steps, and neither group waits for the other."""
     words = ["--speeds", "0.5,1", "--sync-every", "10", "--period-ms", "30"]

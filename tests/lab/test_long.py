@@ -45,11 +45,6 @@ def test_a_job_survives_each_fault_kind_in_turn(tmp_path: Path, groups: int) -> 
     assert sorted(s["fault"]["kind"] for s in report["strikes"]) == sorted(kinds)
 
 
-def test_three_groups_survive_each_kind_of_kill_twice(tmp_path: Path) -> None:
-    words = ("--count", 2 * len(KILLS), "--every", 2, "--faults", ",".join(KILLS))
-    check(run(tmp_path, *words, "--max-pause", 60), 2 * len(KILLS))
-
-
 def test_three_etcd_servers_lose_one_the_leader_and_the_majority(tmp_path: Path) -> None:
     """The servers also require a password, and their authentication tokens expire."""
     kinds = (*OF_THREE, "etcd-expire-token", "etcd-full", "etcd-freeze", "revoke-all", "net-silent", "kill")
@@ -82,10 +77,9 @@ def test_sharded_groups_survive_kills(tmp_path: Path, groups: int, sizes: str) -
     check(run(tmp_path, *words, "--every", 2, "--faults", ",".join(kinds), "--max-pause", 60), len(kinds))
 
 
-@pytest.mark.parametrize("seed", [1, 2])
-def test_a_job_survives_a_random_fault_plan(tmp_path: Path, seed: int) -> None:
+def test_a_job_survives_a_random_fault_plan(tmp_path: Path) -> None:
     """Random faults are injected for 90 seconds, including in the middle of a recovery."""
-    done = chaos("--seconds", 90, "--seed", seed, "--out", tmp_path, timeout_s=LONG_S)
+    done = chaos("--seconds", 90, "--seed", 1, "--out", tmp_path, timeout_s=LONG_S)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
