@@ -16,6 +16,9 @@ from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_
 
 import ftkit
 from ftkit.algorithms.gradients import local
+from ftkit.core.drift import Drift
+from ftkit.errors import GroupError
+from ftkit.runtime.quorum.healing import Healer
 from tests.algorithms.hsdp_cases import BUCKET, Net, batch, loss, shard_by_fsdp
 from tests.algorithms.hsdp_world import Place, manager
 from tests.conftest import wait_until
@@ -81,6 +84,22 @@ def one_rank_receives_nothing(patch: pytest.MonkeyPatch) -> None:
         return fetch(self, *arguments, **more)
 
     patch.setattr(HTTPTransport, "fetch", fails_once)
+
+
+def one_rank_loses_a_vote(patch: pytest.MonkeyPatch) -> None:
+    """Compare the states before each heal, and fail the first comparison's first vote on rank 0 only."""
+    name, failed = Healer._name_hyperparameters, dist.get_rank() != 0
+
+    def fails_once(self: Healer, rank: Any) -> str:
+        nonlocal failed
+        names = name(self, rank)
+        if not failed:
+            failed = True
+            raise GroupError("on purpose")
+        return names
+
+    patch.setattr(Drift, "must_compare", lambda _, plan: bool(plan.healing))
+    patch.setattr(Healer, "_name_hyperparameters", fails_once)
 
 
 def join(

@@ -181,6 +181,14 @@ def test_ranks_of_a_group_load_the_state_together_or_not_at_all(world: World, tm
 
 
 @pytest.mark.slow
+def test_a_group_survives_a_comparison_that_fails_on_only_one_rank(world: World, tmp_path: Path) -> None:
+    """A peer that dies in a vote may have answered one rank. The group must not die of that difference."""
+    join = (heal_cases.join, tmp_path, heal_cases.live_state, torch.optim.SGD)
+    first, second, *joined = world.run(cases.planted, heal_cases.one_rank_loses_a_vote, *join)
+    assert joined == [first, second]
+
+
+@pytest.mark.slow
 @pytest.mark.extended
 def test_tensor_parallelism_under_fsdp_is_averaged_and_healed(tmp_path: Path, etcd_url: str) -> None:
     """Two groups have 2 x 2 ranks each, and FSDP and tensor parallelism shard the same dimension."""

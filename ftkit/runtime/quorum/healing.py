@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from typing import TypeVar
 
 from ftkit.config import Settings
 from ftkit.core.drift import Held, choose, digest_of
@@ -47,6 +48,8 @@ from transport.pg import Group
 from transport.state.tree import flatten
 
 logger = logging.getLogger(__name__)
+A = TypeVar("A")
+T = TypeVar("T")
 
 _IN_GROUP = "group"
 """The name under which a rank publishes its state for the other ranks of its group."""
@@ -151,17 +154,33 @@ class Healer:
 
         The result is a list of integers that encodes the hashes. `Rank.compared` interprets it.
         """
-        self._hyperparameters = self._name_hyperparameters(rank)
+        self._hyperparameters = self._together(self._name_hyperparameters, rank)
         highest = partial(self._connections.votes.highest, timeout_s=self._timeout_s)
+        examine = partial(self._state.examine, is_up_to_date=rank.is_up_to_date)
         if self._connections.copies > 1 and rank.drift.found:
-            self._state.examine(highest, is_up_to_date=rank.is_up_to_date)
+            self._together(examine, highest)
             self._repair_copies(rank)
             return self._exchange_digests(rank)
-        numbers = self._exchange_digests(rank)
+        numbers = self._together(self._exchange_digests, rank)
         if len(set(numbers[::2]) - {0}) > 1 and self._connections.shard_table is None:
-            self._state.examine(highest, is_up_to_date=rank.is_up_to_date)
+            self._together(examine, highest)
             numbers = self._exchange_digests(rank)  # the members may have exempted more parameters
         return numbers
+
+    def _together(self, vote: Callable[[A], T], argument: A) -> T:
+        """Run votes with the other groups, and raise GroupError on all of this group's ranks or on none.
+
+        A peer that dies may have answered only some ranks, which must not enter the group's next exchange
+        without the others.
+        """
+        try:
+            result = vote(argument)
+        except GroupError:
+            self._connections.agree([1])
+            raise
+        if self._connections.agree([0])[0]:
+            raise GroupError("another rank of the group could not compare the states")
+        return result
 
     def _repair_copies(self, rank: Rank) -> None:
         """Let the ranks of this group that differ from the majority of all ranks copy another rank's state.
@@ -169,7 +188,7 @@ class Healer:
         A group in which all ranks differ is left to the heal that follows.
         """
         votes, own = self._connections.votes, rank.drift.held(self.digest() * rank.is_up_to_date)
-        parts = votes.all_gather(json.dumps(own).encode(), timeout_s=self._timeout_s)
+        parts = self._together(partial(votes.all_gather, timeout_s=self._timeout_s), json.dumps(own).encode())
         held = [Held(*json.loads(part)) for part in parts]
         first, right = votes.rank - self._group_rank, choose(held)
         is_right = [one.digest == right for one in held[first : first + self._num_ranks]]
