@@ -1,55 +1,38 @@
 """What the tests of the recipes in examples/deploy share: host names, an etcd and a training script."""
 
+import itertools
+import json
 import re
 import shlex
+import shutil
+from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
 
 from ftkit.etcd.embedded import find_etcd
+from tests.deploy import train
 
 RECIPES = Path(__file__).parents[2] / "examples" / "deploy"
 
-SCRIPT = """
-import os, pathlib, time, torch, ftkit
-
-model = torch.nn.Linear(4, 1)
-with ftkit.Manager(load_state_dict=model.load_state_dict, state_dict=model.state_dict) as manager:
-    replica = ftkit.DistributedDataParallel(manager, model)
-    steps = ftkit.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
-    rank, last = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]) - 1
-    fault = pathlib.Path(f"fault-{manager.replica_id}")
-    while manager.current_step() < int(pathlib.Path("last-step").read_text()):
-        steps.zero_grad()
-        time.sleep(0.2)
-        if rank == last and fault.exists():
-            code = int(fault.read_text())
-            fault.unlink()
-            os._exit(code)
-        replica(torch.ones(2, 4)).square().mean().backward()
-        steps.step()
-        if steps.committed and rank == 0:
-            with open(f"steps-{manager.replica_id}", "a") as file:
-                print(os.getpid(), manager.current_step(), len(manager.members()), file=file)
-"""
-
 
 class Training:
-    """The script train.py in a sandbox's folder. Files report its progress and tell it to fail or finish."""
+    """The script train.py in a sandbox's folder, for replica groups of `ranks` ranks."""
 
-    def __init__(self, sandbox):
-        self._sandbox, self._folder = sandbox, sandbox.folder
+    def __init__(self, sandbox, ranks):
+        self._sandbox, self._folder, self._ranks = sandbox, sandbox.folder, ranks
         sandbox.env |= {"FTKIT_LEASE_TTL": "30", "OMP_NUM_THREADS": "1"}  # The machine may be busy.
-        self._write("train.py", SCRIPT)
+        shutil.copy(train.__file__, self._folder)
         self._write("last-step", 10**6)
 
-    def steps(self, group):
-        """Return (pid, step, number of replicas) for each step that a group has committed."""
-        path = self._folder / f"steps-trainer-{group}"
-        lines = path.read_text().split("\n")[:-1] if path.exists() else []
-        return [tuple(map(int, line.split())) for line in lines]
+    def steps(self, group, rank=0):
+        """Return the record of each step that a rank has committed."""
+        return _records(self._folder / f"steps-trainer-{group}-{rank}")
 
     def lives(self, group):
-        """Return how many different processes have trained as this group."""
-        return len({pid for pid, _, _ in self.steps(group)})
+        """Return how many different processes have trained as this group's first rank."""
+        return len({record.pid for record in self.steps(group)})
 
     def wait_for(self, lives):
         """Wait until exactly these groups train together, each in the given life."""
@@ -57,12 +40,12 @@ class Training:
 
         def trains(group):
             new = self.steps(group)[before[group] :]
-            return new and new[-1][2] == len(lives) and self.lives(group) >= lives[group]
+            return new and new[-1].replicas == len(lives) and self.lives(group) >= lives[group]
 
         self._sandbox.wait_until(lambda: all(map(trains, lives)), f"training in the lives {lives}")
         assert {group: self.lives(group) for group in lives} == lives
         for group in lives:
-            steps = [step for _, step, _ in self.steps(group)]
+            steps = [record.step for record in self.steps(group)]
             assert steps == sorted(set(steps)), "the live state was lost"
 
     def fail(self, group, code):
@@ -71,11 +54,29 @@ class Training:
 
     def finish(self, group):
         """End training a few steps after this group's current step."""
-        self._write("last-step", self.steps(group)[-1][1] + 15)
+        self._write("last-step", self.steps(group)[-1].step + 15)
+
+    def check_model(self, *finishers):
+        """Assert that these groups have finished, and that the ranks shared one plain process's work."""
+        last = int((self._folder / "last-step").read_text())
+        for group, rank in itertools.product(finishers, range(self._ranks)):
+            assert self.steps(group, rank)[-1].step == last
+        expected = list(itertools.islice(train.plain_weights(), last))
+        records = [record for path in self._folder.glob("steps-*") for record in _records(path)]
+        for record in records:
+            assert record.weights == pytest.approx(expected[record.step - 1], abs=1e-12), record
+            assert record.samples, record
+        uses = Counter((record.step, sample) for record in records for sample in record.samples)
+        assert max(uses.values()) == 1, "two ranks have trained on the same sample"
 
     def _write(self, name, text):
         (self._folder / "new").write_text(str(text))
         (self._folder / "new").rename(self._folder / name)
+
+
+def _records(path):
+    lines = path.read_text().split("\n")[:-1] if path.exists() else []
+    return [SimpleNamespace(**json.loads(line)) for line in lines]
 
 
 def add_hosts(sandbox, *names):

@@ -159,7 +159,7 @@ def test_the_exit_code_decides_whether_a_pod_returns_and_no_pod_affects_another(
 @pytest.mark.parametrize(("recipe", "nodes"), [("job.yaml", 1), ("jobset.yaml", 2)])
 def test_the_pods_train_and_an_evicted_group_returns(cluster, recipe, nodes):
     """The containers' commands run as processes, with the pods' host names and variables."""
-    sandbox, training = cluster.sandbox, Training(cluster.sandbox)
+    sandbox, training = cluster.sandbox, Training(cluster.sandbox, ranks=2 * nodes)
     for part in yaml.safe_load_all((RECIPES / "etcd.yaml").read_text()):
         cluster.create(part)
     servers = sandbox.wait_until(lambda: (pods := cluster.get("pods")["items"])[2:] and pods, "etcd's pods")
@@ -173,7 +173,7 @@ def test_the_pods_train_and_an_evicted_group_returns(cluster, recipe, nodes):
     def start(index):
         pod = cluster.next_pod(index)
         command, env = container_of(pod)
-        command[command.index("--nproc-per-node") + 1] = "1"
+        command[command.index("--nproc-per-node") + 1] = "2"
         env |= {"FTKIT_EXPECTED_REPLICAS": "2", "FTKIT_CHECKPOINT_DIR": str(sandbox.folder / "checkpoints")}
         host, subdomain = pod["spec"]["hostname"], pod["spec"].get("subdomain")
         if index not in running:
@@ -200,6 +200,7 @@ def test_the_pods_train_and_an_evicted_group_returns(cluster, recipe, nodes):
     training.wait_for({0: 1, 1: 2})
     training.finish(0)
     assert end(everything) == {0}
+    training.check_model(0, 1)
     cluster.wait_for("wait", "--for=condition=Complete", "job", job["metadata"]["name"])
 
 

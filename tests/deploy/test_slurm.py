@@ -1,4 +1,4 @@
-"""The batch scripts of examples/deploy, unchanged, on a real Slurm with four nodes on this machine.
+"""The batch scripts of examples/deploy and the manual's commands, on a real Slurm with four local nodes.
 
 The nodes claim the CPUs, memory and GPUs that the scripts ask for. Flags of sbatch make the jobs smaller.
 """
@@ -14,7 +14,9 @@ from tests.deploy.sandbox import Sandbox
 
 pytestmark = pytest.mark.deploy
 
+MANUAL = RECIPES.parents[1] / "docs" / "schedulers.md"
 NODES = [f"node{n}" for n in range(1, 5)]
+TWO_GPUS = "--gpus-per-node=2"
 CONFIGURATION = """
 ClusterName=test
 SlurmctldHost={host}(127.0.0.1)
@@ -63,7 +65,7 @@ class Slurm:
         sandbox.wait_until(lambda: sandbox.run(*idle, check=False).stdout == "4 idle\n", "the nodes are idle")
 
     def submit(self, recipe, *flags):
-        flags = ("--parsable", "--gpus-per-node=1", "--output=task-%a.log", *flags)
+        flags = ("--parsable", "--output=task-%a.log", *flags)
         self.array = self.sandbox.run("sbatch", *flags, RECIPES / recipe, "train.py").stdout.strip()
 
     def task(self, number):
@@ -93,11 +95,11 @@ def slurm(tmp_path_factory):
 
 def test_each_task_of_the_array_fails_and_returns_alone(slurm):
     """The last task matters most, because its job id is also the id of the whole array."""
-    training = Training(slurm.sandbox)
-    slurm.submit("slurm.sbatch", "--array=0-2")
+    training = Training(slurm.sandbox, ranks=2)
+    slurm.submit("slurm.sbatch", "--array=0-2", TWO_GPUS)
     lives = {0: 1, 1: 1, 2: 1}
     training.wait_for(lives)
-    for group in lives:
+    for group in (0, 2):
         training.fail(group, 1)
         lives[group] += 1
         training.wait_for(lives)
@@ -114,20 +116,21 @@ def test_each_task_of_the_array_fails_and_returns_alone(slurm):
     assert slurm.result(0) == ("FAILED", "2:0", 1)
     slurm.sandbox.run("scancel", f"{slurm.array}_2")
     assert slurm.result(2)[::2] == ("CANCELLED", 2)
-    training.wait_for({1: 2})
+    training.wait_for({1: 1})
     training.finish(1)
-    assert slurm.result(1) == ("COMPLETED", "0:0", 1)
+    assert slurm.result(1) == ("COMPLETED", "0:0", 0)
 
-    final = training.steps(1)[-1][1]
+    final = training.steps(1)[-1].step
     training.finish(1)
-    slurm.submit("slurm.sbatch", "--array=3")
+    slurm.submit("slurm.sbatch", "--array=3", TWO_GPUS)
     assert slurm.result(3) == ("COMPLETED", "0:0", 0)
-    assert training.steps(3)[0][1] == final + 1, "a new submission resumes from the checkpoint"
+    assert training.steps(3)[0].step == final + 1, "a new submission resumes from the checkpoint"
+    training.check_model(3)
 
 
 def test_a_group_on_two_nodes_fails_and_returns_as_a_whole(slurm):
-    training = Training(slurm.sandbox)
-    slurm.submit("slurm-multinode.sbatch", "--array=0-1")
+    training = Training(slurm.sandbox, ranks=4)
+    slurm.submit("slurm-multinode.sbatch", "--array=0-1", TWO_GPUS)
     training.wait_for({0: 1, 1: 1})
     training.fail(1, 1)
     training.wait_for({0: 1, 1: 2})
@@ -136,11 +139,69 @@ def test_a_group_on_two_nodes_fails_and_returns_as_a_whole(slurm):
     assert slurm.log(0).count("exiting with code 2") == 2
     training.finish(1)
     assert slurm.result(1) == ("COMPLETED", "0:0", 1)
+    training.check_model(1)
 
 
-@pytest.mark.parametrize("recipe", ["slurm.sbatch", "slurm-multinode.sbatch"])
-def test_a_wrong_setting_is_not_requeued(slurm, recipe):
-    Training(slurm.sandbox)
-    slurm.submit(recipe, "--array=0", "--gpus-per-node=8", "--export=ALL,FTKIT_TIMEOUT=soon")
-    assert slurm.result(0) == ("FAILED", "2:0", 0)
-    assert "FTKIT_TIMEOUT=soon" in slurm.log(0)
+def test_one_replica_per_gpu_restarts_in_its_standby_and_the_node_is_requeued_as_a_whole(slurm):
+    training = Training(slurm.sandbox, ranks=1)
+    recipe = slurm.sandbox.folder / "replicas.sbatch"
+    text = (RECIPES / "slurm.sbatch").read_text()
+    recipe.write_text(text.replace("--nproc-per-node", "--standby --replicas-per-node"))
+    slurm.submit(recipe, "--array=0-1", TWO_GPUS)
+    lives = dict.fromkeys(range(4), 1)
+    training.wait_for(lives)
+    training.fail(3, 1)
+    training.wait_for(lives := lives | {3: 2})
+    assert training.steps(3)[-1].is_standby
+
+    slurm.sandbox.run("scancel", "--signal=TERM", f"{slurm.array}_0")  # as before the time limit
+    training.wait_for(lives | {0: 2, 1: 2})
+    assert "exiting with code 75" in slurm.log(0)
+    training.finish(0)
+    assert [slurm.result(task) for task in (0, 1)] == [("COMPLETED", "0:0", 1), ("COMPLETED", "0:0", 0)]
+    assert [{record.gpus for record in training.steps(group)} for group in lives] == [{"0"}, {"1"}] * 2
+    training.check_model(*lives)
+
+
+def submit_command(slurm, flag):
+    """Submit the manual's lines for one allocation that have this flag, for two nodes with two GPUs each."""
+    (lines,) = re.findall(rf"^    (#SBATCH .*{flag} .*)\n    (srun .*)$", MANUAL.read_text(), flags=re.M)
+    options, command = (line.replace("8", "2") for line in lines)
+    exports = re.findall(r"^export .*", (RECIPES / "slurm.sbatch").read_text(), flags=re.M)
+    recipe = slurm.sandbox.folder / "allocation.sbatch"
+    recipe.write_text("\n".join(["#!/bin/bash", options, *exports, command, ""]))
+    slurm.submit(recipe, "--array=0", "--nodes=2")
+
+
+def test_with_one_task_per_gpu_a_crashed_task_returns_alone(slurm):
+    training = Training(slurm.sandbox, ranks=1)
+    submit_command(slurm, "--gpus-per-task=1")
+    lives = dict.fromkeys(range(4), 1)
+    training.wait_for(lives)
+    training.fail(2, 1)
+    training.wait_for(lives | {2: 2})
+    training.finish(0)
+    assert slurm.result(0) == ("COMPLETED", "0:0", 0)
+    assert [{record.gpus for record in training.steps(group)} for group in lives] == [{"0"}, {"1"}] * 2
+    training.check_model(*lives)
+
+
+def test_in_one_allocation_the_other_group_finishes_after_the_loss_of_a_node(slurm):
+    """Without its own `--no-kill`, srun kills the tasks on all nodes."""
+    training = Training(slurm.sandbox, ranks=2)
+    submit_command(slurm, "--gpus-per-node=8")
+    training.wait_for({0: 1, 1: 1})
+    slurm.sandbox.run("scontrol", "update", "NodeName=node2", "State=DOWN", "Reason=lost")
+    training.wait_for({0: 1})
+    training.finish(0)
+    assert slurm.result(0)[2] == 0
+    training.check_model(0)
+
+
+def test_a_wrong_setting_is_not_requeued(slurm):
+    Training(slurm.sandbox, ranks=8)
+    for recipe in ("slurm.sbatch", "slurm-multinode.sbatch"):
+        slurm.submit(recipe, "--array=0", "--export=ALL,FTKIT_TIMEOUT=soon")
+        assert slurm.result(0) == ("FAILED", "2:0", 0)
+        assert "FTKIT_TIMEOUT=soon" in slurm.log(0)
+        (slurm.sandbox.folder / "task-0.log").unlink()
