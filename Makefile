@@ -7,7 +7,7 @@
 #   make sample  five minutes of the extended and long tests, chosen by SAMPLE (default: the commit's hash)
 #   make timing  the tests with latency bounds, one at a time and with exact bounds; needs an idle machine
 #   make docs    build the manual and the API reference into build/site
-#   make chaos   inject each fault into 2 and 5 groups, then kills, etcd faults and random plans; verify the logs
+#   make chaos   inject each fault into 2 and 5 groups, then etcd faults, partitions and a random plan; verify the logs
 #   make soak    inject a fault every few seconds for MINUTES=30, chosen by SEED
 #   make newest  run the check with the newest release of every dependency, in a separate environment
 #   make emulated run the GPU tests on an emulated device; downloads the CUDA build of TORCH=2.15.0 (gigabytes)
@@ -60,7 +60,7 @@ check-deploy: $(STAMP)
 
 sample: $(STAMP)
 	@$(BIN)/python -m pytest -p tests.sample --sample-seed=$(SAMPLE) -v -n 2 --maxschedchunk 1 \
-		-m '(extended or long) and not deploy and not gpu' $(ARGS)
+		-m '(extended or long) and not deploy and not gpu and not timing' $(ARGS)
 
 timing: $(STAMP)
 	@$(BIN)/python -m pytest --timing -m 'timing and not long' $(ARGS)

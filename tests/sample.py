@@ -1,6 +1,6 @@
 """A pytest plugin that runs a few minutes' worth of the selected tests, in an order that a seed determines.
 
-It runs on the `extended` and `long` tests, with the commit's hash as the seed (`make sample`). A test of
+CI uses it on the `extended` and `long` tests, with the commit's hash as the seed (`make sample`). A test of
 those tiers that has gone stale is thus noticed without running them whole.
 
 The tests' time limits bound the duration. No test starts after `--sample-seconds`. Of the tests with a limit
