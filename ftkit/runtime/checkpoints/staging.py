@@ -82,7 +82,8 @@ def prepare_memory(trained: Iterable[torch.Tensor], writers: int) -> None:
     themselves. The exact size would need the script's `state_dict`, which may run collectives.
     """
     try:
-        nbytes = sum(leaf.tensor.nbytes for leaf in flatten(list(trained))[1]) // writers
+        leaves = flatten(list(trained))[1]  # GPU tensors are copied to pinned memory instead.
+        nbytes = sum(leaf.tensor.nbytes for leaf in leaves if not leaf.tensor.is_cuda) // writers
         if nbytes > buffer.PIECE_BYTES:
             buffer.prepare(nbytes)
     except Exception as error:  # The checkpoint itself reports an unsupported tensor or a lack of memory.
