@@ -166,19 +166,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         seed=(0, "seed for the kill times"),
     )
 
-    gpu = which.add_parser("gpu", help="DDP and HSDP over NCCL: steps, faults and heals")
+    gpu = which.add_parser("gpu", help="DDP and HSDP over NCCL: steps, faults, heals and checkpoints")
     gpu.add_argument(
         "--device",
         choices=("cuda", "cpu"),
         default="cuda",
         help="cuda uses NCCL, and cpu uses gloo (default: cuda)",
     )
-    gpu.add_argument("--model", choices=("ddp", "hsdp"), help="run only this model (default: both)")
+    gpu.add_argument("--model", choices=("ddp", "hsdp", "copies"), help="run only this layout (default: all)")
     parameters = "size of the model's parameters in MiB (default 1024, on CPUs 4)"
     gpu.add_argument("--state-mib", type=int, metavar="N", help=parameters)
     faults = (
         "faults to inject after the kill in backward: all (default), none, or a comma-separated list of "
-        "planned, first-bucket, init, own-collective, network and pg-heal"
+        "planned, first-bucket, init, own-collective, network, pg-heal and checkpoint"
     )
     gpu.add_argument("--faults", default="all", metavar="LIST", help=faults)
     _numbers(gpu, groups=(2, "replica groups, 2 to 4"), steps=(50, "steps to be timed"))

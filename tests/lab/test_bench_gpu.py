@@ -27,7 +27,11 @@ def test_a_missing_gpu_is_reported_with_exit_code_0(capsys: pytest.CaptureFixtur
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
 @pytest.mark.parametrize(
     ("model", "name", "ranks"),
-    [("ddp", "DDP, 2 x 1", 1), pytest.param("hsdp", "HSDP, 2 x 2", 2, marks=pytest.mark.long)],
+    [
+        ("ddp", "DDP, 2 x 1", 1),
+        pytest.param("hsdp", "HSDP, 2 x 2", 2, marks=pytest.mark.long),
+        pytest.param("copies", "COPIES, 2 x 2", 2, marks=pytest.mark.long),
+    ],
 )
 @pytest.mark.timeout(300)
 @pytest.mark.slow
@@ -66,7 +70,7 @@ def test_no_fault_makes_the_other_replica_wait_for_the_timeout(
     result = json.loads(capsys.readouterr().out)
     assert code == 0, [row.get("error") for row in result["rows"] + result["faults"]]
     pauses_ms = {row["fault"]: row["pause_ms"] for row in result["faults"]}
-    assert len(pauses_ms) == (7 if device == "cuda" else 6)
+    assert len(pauses_ms) == (8 if device == "cuda" else 7)
     assert max(pauses_ms.values()) < 1e3 * limit(2.0), pauses_ms
 
 

@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.gpu, pytest.mark.slow]
 
 WIDTH = 256
 PATIENCE_S = 20
-LAYOUTS = {"one replica per GPU": 1, "FSDP2": 2}
+LAYOUTS = {"one replica per GPU": 1, "FSDP2": 2, "copies": 2}
 """The number of ranks in each of the two groups."""
 
 

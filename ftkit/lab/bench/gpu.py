@@ -1,9 +1,10 @@
 """`ftkit bench gpu`: check that ftkit works on the GPUs of this host, and measure its overhead.
 
-The benchmark runs DDP with one rank per replica, and HSDP with two. It first compares the step time with
-plain torch. It then kills a replica during a backward pass, and measures how long the other replicas pause.
-It also times the copy of the state to the restarted replica. Finally, it injects the faults that NCCL handles
-worst (`gpu_faults`).
+The benchmark runs three layouts: DDP with one replica per GPU, HSDP with two ranks per replica, and two
+unsharded copies per replica. It first compares the step time with plain torch. It then kills a replica during
+a backward pass, and measures how long the other replicas pause. It also times the copy of the state to the
+restarted replica. Finally, it injects the faults that NCCL handles worst, and times the steps during periodic
+checkpoints (`gpu_faults`).
 
 The same benchmark also runs on CPUs.
 """
@@ -28,7 +29,7 @@ from ftkit.lab.bench.harness import run_workers, worker_job
 from ftkit.lab.bench.trials import commits, trial, wait_commits
 from ftkit.lab.job import PATIENCE_S, LocalJob
 
-RANKS = {"DDP": 1, "HSDP": 2}
+RANKS = {"DDP": 1, "HSDP": 2, "COPIES": 2}
 """The number of ranks per replica group for each kind of parallelism."""
 
 NO_GPU = "torch sees no GPU, so there is nothing to measure; `--device cpu` runs the benchmark over gloo"
@@ -45,6 +46,7 @@ class Variant(NamedTuple):
     own_collective: bool = False
     over_sockets: bool = False
     transport: str = "http"
+    checkpoints: bool = False
 
 
 FAULTS: dict[str, tuple[Variant, Callable[[LocalJob], list[Row]]]] = {
@@ -54,12 +56,13 @@ FAULTS: dict[str, tuple[Variant, Callable[[LocalJob], list[Row]]]] = {
     "own-collective": (Variant(own_collective=True), gpu_faults.death_after_own_collective),
     "network": (Variant(over_sockets=True), gpu_faults.network_error),
     "pg-heal": (Variant(transport="pg"), gpu_faults.heal_over_group),
+    "checkpoint": (Variant(checkpoints=True), gpu_faults.periodic_checkpoints),
 }
 """Maps each value of `--faults` to the required job options and the function that injects the fault."""
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Run the benchmark for the parallelism in `args.model` (DDP or HSDP), or by default for both.
+    """Run the benchmark for the parallelism in `args.model`, or by default for each one.
 
     The result has one row per parallelism under "rows", and one row per parallelism and fault under "faults".
     If a run fails, its row has the message under the key "error".
@@ -85,7 +88,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
         row: Row = {"model": f"{name}, {groups} x {ranks}"}
         flags: dict[str, Any] = {"device": device, "groups": groups, "ranks": ranks, "model_mib": state_mib}
         flags |= {"width": 4096 if state_mib >= 256 else 512, "backend": "nccl" if gpus else "gloo"}
-        # Broken sockets inside a sharded group would end the script's own communicators.
+        flags["copies"] = name == "COPIES"
+        # Broken sockets inside a group would end the script's own communicators.
         todo = [fault for fault in faults if ranks == 1 or fault != "network"]
         found: list[Row] = []
 

@@ -7,6 +7,7 @@ replica is the victim. `gpu_worker` carries out the faults that must happen insi
 from __future__ import annotations
 
 import time
+from functools import partial
 
 from ftkit.errors import FtkitError
 from ftkit.lab.bench.figures import Row
@@ -74,6 +75,13 @@ def heal_over_group(job: LocalJob) -> list[Row]:
         raise FtkitError("the heal over the process group failed, and the state was sent over HTTP")
     row = _row("join with transport=pg", result["join_pause_s"], result["join_failed_steps"])
     return [{**row, "heal_gb_s": rate}]
+
+
+def periodic_checkpoints(job: LocalJob) -> list[Row]:
+    """Measure the longest step until the job has written three checkpoints."""
+    begun, events = time.monotonic(), partial(job.history.lines, job.names[0], "event")
+    job.wait_for(lambda: sum(line.kind == "checkpoint" for line in events()) >= 3, "three checkpoints")
+    return [_recovery(job, "periodic checkpoints", begun, len(job.names))]
 
 
 def _joiner_dies(job: LocalJob, request: str, title: str) -> Row:

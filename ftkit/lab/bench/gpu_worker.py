@@ -132,6 +132,8 @@ def main(args: Any) -> None:
         os.environ.update(
             NCCL_NET="Socket", NCCL_HOSTID=os.environ["FTKIT_REPLICA_ID"], NCCL_MNNVL_ENABLE="0"
         )
+    if args.checkpoints:
+        os.environ.update(FTKIT_CHECKPOINT_DIR=f"{args.journal}-checkpoints", FTKIT_CHECKPOINT_EVERY="5")
     device = place_of_rank(args)
     if args.ranks > 1:
         dist.init_process_group(args.backend)

@@ -74,7 +74,7 @@ def place(device: str, number: int, total: int) -> torch.device:
 
 
 def wrap(model: Net, groups: int, ranks: int, manager: ftkit.Manager | None = None) -> nn.Module:
-    """Wrap a model for data parallel training: DDP if `ranks` is 1, and HSDP otherwise.
+    """Wrap a model for data parallel training: HSDP over `ranks` ranks per group, or DDP if that is 1.
 
     Use ftkit's implementation if a `manager` is given, and plain torch otherwise.
     """
@@ -114,7 +114,7 @@ def train_with_torch(args: Any) -> None:
     device = place(args.device, int(os.environ["RANK"]), args.groups * args.ranks)
     dist.init_process_group(args.backend)
     model = Net(args.width, args.model_mib, device)
-    net = wrap(model, args.groups, args.ranks)
+    net = wrap(model, args.groups, 1 if getattr(args, "copies", False) else args.ranks)
     step = stepper(net, model.input, torch.optim.SGD(model.parameters(), lr=1e-3))
 
     def train(steps: int) -> float:
@@ -155,7 +155,7 @@ def ftkit_stepper(args: Any, device: torch.device) -> Callable[[], None]:
     model = Net(args.width, args.model_mib, device)
     extra = torch.ones(int(args.state_mib * 2**18))
     manager = ftkit.Manager()
-    net = wrap(model, args.groups, args.ranks, manager)
+    net = wrap(model, args.groups, 1 if getattr(args, "copies", False) else args.ranks, manager)
     optimizer = ftkit.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=1e-3))
 
     def load(state: Any) -> None:
@@ -174,7 +174,7 @@ def logged_stepper(
     args: Any,
 ) -> Callable[[], None]:
     """Return a function that trains one step on the loss of `forward`, and logs the step and any transfer."""
-    kinds = ("copied_ahead", "healed")
+    kinds = ("copied_ahead", "healed", "checkpoint")
     manager.on_event(lambda e: log("event", kind=e.kind, **e.detail) if e.kind in kinds else None)
 
     def step() -> None:
