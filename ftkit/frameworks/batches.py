@@ -14,6 +14,8 @@ committed.
 from __future__ import annotations
 
 import logging
+import re
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -42,6 +44,11 @@ _TRIES = 3
 A script may discard a batch on only some replicas. The replicas then read different numbers of batches, so
 the step fails. Without this limit, the step would be retried endlessly.
 """
+
+_OTHER_ORDER = (
+    "the replicas divide the stream %r among themselves, but their first batches differ. Unless it draws or "
+    "augments samples at random, some are repeated and others lost; seed its shuffles (docs/porting.md)"
+)
 
 _FAR = 2**40
 """A position beyond the end of every epoch."""
@@ -126,6 +133,8 @@ class Batches(LoaderProxy):
 
         If a replica dies before the commit, this list tells which batches must be handed out again.
         """
+        self._first_hash = 0
+        """The hash of the first batch of a stream that the replicas divide among themselves, or 0."""
         self._stands_in = False
         self._ranks: dict[str, int] = {}
         """The number of ranks of each replica. Empty if all replicas have the same number."""
@@ -152,6 +161,7 @@ class Batches(LoaderProxy):
         """
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
         self._driver.add_hook("ballot", self._ballot)  # A base class would hide the loader's attributes.
+        manager.on_vote(self._compare_order)
         manager.on_commit(self._commit)
         manager.on_abort(self._abort)
         self._driver.on_quorum(self._agree)
@@ -368,6 +378,10 @@ class Batches(LoaderProxy):
         self._driver.passes.begin_batch(is_last=True, stands_in=self._stands_in)
         with self._driver.passes.timer.spend(Use.DATA):  # The loader need not be torch's.
             batch = epoch.get(positions[share % len(positions)], count)
+        if positions[0] == 0 and self._source.is_shared and isinstance(epoch, StreamedEpoch):
+            # The text covers strings too. Addresses, devices and the order of keys differ between processes.
+            words = re.findall(r"\w+", re.sub(r"0x\w+|cuda:\d+", "", repr(epoch.get(0, count))))
+            self._first_hash = 1 + zlib.crc32(ascii(sorted(words)).encode())
         left = within.left(total)
         self._follow(None if left is None else -(-left // count))
         return batch
@@ -396,6 +410,15 @@ class Batches(LoaderProxy):
             manager.report_error(error, at_once=False)
 
     # -- votes and quorums -----------------------------------------------------------------------------
+
+    def _compare_order(self) -> None:
+        """Warn in the first step of an epoch if the replicas read their common stream in different orders.
+
+        Under DDP, Accelerate reads a stream on one rank, so a shuffle buffer may seed itself from the clock.
+        """
+        own = self._first_hash if any(position == 0 for _, position in self._assigned) else 0
+        if own and self._driver.highest(own) > own:
+            logger.warning(_OTHER_ORDER, self._name)
 
     def _ballot(self) -> Numbers:
         """Return this replica's data position. If the replicas' positions differ, the step fails."""

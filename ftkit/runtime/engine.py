@@ -48,6 +48,7 @@ from ftkit.runtime.exit_code import (
 from ftkit.runtime.features.batch_check import BatchCheck
 from ftkit.runtime.features.final_check import PATIENCE_S, FinalCheck
 from ftkit.runtime.features.hyperparameter_check import HyperparameterCheck
+from ftkit.runtime.features.library_check import LibraryCheck
 from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.features.rank_check import RankCheck
@@ -174,6 +175,7 @@ class Engine:
         self.meter = Meter(step.quorums, step.fraction, step.leave)
         if not self.settings.alone:
             driver.add_feature(self._batch_check)
+            driver.add_feature(LibraryCheck(step, driver.has_loader))
         driver.add_feature(self.meter)
         if self.settings.digest_every:
             driver.add_feature(HyperparameterCheck(self.state, step.num_replicas))

@@ -67,6 +67,9 @@ def live(place: Place, store: str, pipe: Connection, device: str, total: int) ->
 class World:
     """The processes of several replica groups, and the pipes that return their results."""
 
+    start_method = "forkserver"
+    are_daemons = True
+
     def __init__(
         self, folder: Path, etcd: str, *, groups: int = 0, ranks: int | Sequence[int], device: str = "cpu"
     ) -> None:
@@ -81,13 +84,13 @@ class World:
         self._pipes: list[Connection] = []
 
     def _start(self) -> None:
-        context = mp.get_context("forkserver")
+        context = mp.get_context(self.start_method)
         ends = [context.Pipe() for _ in self.places]
         self._pipes = [ours for ours, _ in ends]
         store = self._folder / uuid.uuid4().hex
         for place, (_, theirs) in zip(self.places, ends, strict=True):
             arguments = (place, f"{store}.{place.group}", theirs, self._device, len(self.places))
-            self.processes.append(context.Process(target=live, args=arguments, daemon=True))
+            self.processes.append(context.Process(target=live, args=arguments, daemon=self.are_daemons))
             self.processes[-1].start()
         for _, theirs in ends:
             theirs.close()

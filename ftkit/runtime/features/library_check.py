@@ -1,0 +1,90 @@
+"""Warn about objects of other libraries that mistake one replica group for the whole job.
+
+Data and loss libraries ask `torch.distributed` for the rank and the world size, which cover only this
+replica group. ftkit does not patch them. It looks once at the live objects of the libraries that the script
+has imported, so an unused import causes no warning. docs/porting.md has the replacements.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import re
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any
+
+from ftkit.runtime.feature import Feature
+from ftkit.runtime.step.training_step import TrainingStep
+
+logger = logging.getLogger(__name__)
+
+_LIBRARIES = ("webdataset", "datasets", "torchdata", "timm", "open_clip", "sentence_transformers")
+
+_WARNING = (
+    "these objects take this replica group for the whole job: %s. torch.distributed covers only this group, "
+    "so all replicas read the same data, or a loss gets no negatives from the other replicas. If you train "
+    "with these objects, see 'Data and loss libraries' in docs/porting.md"
+)
+
+
+class LibraryCheck(Feature):
+    """Checks the libraries' objects after the first step that this replica shares with another one."""
+
+    def __init__(self, step: TrainingStep, has_loader: Callable[[], bool]) -> None:
+        self.step, self.has_loader, self.ranks = step, has_loader, step.quorums.settings.group_world_size
+        self._is_done = False
+
+    def on_commit(self) -> None:
+        """Log one warning that names the classes of the harmful objects."""
+        if not self._is_done and self.step.num_replicas() > 1:
+            self._is_done = True
+            if sys.modules.keys() & _LIBRARIES and (names := set(self._harmful())):
+                logger.warning(_WARNING, ", ".join(sorted(names)))
+
+    def _harmful(self) -> Iterator[str]:
+        rules = dict(_ruled_classes(object, None))
+        for found in gc.get_referrers(*rules):  # Each instance refers to its class.
+            with suppress(AttributeError, KeyError, TypeError):  # It is no instance, or has no such setting.
+                if _RULES[rules[type(found)]](found, self):
+                    yield type(found).__name__
+
+
+_RULES: dict[str, Callable[[Any, LibraryCheck], object]] = {
+    r"webdataset.* DataPipeline": lambda it, job: _splits_archives(it),
+    r"(webdataset|open_clip).* ResampledShards2?": lambda it, job: it.deterministic,
+    r"datasets.* IterableDataset": lambda it, job: it._distributed.world_size <= job.ranks,
+    r"torchdata.* MultiNodeWeightedSampler": lambda it, job: it.world_size <= job.ranks,
+    r"timm.* RepeatAugSampler": lambda it, job: it.num_replicas <= job.ranks,
+    r"timm.* Reader(Wds|Hfids|Tfds)": lambda it, job: it.is_training and it.dist_num_replicas <= job.ranks,
+    r"(timm|open_clip).* NaFlex\w+": lambda it, job: it.shuffle and it.world_size <= job.ranks,
+    r"open_clip.* (Clip|SigLip)Loss": lambda it, job: not any(job.step.passes.gathered),
+    r"sentence_transformers.*(Ranking|GISTEmbed)Loss": lambda it, job: it.gather_across_devices,
+    # The loaders of timm, open_clip and torchdata use this sampler. Without shuffling, it is for evaluation.
+    # Under a framework, ftkit's loader runs it for the ranks of all replicas.
+    r"torch\..* DistributedSampler": lambda it, job: (
+        it.shuffle and it.num_replicas <= job.ranks and not job.has_loader()
+    ),
+}
+"""Maps a pattern for a class's module and name to a test of whether an instance sees only its own group.
+
+A subclass has the rule of its base class. A world size above the group's size was not taken from torch.
+"""
+
+
+def _ruled_classes(kind: type, inherited: str | None) -> Iterator[tuple[type, str]]:
+    """Yield each class at or below `kind` that has a rule, together with the rule's pattern."""
+    name = f"{getattr(kind, '__module__', '')} {kind.__name__}"
+    patterns = _RULES if name.startswith((*_LIBRARIES, "torch.utils.data")) else ()
+    if rule := next((pattern for pattern in patterns if re.fullmatch(pattern, name)), inherited):
+        yield kind, rule
+    children: list[type] = type.__subclasses__(kind)
+    for child in children:
+        yield from _ruled_classes(child, rule)
+
+
+def _splits_archives(dataset: Any) -> bool:
+    """Return whether a WebDataset pipeline depends on its rank. Randomly drawn archives need no rank."""
+    names = {getattr(stage, "__name__", type(stage).__name__) for stage in dataset.pipeline}
+    return bool(names & {"split_by_node", "single_node_only"}) and "ResampledShards" not in names
