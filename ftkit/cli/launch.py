@@ -25,7 +25,7 @@ from functools import partial
 from pathlib import Path
 
 from ftkit.cli.connect import CONNECTION, names_etcd
-from ftkit.config import FIELDS, LAUNCH_NEWS, Settings, argument, as_variables, child_environment
+from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, child_environment
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.run import LAUNCH_TIME
 from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole, without_secrets
@@ -157,7 +157,7 @@ def run(args: argparse.Namespace) -> int:
     settings, chosen = _settings(args)
     spec = _spec(args, settings)
     environ = child_environment()
-    environ.pop(LAUNCH_NEWS, None)  # Drop the status pipe of an enclosing launch.
+    environ.pop(STATUS_PIPE, None)  # Drop the status pipe of an enclosing launch.
     given = {name: getattr(args, name) for name in _TRAINERS}
     expected = settings.expected_replicas or spec.num_groups
     environ |= as_variables({**given, "min_replicas": settings.min_replicas, "expected_replicas": expected})
@@ -178,7 +178,7 @@ def run(args: argparse.Namespace) -> int:
         say(f"job {settings.job} on {url}; check its status with: {_status_command(settings, url)}")
         groups = f"{spec.num_groups} replica groups" if spec.num_groups > 1 else "1 replica group"
         say(f"starting {groups} of {spec.num_ranks} rank(s): {without_secrets(spec.argv)}")
-        own = {LAUNCH_TIME: str(time.time()), LAUNCH_NEWS: context.pipe.path}
+        own = {LAUNCH_TIME: str(time.time()), STATUS_PIPE: context.pipe.path}
         return Supervisor(context, spec, environ | own, console).run()
 
 

@@ -24,7 +24,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from ftkit.cli.launch import STANDBY_DELAY_S, add_program, add_standby, program
-from ftkit.config import FIELDS, LAUNCH_NEWS, Settings, argument, as_variables, child_environment, is_set
+from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, child_environment, is_set
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
 from ftkit.config.run import LAUNCH_TIME, RUN_TIME, run_of
@@ -108,7 +108,7 @@ def run(args: argparse.Namespace) -> int:
     """Run this node's ranks, and return the exit code for the scheduler."""
     argv = program(args)
     # The variables of an enclosing `ftkit launch` would give every restart a run of its own.
-    environ = {k: v for k, v in child_environment().items() if k not in (LAUNCH_NEWS, LAUNCH_TIME)}
+    environ = {k: v for k, v in child_environment().items() if k not in (STATUS_PIPE, LAUNCH_TIME)}
     environ |= as_variables({name: getattr(args, name) for name in _PASSED_ON})
     in_place = any(flag is not None for flag in (args.replicas_per_node, args.max_restarts, args.standby))
     place = find_placement(cleaned(environ), args.nnodes or (1 if in_place else None))
@@ -133,7 +133,7 @@ def run(args: argparse.Namespace) -> int:
     with launch_context(settings.job, environ, say) as context, contextlib.ExitStack() as stack:
         shared = group_environment(environ, name, place.index, settings.expected_replicas)
         shared |= as_variables({"expected_replicas": settings.expected_replicas})
-        shared[LAUNCH_NEWS] = context.pipe.path
+        shared[STATUS_PIPE] = context.pipe.path
         shared[RUN_TIME] = str(time.time())
         if me.nproc > 1:  # Otherwise each rank starts one thread per core.
             shared.setdefault("OMP_NUM_THREADS", "1")

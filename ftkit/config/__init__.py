@@ -2,8 +2,8 @@
 
 from ftkit.config.settings import (
     FIELDS,
-    LAUNCH_NEWS,
     REPLICA_INDEX,
+    STATUS_PIPE,
     Field,
     Settings,
     add_arguments,
@@ -14,7 +14,7 @@ from ftkit.config.settings import (
     debugging,
     gloo_interfaces,
     is_set,
-    launch_news,
+    launch_pipe,
     lightning_seed,
     own_run,
     restart_count,
@@ -23,8 +23,8 @@ from ftkit.config.settings import (
 
 __all__ = [
     "FIELDS",
-    "LAUNCH_NEWS",
     "REPLICA_INDEX",
+    "STATUS_PIPE",
     "Field",
     "Settings",
     "add_arguments",
@@ -35,7 +35,7 @@ __all__ = [
     "debugging",
     "gloo_interfaces",
     "is_set",
-    "launch_news",
+    "launch_pipe",
     "lightning_seed",
     "own_run",
     "restart_count",

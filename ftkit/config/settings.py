@@ -28,7 +28,7 @@ from ftkit.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
-LAUNCH_NEWS = "FTKIT_LAUNCH_NEWS"
+STATUS_PIPE = "FTKIT_LAUNCH_NEWS"
 """The environment variable that holds the path of a pipe to `ftkit launch`.
 
 Replicas write status reports to that pipe.
@@ -314,7 +314,7 @@ class Settings(DeprecatedSettingsNames):
         problems = [values.unknown(name, known) for name in explicit if name not in known]
         variables = [field.variables[0] for field in FIELDS]
         for message in unknown_variables(
-            environ, variables, (LAUNCH_NEWS, LAUNCH_TIME, RUN_TIME, REPLICA_INDEX, DEBUG)
+            environ, variables, (STATUS_PIPE, LAUNCH_TIME, RUN_TIME, REPLICA_INDEX, DEBUG)
         ):
             logger.warning("%s", message)
         found: dict[str, Any] = {}
@@ -498,12 +498,12 @@ def otel_variable(name: str, default: str) -> str:
     return os.environ.get(f"OTEL_{name}", "").strip() or default
 
 
-def launch_news() -> tuple[str, str]:
+def launch_pipe() -> tuple[str, str]:
     """Return the path of the pipe for status reports to `ftkit launch`, and the id of this replica.
 
     Each value is an empty string if its environment variable is not set, as is usual without `ftkit launch`.
     """
-    return os.environ.get(LAUNCH_NEWS, ""), os.environ.get("FTKIT_REPLICA_ID", "")
+    return os.environ.get(STATUS_PIPE, ""), os.environ.get("FTKIT_REPLICA_ID", "")
 
 
 def gloo_interfaces() -> tuple[str, ...]:

@@ -118,7 +118,7 @@ class RecutWork(HalvedWork):
         shard.
         """
         super().__init__(group, tensor)
-        self._shares = shard_table
+        self._table = shard_table
         self._numbers = tuple(number for number, _ in parts)
         self._views = [view for _, view in parts]
         groups = shard_table.plane.groups
@@ -131,7 +131,7 @@ class RecutWork(HalvedWork):
         If `forth` is true, the shards are sent to the ranks that compute the sums. Otherwise, those ranks
         send the sums back.
         """
-        plane, numbers = self._shares.plane, self._numbers
+        plane, numbers = self._table.plane, self._numbers
         adds = plane.rank in self._adders
         going: list[list[Piece]] = [[] for _ in range(plane.size)]
         coming: list[list[Piece]] = [[] for _ in range(plane.size)]
@@ -139,9 +139,9 @@ class RecutWork(HalvedWork):
             if (other in self._adders) == adds:
                 continue
             if adds == forth:
-                coming[other] = self._shares.common(other, plane.rank, numbers)
+                coming[other] = self._table.common(other, plane.rank, numbers)
             else:
-                going[other] = self._shares.common(plane.rank, other, numbers)
+                going[other] = self._table.common(plane.rank, other, numbers)
         sizes = [[sum(box.size for _, box in pieces) for pieces in way] for way in (coming, going)]
         self._coming = [piece for pieces in coming for piece in pieces]
         self._data = self._tensor.new_empty(sum(sizes[0]))
@@ -151,9 +151,9 @@ class RecutWork(HalvedWork):
     def _mine(self, piece: Piece) -> torch.Tensor:
         """Return a view of the part of this rank's bucket that holds the given tensor slice."""
         at, box = piece
-        return self._views[at][box.within(self._shares.box(self._numbers[at]))]
+        return self._views[at][box.within(self._table.box(self._numbers[at]))]
 
-    def _came(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    def _received(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         """Yield two tensors for each slice that arrived in the last exchange.
 
         The first is the place in this rank's bucket where the slice belongs. The second holds the received
@@ -166,11 +166,11 @@ class RecutWork(HalvedWork):
             start += box.size
 
     def _turn(self) -> Work:
-        for mine, theirs in self._came():
+        for mine, theirs in self._received():
             mine.add_(theirs)
         return self._exchange(forth=False)
 
     def _end(self) -> None:
-        for mine, theirs in self._came():
+        for mine, theirs in self._received():
             mine.copy_(theirs)
         del self._data

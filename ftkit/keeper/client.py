@@ -23,7 +23,7 @@ from collections.abc import Callable
 import msgspec
 
 from ftkit import errors
-from ftkit.config import Settings, launch_news, resumable_run
+from ftkit.config import Settings, launch_pipe, resumable_run
 from ftkit.core import events as ev
 from ftkit.core.model import Quorum
 from ftkit.errors import EtcdUnavailable, FtkitError, KeeperError
@@ -358,7 +358,7 @@ class KeeperClient:
             port=address.port,
             progress_file="" if self._progress is None else progress_path(self._progress),
             parent=os.getpid(),
-            launch=launch_news(),
+            launch=launch_pipe(),
             takeover=takeover,
         )
         process = self._process = spawn()

@@ -283,7 +283,7 @@ class Handover(Generic[Place]):
         return request
 
     def tell(self, event: Callable[..., None], *args: object, at_once: bool = False, **more: object) -> None:
-        """Have the training thread call `news(*args, **more)` at the end of an optimizer step.
+        """Have the training thread call `event(*args, **more)` at the end of an optimizer step.
 
         The ranks of the group first agree on the step, so that all of them make the call at the same point.
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 
-from ftkit.config import Settings, launch_news
+from ftkit.config import Settings, launch_pipe
 from ftkit.config.settings import given
 from ftkit.runtime.telemetry import Timeline
 from ftkit.telemetry.logs import Origin, use_json
@@ -43,7 +43,7 @@ def start_reporting(
 
 def _use_json(origin: Origin) -> None:
     # Under a launcher, standard output is a log. Elsewhere it may be data that another program reads.
-    use_json(origin, stdout=bool(launch_news()[0]))
+    use_json(origin, stdout=bool(launch_pipe()[0]))
     logger = logging.getLogger("ftkit")
     if not logging.root.handlers and logger.getEffectiveLevel() == logging.WARNING and not logger.level:
         logger.setLevel(logging.INFO)  # The script has not configured logging.

@@ -60,9 +60,9 @@ def test_only_a_last_step_that_no_group_could_save_is_a_failure(
 
 REPORTS = """
 import os, sys
-from ftkit.config import LAUNCH_NEWS
+from ftkit.config import STATUS_PIPE
 from ftkit.keeper.status_pipe import StatusWriter
-writer = StatusWriter(os.environ[LAUNCH_NEWS], os.environ["FTKIT_REPLICA_ID"])
+writer = StatusWriter(os.environ[STATUS_PIPE], os.environ["FTKIT_REPLICA_ID"])
 writer.saved(*((3, "") if sys.argv[1] == "saved" else (None, "disk full", 3)))
 writer.exiting(3, finished=sys.argv[1] != "left", asked=sys.argv[1] == "left", totals=None)
 """

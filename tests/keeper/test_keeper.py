@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ftkit.config import LAUNCH_NEWS, Settings
+from ftkit.config import STATUS_PIPE, Settings
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.keeper.client import KeeperClient
 from ftkit.keeper.processes import process_state
@@ -190,7 +190,7 @@ def test_a_second_process_of_the_same_name_is_refused(
     (a,) = world.train("a", lease_ttl=4)
     os.mkfifo(tmp_path / "news")
     pipe = os.open(tmp_path / "news", os.O_RDONLY | os.O_NONBLOCK)
-    monkeypatch.setenv(LAUNCH_NEWS, str(tmp_path / "news"))
+    monkeypatch.setenv(STATUS_PIPE, str(tmp_path / "news"))
     second = world.start("a", lease_ttl=4)
     refusal = second.wait("Refused")["value"]
     assert refusal["error"] == "NameInUse"

@@ -29,7 +29,7 @@ def mask(count: int, *ranges: tuple[int, int]) -> Any:
 
 
 def peers(*turns: int, have: Any = None) -> list[Peer]:
-    return [Peer(turn, mask(40) if have is None else have, news_at=0.0, good=True) for turn in turns]
+    return [Peer(turn, mask(40) if have is None else have, progress_at=0.0, good=True) for turn in turns]
 
 
 def wanted(swarm: Swarm, others: list[Peer], now: float = 0.0, chunk_s: float = 0.01) -> list[int]:
@@ -50,11 +50,11 @@ def test_the_part_of_a_dead_late_or_slow_joiner_is_shared_out_among_the_rest() -
     assert wanted(swarm, dead) == [*range(10), *range(10, 13)]
     others = peers(1, 2, 3, have=mask(40, (20, 40)))
     for peer in others[1:]:
-        peer.news_at = 5.0
+        peer.progress_at = 5.0
     assert wanted(swarm, others, now=5.0) == [*range(10), *range(10, 13)], "no news of 1"
     slow = peers(1, 2, 3, have=mask(40, (10, 12)))
     for peer in slow:
-        peer.news_at = 60.0
+        peer.progress_at = 60.0
     slow[1].have = slow[2].have = mask(40, (20, 40))
     assert wanted(swarm, slow, now=60.0) == [*range(10), 12]
 

@@ -358,7 +358,7 @@ class Fetch:
         late = time.monotonic() - context.settings.stall_s
         for source in context.peers:
             if source.dead is None and source.peer is not None:
-                if source.peer.news_at > late:
+                if source.peer.progress_at > late:
                     return True  # This joiner is making progress and may receive more chunks.
                 there |= source.peer.have
         return bool(there.all())

@@ -43,7 +43,7 @@ class Peer:
 
     turn: int
     have: Mask
-    news_at: float
+    progress_at: float
     """The time at which the other process was last seen to make progress in its download."""
     good: bool = False
     """Whether the other process is reachable and answers requests."""
@@ -56,7 +56,7 @@ class Peer:
     def update(self, have: Mask, now: float) -> None:
         """Record which chunks the other process has downloaded so far."""
         if have.sum() > self.have.sum():
-            self.news_at = now
+            self.progress_at = now
         self.have = have
 
 
@@ -132,7 +132,7 @@ class Swarm:
         got = int(peer.have.sum())
         if got == self.num_chunks:
             return True
-        if now - peer.news_at >= patience_s:
+        if now - peer.progress_at >= patience_s:
             return False
         if now - self.started < patience_s:
             return True  # It is too early to estimate the joiner's rate.

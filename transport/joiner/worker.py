@@ -116,13 +116,13 @@ class Worker:
             context.note(source, "was too slow to send the requested data", MAX_PAUSE_S)
         except wire.Stalled:
             source.total_stalls += 1
-            source.num_stalls += self._is_news()
+            source.num_stalls += self._is_new_failure()
             context.note(
                 source, f"was silent for {context.settings.stall_s:g} s", self._pause_s(source.num_stalls)
             )
         except Lost as error:
             source.total_lost += 1
-            source.num_lost += self._is_news()
+            source.num_lost += self._is_new_failure()
             if error.refused or source.num_lost >= MAX_LOST:
                 context.kill(source, SourceError(str(error)))
             context.note(source, str(error), self._pause_s(source.num_lost))
@@ -142,7 +142,7 @@ class Worker:
             context.kill(source, error)
         link.close()
 
-    def _is_news(self) -> bool:
+    def _is_new_failure(self) -> bool:
         """Return whether a connection failure counts as a new failure of the source.
 
         One outage can break several connections at once, but should count only once. After the first failure,

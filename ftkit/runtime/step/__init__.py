@@ -10,7 +10,7 @@
   `core/loop.py` brings all replicas back to the top of that loop.
 * `watchdog.py` notices timeouts, and replicas that wait at different places in a script.
 
-The news of a death arrives in `Mailbox.deliver`, which calls `TrainingStep.abort`. That wakes the salvager.
+The report of a death arrives in `Mailbox.deliver`, which calls `TrainingStep.abort`. That wakes the salvager.
 
 The ranks of a group exchange their status before each phase, and a failure on one rank counts for all.
 Otherwise one rank could wait in the script's own collective while another waits for a quorum. They also agree
