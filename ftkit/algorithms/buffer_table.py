@@ -10,8 +10,9 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
-from ftkit.algorithms.torch_inside import buffers_of, copy_all, keeps_running_statistics, versions
+from ftkit.algorithms.torch_inside import copy_all, keeps_running_statistics, versions
 from ftkit.runtime.state.digest import KnownSum, checksums
+from ftkit.runtime.state.torch_inside import buffers_of
 
 _SMALL_BYTES = 4096
 """The number of bytes at the start of each CPU buffer that are checked for changes in every step.

@@ -21,7 +21,7 @@ from torch.utils.weak import TensorWeakRef
 from ftkit.algorithms.combined import CombinedOptimizer
 from ftkit.algorithms.gradients import average_gradients
 from ftkit.algorithms.rollback import Rollback
-from ftkit.algorithms.torch_inside import creates_state
+from ftkit.algorithms.torch_inside import creates_state, unscales_gradients, versions
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.state.objects import load_object, save_object
@@ -409,7 +409,7 @@ class Optimizer(torch.optim.Optimizer):
         for parameter in self._unwrapped():
             if (grad := parameter.grad) is not None:
                 known = (self._averages or {}).get(parameter)
-                if known is None or known[0]() is not grad or known[1] != grad._version:
+                if known is None or known[0]() is not grad or known[1] != versions([grad])[0]:
                     return True
         return False
 
@@ -421,7 +421,7 @@ class Optimizer(torch.optim.Optimizer):
         """
         if self._averages is not None:
             grads = ((p, p.grad) for p in self._unwrapped())
-            self._averages = {p: (TensorWeakRef(g), g._version) for p, g in grads if g is not None}
+            self._averages = {p: (TensorWeakRef(g), versions([g])[0]) for p, g in grads if g is not None}
 
     def average_what_is_left(self) -> None:
         """Average the gradients that no model wrapper, such as `DistributedDataParallel`, takes care of.
@@ -467,7 +467,7 @@ class Optimizer(torch.optim.Optimizer):
         inner: Any = self.optimizer
         if found_inf is None:
             result = inner.step(*args, **kwargs)
-        elif getattr(inner, "_step_supports_amp_scaling", False):
+        elif unscales_gradients(inner):
             inner.found_inf, inner.grad_scale = found_inf, grad_scale
             try:
                 result = inner.step(*args, **kwargs)

@@ -16,7 +16,7 @@ from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel.distributed import _find_tensors
 
 from ftkit.errors import ConfigError
-from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id
+from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, ignored_by_ddp
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -109,11 +109,6 @@ def versions(tensors: Iterable[torch.Tensor]) -> list[int]:
     return [tensor._version for tensor in tensors]
 
 
-def buffers_of(module: torch.nn.Module) -> dict[str, torch.Tensor | None]:
-    """Return the live dict of a module's own buffers, including those that are None."""
-    return module._buffers
-
-
 def member_tables(module: torch.nn.Module) -> list[Mapping[str, object]]:
     """Return the internal `_parameters` and `_modules` dicts of a module and of all its submodules.
 
@@ -124,7 +119,7 @@ def member_tables(module: torch.nn.Module) -> list[Mapping[str, object]]:
 
 def ignored_names(module: torch.nn.Module) -> set[str]:
     """Return the names of the parameters and buffers that DDP must ignore, without any leading dot."""
-    return {name.removeprefix(".") for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ())}
+    return {name.removeprefix(".") for name in ignored_by_ddp(module)}
 
 
 def keeps_running_statistics(module: torch.nn.Module) -> bool:
@@ -285,3 +280,8 @@ def refuse_fsdp1(module: torch.nn.Module) -> None:
                 f"{name or 'the model'} is wrapped in FullyShardedDataParallel (FSDP1), which does not "
                 "expose its gradients; use fully_shard (FSDP2)"
             )
+
+
+def unscales_gradients(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer, such as fused Adam, takes `grad_scale` and `found_inf` from GradScaler."""
+    return bool(getattr(optimizer, "_step_supports_amp_scaling", False))

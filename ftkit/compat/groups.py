@@ -7,7 +7,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import HashStore
 
 from ftkit.compat import deprecated
 
@@ -30,12 +29,4 @@ class DeprecatedGroupNames:
         for those operations to end.
         """
         deprecated("ProcessGroup.raw", "call the collectives of ftkit's process group")
-        if not self.configured:
-            return None
-        session, kinds = self.session(), dist.ProcessGroup.BackendType
-        kind, devices = (kinds.GLOO, ("cpu", "cuda")) if self.takes_host_tensors else (kinds.NCCL, ("cuda",))
-        group = dist.ProcessGroup(HashStore(), session.rank, session.size)
-        group._set_default_backend(kind)
-        for device in devices:
-            group._register_backend(torch.device(device), kind, session.backend)
-        return group
+        return self._as_torch_group() if self.configured else None

@@ -22,7 +22,6 @@ from typing import Any, ClassVar, NamedTuple
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import AllgatherOptions
 from torch.distributed import ReduceOp, Work
 
 from ftkit.compat.groups import DeprecatedGroupNames
@@ -31,6 +30,7 @@ from ftkit.groups import sockets
 from ftkit.groups.rendezvous import Attempt
 from ftkit.groups.session import Session, free_sessions
 from ftkit.groups.store import split_address
+from ftkit.groups.torch_inside import AllgatherOptions, allgather_base, process_group_of, reduce_scatter_base
 from ftkit.groups.work import FailedWork
 
 logger = logging.getLogger(__name__)
@@ -275,6 +275,10 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
             raise self._absent.error()
         return session
 
+    def _as_torch_group(self) -> dist.ProcessGroup:
+        session = self.session()
+        return process_group_of(session.backend, session.rank, session.size, is_gloo=self.takes_host_tensors)
+
     def hidden_fds(self) -> list[int]:
         """Return the file descriptors that a forked child process must not keep open."""
         return []  # The session and the attempt report their own descriptors.
@@ -333,8 +337,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
 
     def allgather_into_tensor(self, output: torch.Tensor, input: torch.Tensor) -> Work:
         """Gather each rank's input into one tensor, in rank order."""
-        options = AllgatherOptions()
-        return self._launch(lambda backend: backend._allgather_base(output, input, options))
+        return self._launch(lambda backend: allgather_base(backend, output, input))
 
     def broadcast(self, tensors: Tensors, root: int = 0) -> Work:
         """Copy the tensors of rank `root` to all ranks."""
@@ -359,7 +362,7 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         """Reduce `input` across all ranks, split the result evenly, and give rank r chunk r in `output`."""
         options = dist.ReduceScatterOptions()
         options.reduceOp = op  # type: ignore[assignment]
-        return self._launch(lambda backend: backend._reduce_scatter_base(output, input, options))
+        return self._launch(lambda backend: reduce_scatter_base(backend, output, input, options))
 
     def alltoall_single(
         self, output: torch.Tensor, input: torch.Tensor, received: Sequence[int], sent: Sequence[int]

@@ -21,7 +21,6 @@ from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
-from torch._C._distributed_c10d import HashStore, Store
 
 from ftkit.config import gloo_interfaces
 from ftkit.config.addresses import check_gloo_interfaces
@@ -33,6 +32,7 @@ from ftkit.groups.rendezvous import Attempt
 from ftkit.groups.session import Session
 from ftkit.groups.sockets import Descriptor
 from ftkit.groups.threads import process_ends
+from ftkit.groups.torch_inside import HashStore, Store, gloo_backend
 
 logger = logging.getLogger(__name__)
 
@@ -305,9 +305,6 @@ class ProcessGroupGloo(ProcessGroup):
             self._interfaces = named
 
     def _build(self, attempt: Attempt) -> Session:
-        gloo: Any = dist.ProcessGroupGloo
-        options = gloo._Options()
-        options._timeout = timedelta(seconds=self.timeout_s)
         if attempt.size == 1:
             # A single rank connects to nobody, so it works even while its host has no address.
             devices = [_Device(_create("127.0.0.1", ""), -1, None)]
@@ -321,9 +318,8 @@ class ProcessGroupGloo(ProcessGroup):
             devices.extend(_make_device(host, name) for name in self._agree_on_interfaces(attempt))
             attempt.check()
             store = _LinkStore(attempt.link)
-        options._devices = [device.torch_device for device in devices]
-        options._threads *= len(devices)
-        backend = gloo(store, attempt.rank, attempt.size, options)
+        torch_devices = [device.torch_device for device in devices]
+        backend = gloo_backend(store, attempt.rank, attempt.size, torch_devices, self.timeout_s)
         for device in devices:
             sockets.close_on_exec(device.connections())
         return _GlooSession(backend, devices, attempt)

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
-import torch
+from ftkit.groups.torch_inside import TORCH_LIBRARY
 
 _SUCCESS, _IN_PROGRESS = 0, 7
 
@@ -19,7 +19,7 @@ _SUCCESS, _IN_PROGRESS = 0, 7
 @cache
 def _function(name: str) -> Any:
     """Find a function as the dynamic linker does: among the global symbols, and then in torch's libraries."""
-    for path in (None, torch._C.__file__):
+    for path in (None, TORCH_LIBRARY):
         if function := getattr(ctypes.CDLL(path), name, None):
             return function
     return None

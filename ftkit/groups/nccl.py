@@ -21,7 +21,6 @@ from typing import Any, cast
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import HashStore, TCPStore
 from torch.distributed import Work
 
 from ftkit.errors import ConfigError, GroupError
@@ -33,6 +32,7 @@ from ftkit.groups.rendezvous import Attempt
 from ftkit.groups.session import Session
 from ftkit.groups.store import join_address, split_address
 from ftkit.groups.threads import TorchThread, process_ends
+from ftkit.groups.torch_inside import HashStore, TCPStore
 from ftkit.groups.work import FailedWork, StreamWork
 
 logger = logging.getLogger(__name__)

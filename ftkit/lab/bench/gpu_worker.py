@@ -19,10 +19,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import HashStore
 
 from ftkit.groups.rendezvous import Attempt
 from ftkit.groups.sockets import borrow
+from ftkit.groups.torch_inside import HashStore
 from ftkit.lab.bench.figures import bytes_sent_by_socket, read_flags
 from ftkit.lab.bench.host_syncs import counting_host_syncs
 from ftkit.lab.bench.trainer import ftkit_stepper, place_of_rank

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from typing import Final
 
 import torch
-from torch._C._distributed_c10d import HashStore
 
+from ftkit.groups.torch_inside import HashStore
 from ftkit.lab.bench.figures import Row
 from ftkit.lab.bench.transfer_ways import LIMIT_S, in_threads, join_gloo
 from transport import DistributedTransport, HTTPTransport, Progress, Transport, encode

@@ -17,8 +17,8 @@ from typing import Any, Final, TypeVar
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import Store, TCPStore
 
+from ftkit.groups.torch_inside import Store, TCPStore, gloo_backend
 from transport import DistributedTransport, HTTPTransport
 from transport.pg import Group
 
@@ -138,11 +138,9 @@ def join_gloo(transport: DistributedTransport, store: Store, rank: int, devices:
 
     The group has one connection per device, as with `GLOO_SOCKET_IFNAME=eth0,eth0`.
     """
-    gloo: Any = dist.ProcessGroupGloo
-    options = gloo._Options()
-    options._timeout = timedelta(seconds=LIMIT_S)
-    options._devices = [gloo.create_device(hostname="127.0.0.1") for _ in range(devices)]
-    transport.configure(Group.of(gloo(store, rank, 2, options), "bench", timeout_s=LIMIT_S))
+    loopback = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1") for _ in range(devices)]
+    backend = gloo_backend(store, rank, 2, loopback, LIMIT_S)
+    transport.configure(Group.of(backend, "bench", timeout_s=LIMIT_S))
 
 
 def gloo(devices: int) -> Way:

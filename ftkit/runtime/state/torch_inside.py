@@ -1,10 +1,12 @@
-"""The private interfaces of torch's autograd that the runtime and the wrappers both use (invariant H7)."""
+"""The private interfaces of torch's autograd and modules that the runtime uses (invariant H7)."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from typing import Any
 
 import torch
+from torch import nn
 
 OUTSIDE = -1
 """The id that `backward_id` returns outside of autograd, for example in a pipeline schedule."""
@@ -16,3 +18,45 @@ backward_id: Callable[[], int] = torch._C._current_graph_task_id
 def steps_in_backward(parameter: torch.Tensor) -> bool:
     """Return True if torch's `_apply_optimizer_in_backward` has attached an optimizer to the parameter."""
     return hasattr(parameter, "_in_backward_optimizers")
+
+
+def children_of(module: nn.Module) -> dict[str, nn.Module | None]:
+    """Return the live dict of a module's children, including those that are None."""
+    return module._modules
+
+
+def parameters_of(module: nn.Module) -> dict[str, nn.Parameter | None]:
+    """Return the live dict of a module's own parameters, including those that are None."""
+    return module._parameters
+
+
+def buffers_of(module: nn.Module) -> dict[str, torch.Tensor | None]:
+    """Return the live dict of a module's own buffers, including those that are None."""
+    return module._buffers
+
+
+def non_persistent_of(module: nn.Module) -> set[str]:
+    """Return the names of the buffers that a module leaves out of its state dict."""
+    return module._non_persistent_buffers_set
+
+
+def set_non_persistent(module: nn.Module, names: Collection[str]) -> None:
+    """Choose the buffers that a module leaves out of its state dict."""
+    if module._non_persistent_buffers_set != set(names):
+        module._non_persistent_buffers_set = set(names)
+
+
+def hook_table(module: nn.Module, kind: str) -> dict[int, Any]:
+    """Return the live dict of a module's hooks of one kind, such as "forward_pre" or "backward"."""
+    hooks: dict[int, Any] = getattr(module, f"_{kind}_hooks")
+    return hooks
+
+
+def pruned_name(hook: Any) -> str:
+    """Return the name of the tensor that a hook of `torch.nn.utils.prune` computes."""
+    return str(hook._tensor_name)
+
+
+def ignored_by_ddp(module: nn.Module) -> Collection[str]:
+    """Return the names of the parameters and buffers that the script has told DDP to ignore."""
+    return getattr(module, "_ddp_params_and_buffers_to_ignore", ())

@@ -9,8 +9,7 @@ import importlib
 import signal
 import socket
 
-from torch._C._distributed_c10d import TCPStore
-
+from ftkit.groups.torch_inside import TCPStore
 from ftkit.lab.bench.figures import read_flags
 
 

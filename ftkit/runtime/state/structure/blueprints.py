@@ -18,6 +18,7 @@ from torch import nn
 from torch.nn.utils import parametrize
 
 from ftkit.runtime.state.structure.derived import describe_hook, hooks_of
+from ftkit.runtime.state.torch_inside import hook_table
 from transport.errors import UnsupportedState
 from transport.state.tree import flatten
 
@@ -60,8 +61,9 @@ def blueprint_of(module: nn.Module) -> Blueprint:
     If the module cannot be rebuilt from these attributes, the key "problem" holds the reason.
     """
     found: Blueprint = {"values": {}, "enums": {}, "functions": {}, "problem": ""}
-    hooks = (*module._forward_pre_hooks.values(), *module._forward_hooks.values())
-    if module._backward_hooks or module._backward_pre_hooks or not all(map(describe_hook, hooks)):
+    hooks = (*hook_table(module, "forward_pre").values(), *hook_table(module, "forward").values())
+    has_backward_hooks = hook_table(module, "backward") or hook_table(module, "backward_pre")
+    if has_backward_hooks or not all(map(describe_hook, hooks)):
         found["problem"] = "it has hooks"
     derived = {hook.name for hook in hooks_of(module)}
     for name, value in vars(module).items():

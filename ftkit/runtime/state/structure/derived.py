@@ -17,6 +17,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.nn.utils.weight_norm import WeightNorm
 
 from ftkit.runtime.state.structure.specs import HookSpec
+from ftkit.runtime.state.torch_inside import hook_table, parameters_of, pruned_name
 
 PRUNE = "prune"
 
@@ -35,7 +36,7 @@ suffix has the shape of the tensor that the hook computes.
 def describe_hook(hook: object) -> HookSpec | None:
     """Return the `HookSpec` of a pruning, `weight_norm` or `spectral_norm` hook, or None for other hooks."""
     if isinstance(hook, prune.BasePruningMethod):
-        return HookSpec(PRUNE, hook._tensor_name)  # the mask holds the result of all pruning so far
+        return HookSpec(PRUNE, pruned_name(hook))  # the mask holds the result of all pruning so far
     if isinstance(hook, WeightNorm):
         return HookSpec("weight_norm", hook.name, {"dim": hook.dim})
     if isinstance(hook, SpectralNorm):
@@ -46,7 +47,7 @@ def describe_hook(hook: object) -> HookSpec | None:
 
 def hooks_of(module: nn.Module) -> list[HookSpec]:
     """Return a module's pruning, `weight_norm` and `spectral_norm` hooks, in the order in which they run."""
-    return [spec for hook in module._forward_pre_hooks.values() if (spec := describe_hook(hook))]
+    return [spec for hook in hook_table(module, "forward_pre").values() if (spec := describe_hook(hook))]
 
 
 def parametrizations_of(module: nn.Module) -> dict[str, nn.Module]:
@@ -84,21 +85,21 @@ def _drop_load_hooks(module: nn.Module, name: str) -> None:
 
     That hook would make `load_state_dict` demand the spectral norm's tensors, which no longer exist.
     """
-    for key, wrapped in list(module._load_state_dict_pre_hooks.items()):
+    for key, wrapped in list(hook_table(module, "load_state_dict_pre").items()):
         owner = getattr(getattr(wrapped, "hook", wrapped), "fn", None)
         if isinstance(owner, SpectralNorm) and owner.name == name:
-            del module._load_state_dict_pre_hooks[key]
+            del hook_table(module, "load_state_dict_pre")[key]
 
 
 def _ensure(module: nn.Module, name: str) -> None:
     """Add a placeholder parameter `name` if the module lacks it, so that it can be reparametrized."""
     if getattr(module, name, None) is None:
-        module._parameters[name] = nn.Parameter(torch.ones(1, 1, 1, 1, 1))
+        parameters_of(module)[name] = nn.Parameter(torch.ones(1, 1, 1, 1, 1))
 
 
 def recompute(module: nn.Module) -> None:
     """Recompute the tensors that a module's hooks derive from its parameters, such as pruned weights."""
-    for hook in list(module._forward_pre_hooks.values()):
+    for hook in list(hook_table(module, "forward_pre").values()):
         if isinstance(hook, prune.BasePruningMethod | WeightNorm):  # `SpectralNorm` would change its buffers
             hook(module, ())
 
@@ -108,7 +109,7 @@ def underived_parameters(module: nn.Module) -> dict[str, torch.Tensor]:
 
     For example, the parameter `weight_orig` of a pruned layer is returned as `weight`.
     """
-    found: dict[str, torch.Tensor] = {n: p for n, p in module._parameters.items() if p is not None}
+    found: dict[str, torch.Tensor] = {n: p for n, p in parameters_of(module).items() if p is not None}
     for name, chain in parametrizations_of(module).items():
         if originals := list(underived_parameters(chain).values()):
             found[name] = max(originals, key=torch.Tensor.numel)

@@ -20,6 +20,13 @@ from ftkit.runtime.state.structure.specs import (
     shape_of,
     spec_of,
 )
+from ftkit.runtime.state.torch_inside import (
+    buffers_of,
+    children_of,
+    ignored_by_ddp,
+    non_persistent_of,
+    parameters_of,
+)
 from transport.state.dtypes import NAMES
 
 
@@ -32,11 +39,11 @@ class Declared:
     def __init__(self, model: nn.Module) -> None:
         self.model = model
         self.modules = weakref.WeakValueDictionary(model.named_modules())
-        self.children = {path: list(module._modules.keys()) for path, module in self.modules.items()}
+        self.children = {path: list(children_of(module).keys()) for path, module in self.modules.items()}
         self.buffers = {
             (path, name): shape_of(buffer)
             for path, module in self.modules.items()
-            for name, buffer in module._buffers.items()
+            for name, buffer in buffers_of(module).items()
             if buffer is not None
         }
         # Not weak references: torch cannot swap a tensor that has one, as `Module.to` may do.
@@ -46,7 +53,7 @@ class Declared:
 
     def is_local(self, path: str) -> bool:
         """Return whether the script has told DDP not to synchronize the buffer at `path`."""
-        return path in getattr(self.model, "_ddp_params_and_buffers_to_ignore", ())
+        return path in ignored_by_ddp(self.model)
 
 
 class Description:
@@ -107,7 +114,7 @@ class Description:
         origins = {id(module): path for path, module in declared.modules.items()}
         specs = []
         for path, module in modules:
-            origin, children = origins.get(id(module)), dict(module._modules.items())
+            origin, children = origins.get(id(module)), dict(children_of(module).items())
             spec = ModuleSpec(
                 path=path,
                 kind=kind_of(module),
@@ -115,9 +122,11 @@ class Description:
                 training=module.training,
                 children={n: None if child is None else numbers[id(child)] for n, child in children.items()},
                 removed=[] if origin is None else [n for n in declared.children[origin] if n not in children],
-                parameters={n: None if p is None else self._number(p) for n, p in module._parameters.items()},
-                buffers={n: None if b is None else spec_of(b) for n, b in module._buffers.items()},
-                non_persistent=sorted(module._non_persistent_buffers_set),
+                parameters={
+                    n: None if p is None else self._number(p) for n, p in parameters_of(module).items()
+                },
+                buffers={n: None if b is None else spec_of(b) for n, b in buffers_of(module).items()},
+                non_persistent=sorted(non_persistent_of(module)),
                 hooks=derived.hooks_of(module),
                 parametrized=list(derived.parametrizations_of(module)),
             )
@@ -134,11 +143,11 @@ class Description:
         Return True if a parameter is new or has changed its shape.
         """
         is_resized = False
-        for key, parameter in module._parameters.items():
+        for key, parameter in parameters_of(module).items():
             if parameter is not None and declared.parameters.get(parameter, "new") != shape_of(parameter):
                 self._send(join(name, spec.path, key), parameter)
                 is_resized = True
-        for key, buffer in module._buffers.items():
+        for key, buffer in buffers_of(module).items():
             if buffer is None or declared.is_local(join(spec.path, key)):
                 continue
             is_declared = spec.origin is not None and (spec.origin, key) in declared.buffers

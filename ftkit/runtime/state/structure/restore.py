@@ -27,6 +27,7 @@ from ftkit.runtime.state.structure.specs import (
     spec_of,
     uncompiled,
 )
+from ftkit.runtime.state.torch_inside import buffers_of, children_of, parameters_of, set_non_persistent
 
 
 class Restoration:
@@ -79,7 +80,7 @@ class Restoration:
         Call this method after the script has loaded its own state dict.
         """
         for name, module, spec in self._restored:
-            for tensors in (module._parameters, module._buffers):
+            for tensors in (parameters_of(module), buffers_of(module)):
                 for key, tensor in list(tensors.items()):
                     value = self._values.get(join(name, spec.path, key))
                     if tensor is not None and value is not None:
@@ -120,7 +121,7 @@ class Restoration:
                     modules[inner] = module
                     continue
             derived.match(module, spec.hooks, spec.parametrized)
-            children = dict(module._modules.items())
+            children = dict(children_of(module).items())
             for key, index in spec.children.items():
                 if index is not None and index not in modules:
                     present = children.get(key)
@@ -169,7 +170,7 @@ class Restoration:
     # -- tensors -----------------------------------------------------------------------------------
 
     def _tensors(self, name: str, module: nn.Module, spec: ModuleSpec) -> None:
-        before, own_buffers = dict(module._parameters.items()), dict(module._buffers.items())
+        before, own_buffers = dict(parameters_of(module).items()), dict(buffers_of(module).items())
         shapes = {key: None if p is None else spec_of(p).shape for key, p in before.items()}
         parameters = {
             key: None
@@ -180,10 +181,9 @@ class Restoration:
         buffers = {key: self._buffer(name, spec, key, own_buffers.get(key)) for key in spec.buffers}
         for key in (parameters.keys() | buffers.keys()) & vars(module).keys():
             del vars(module)[key]  # an ordinary attribute, such as None, would hide the tensor
-        _assign(module._parameters, parameters)
-        _assign(module._buffers, buffers)
-        if module._non_persistent_buffers_set != set(spec.non_persistent):
-            module._non_persistent_buffers_set = set(spec.non_persistent)
+        _assign(parameters_of(module), parameters)
+        _assign(buffers_of(module), buffers)
+        set_non_persistent(module, spec.non_persistent)
         blueprint = self._blueprints.get(join(name, spec.path))
         is_resized = any(
             p is not None and shapes.get(key) not in (None, spec_of(p).shape) for key, p in parameters.items()
@@ -321,13 +321,13 @@ def _set_children(module: nn.Module, spec: ModuleSpec, modules: Mapping[int, nn.
         for key, index in spec.children.items()
         if index is None or modules[index] is not None
     }
-    children = dict(module._modules.items())
+    children = dict(children_of(module).items())
     if spec.origin is not None and not isinstance(module, ParametrizationList):
         wanted |= {
             key: child for key, child in children.items() if key not in wanted and key not in spec.removed
         }
     if wanted.keys() != children.keys() or not _same(map(children.get, wanted), wanted.values()):
-        _assign(module._modules, wanted)
+        _assign(children_of(module), wanted)
 
 
 def _outline(structure: Structure) -> object:
