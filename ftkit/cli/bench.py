@@ -44,6 +44,14 @@ SYSTEMS = ("ftkit", "ftkit-cold", "torchft", "torchft-cold", "torchrun")
 """The systems that `ftkit bench goodput` can run."""
 
 
+_LEAST = {
+    "groups": 2,
+    **dict.fromkeys(("trials", "pairs", "reps", "layers", "nproc_per_group"), 1),
+    **dict.fromkeys(("rounds", "state_mib", "frozen_mib", "period_ms"), 0),
+}
+"""The lowest valid value of each numeric flag."""
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of all benchmarks."""
     which = parser.add_subparsers(dest="benchmark", metavar="BENCHMARK", required=True)
@@ -138,22 +146,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     _numbers(framework, steps=(300, "steps per fit() run"))
 
     transfer = which.add_parser("transfer", help="state transfer speed, and its cost for sender and receiver")
-    usual = [256, 1024, 4096]
-    transfer.add_argument(
-        "--sizes",
-        type=sizes,
-        default=usual,
-        metavar="MIB,...",
-        help="state sizes in MiB (default 256,1024,4096)",
-    )
+    _sizes(transfer, 256, 1024, 4096)
     _numbers(transfer, reps=(3, "repetitions, each of which runs every method"))
 
     saving = which.add_parser(
         "checkpoint", help="the cost of checkpoints, and resumes after killing all groups"
     )
-    saving.add_argument(
-        "--sizes", type=sizes, default=[1024], metavar="MIB,...", help="state sizes in MiB (default 1024)"
-    )
+    _sizes(saving, 1024)
     saving.add_argument(
         "--dir", metavar="DIR", help="a folder on the disk to test (default: the temporary one)"
     )
@@ -194,6 +193,12 @@ def _numbers(parser: argparse.ArgumentParser, **flags: tuple[float, str]) -> Non
         parser.add_argument(flag, type=type(default), default=default, metavar="N", help=help_text)
 
 
+def _sizes(parser: argparse.ArgumentParser, *default: int) -> None:
+    """Declare the flag `--sizes`."""
+    text = f"state sizes in MiB (default {','.join(map(str, default))})"
+    parser.add_argument("--sizes", type=sizes, default=[*default], metavar="MIB,...", help=text)
+
+
 def number(text: str) -> float:
     """Parse a positive number with an optional unit suffix (mbit or ms)."""
     found = float(text.lower().removesuffix("mbit").removesuffix("ms"))
@@ -230,19 +235,7 @@ def sizes(text: str) -> list[int]:
 
 def run(args: argparse.Namespace) -> int:
     """Run the chosen benchmark and print its results."""
-    least_of = {
-        "groups": 2,
-        "trials": 1,
-        "pairs": 1,
-        "reps": 1,
-        "rounds": 0,
-        "layers": 1,
-        "nproc_per_group": 1,
-        "state_mib": 0,
-        "frozen_mib": 0,
-        "period_ms": 0,
-    }
-    for name, least in least_of.items():
+    for name, least in _LEAST.items():
         value = getattr(args, name, None)
         if value is not None and value < least:
             raise ConfigError(f"--{name.replace('_', '-')} {value}: must be at least {least}")

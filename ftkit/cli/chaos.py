@@ -17,18 +17,16 @@ import signal
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
+from ftkit.cli.connect import add_connection, open_etcd, settle
+from ftkit.cli.flags import add_duration, add_json
 from ftkit.config import add_arguments as add_settings
-from ftkit.config import argument
-from ftkit.config.values import read_duration
 from ftkit.errors import ConfigError
+from ftkit.lab.chaos.live import Live, Roster, look, why_impossible
+from ftkit.lab.chaos.run import say
 from ftkit.lab.faults.kinds import FROM_OUTSIDE, ON_REQUEST, TABLE
 from ftkit.lab.faults.plan import Fault, plan
-
-if TYPE_CHECKING:
-    from ftkit.lab.chaos.live import Roster
+from ftkit.lab.faults.strikes import run_faults
 
 EXAMPLES = """\
 examples:
@@ -49,20 +47,8 @@ def add_plan(parser: argparse.ArgumentParser, default_faults: str) -> None:
     add(
         "--seed", type=int, default=0, help="seed for the targets, kinds and times of the faults (default: 0)"
     )
-    add(
-        "--seconds",
-        type=argument(read_duration),
-        default=60.0,
-        metavar="S",
-        help="how long to inject faults (default: 60)",
-    )
-    add(
-        "--every",
-        type=argument(read_duration),
-        default=5.0,
-        metavar="S",
-        help="mean time between two faults (default: 5)",
-    )
+    add_duration(parser, "--seconds", "how long to inject faults (default: 60)", default=60.0)
+    add_duration(parser, "--every", "mean time between two faults (default: 5)", default=5.0)
     add(
         "--faults",
         metavar="KIND,KIND",
@@ -97,9 +83,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Find the job's members, plan the faults and inject them."""
-    from ftkit.lab.chaos.live import Live, look, why_impossible  # This import loads grpc, so it is deferred.
-    from ftkit.lab.chaos.run import say
-    from ftkit.lab.faults.strikes import run_faults
 
     if args.keep < 1:
         raise ConfigError(

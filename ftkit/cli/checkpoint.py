@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ftkit.cli.flags import add_json
 from ftkit.dashboard.text import table
 from ftkit.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, ConfigError
 from ftkit.telemetry.logs import plain
@@ -43,7 +44,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         text = "the job's checkpoint_dir, or the folder of one checkpoint in it"
         action.add_argument("directory", metavar="DIR", help=text)
         action.add_argument("--step", type=int, metavar="N", help="use only the checkpoint of this step")
-        action.add_argument("--json", action="store_true", help="print JSON, for programs")
+        add_json(action)
     copy.add_argument("target", metavar="TARGET", help="the directory or URL that receives the folder")
     export.add_argument("output", metavar="FILE", help="the local file to write, such as model.safetensors")
     export.add_argument("--model", metavar="NAME", help="the model to export, if the state has several")

@@ -22,11 +22,6 @@ def add_connection(parser: argparse.ArgumentParser) -> None:
     add_settings(parser, CONNECTION)
 
 
-def add_json(parser: argparse.ArgumentParser) -> None:
-    """Add --json."""
-    parser.add_argument("--json", action="store_true", help="print JSON, for programs")
-
-
 def settle(args: argparse.Namespace) -> Settings:
     """Resolve the settings for a command that inspects a job without joining it."""
     # A RANK variable in the calling shell does not apply to this command. The command does not listen, and

@@ -15,18 +15,15 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from itertools import islice
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
-from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
-from ftkit.config import argument
-from ftkit.config.values import read_duration
+from ftkit.cli.connect import add_connection, open_etcd, settle
+from ftkit.cli.flags import add_duration, add_json
 from ftkit.core.model import Control, Record
 from ftkit.dashboard.job import Job, decode, read
 from ftkit.errors import ConfigError, EtcdUnavailable, FtkitError
+from ftkit.etcd.client import Etcd, Put, Unchanged
 from ftkit.etcd.keys import JobKeys, encode
-
-if TYPE_CHECKING:
-    from ftkit.etcd.client import Etcd
 
 T = TypeVar("T")
 
@@ -48,9 +45,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags that `drain` and `evict` share."""
     add_replica(parser)
     text = "how long to wait; an unacknowledged request is then withdrawn (default: 30)"
-    parser.add_argument(
-        "--timeout", dest="wait_s", type=argument(read_duration), default=30.0, metavar="S", help=text
-    )
+    add_duration(parser, "--timeout", text, dest="wait_s", default=30.0)
     parser.add_argument("--wait", action="store_true", help="also wait until the group has left the job")
     text = "wait until the group has been restarted by its launcher and trains again (for rolling restarts)"
     parser.add_argument("--wait-back", action="store_true", help=text)
@@ -188,7 +183,6 @@ def _put(etcd: Etcd, job: str, what: str, name: str, others: Iterable[str]) -> s
     Return the id of the group's current start (its incarnation). Raise FtkitError if the group is not
     running, or if a group in `others` is being asked to leave too.
     """
-    from ftkit.etcd.client import Put, Unchanged
 
     keys = JobKeys(job)
     found = etcd.get(keys.member_of(name))

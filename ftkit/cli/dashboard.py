@@ -16,17 +16,15 @@ import logging
 import signal
 import sys
 import time
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
+from ftkit.cli.connect import add_connection, open_etcd, settle
+from ftkit.cli.flags import add_json
 from ftkit.config import add_arguments as add_settings
+from ftkit.dashboard.feed import Feed
 from ftkit.dashboard.guard import DEFAULT_HOST, DEFAULT_PORT, is_loopback, parse_listen
 from ftkit.errors import ConfigError, EtcdUnavailable
-
-if TYPE_CHECKING:
-    from ftkit.dashboard.feed import Feed
 
 EXAMPLES = """\
 examples:
@@ -71,7 +69,6 @@ def run(args: argparse.Namespace) -> int:
     # The dashboard displays etcd outages itself, so silence the library's log messages about them.
     logging.getLogger("ftkit.etcd").addHandler(logging.NullHandler())
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    from ftkit.dashboard.feed import Feed  # This import loads grpc, so it is deferred.
 
     with open_etcd(settings) as etcd:
         try:

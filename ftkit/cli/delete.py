@@ -9,12 +9,14 @@ from __future__ import annotations
 import argparse
 import json
 
-from ftkit.cli.connect import CONNECTION, add_json, open_etcd, settle
+from ftkit.cli.connect import CONNECTION, open_etcd, settle
+from ftkit.cli.flags import add_json
 from ftkit.config import add_arguments as add_settings
 from ftkit.config import argument
 from ftkit.config.values import read_name
 from ftkit.dashboard.text import count
 from ftkit.errors import FtkitError
+from ftkit.etcd.jobs import delete_job
 from ftkit.etcd.keys import JobKeys
 
 EXAMPLES = """\
@@ -34,7 +36,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Delete the job, or raise FtkitError if it is running or does not exist."""
-    from ftkit.etcd.jobs import delete_job  # This import loads grpc, so it is deferred.
 
     settings = settle(args)
     job = settings.job

@@ -24,8 +24,7 @@ from pathlib import Path
 
 import msgspec
 
-from ftkit.config import argument
-from ftkit.config.values import read_duration
+from ftkit.cli.flags import add_duration
 from ftkit.errors import ConfigError
 from ftkit.lab.demo.beside import train_in_step
 from ftkit.lab.demo.display import open_display
@@ -62,7 +61,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--shard", action="store_true", help="split the model over two ranks in each group (FSDP2)")
     add("--local", action="store_true", help="train independently and average every ten steps (DiLoCo)")
     least = "train at least this long (default: 30 s; startup and restarts take extra time)"
-    add("--seconds", type=argument(read_duration), default=30.0, metavar="S", help=least)
+    add_duration(parser, "--seconds", least, default=30.0)
     add("--seed", type=int, default=0, help="seed for the fault times, targets and the model (default: 0)")
     add("--no-kill", action="store_true", help="skip the SIGKILL to one group, and the one to all groups")
     add("--no-freeze", action="store_true", help="skip the SIGSTOP")

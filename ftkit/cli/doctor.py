@@ -17,8 +17,9 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 
 from ftkit.cli.checks import Finding, fail, machine, ok, torch_findings
-from ftkit.cli.connect import CONNECTION, add_json, names_etcd
+from ftkit.cli.connect import CONNECTION, names_etcd
 from ftkit.cli.etcd_checks import etcd_findings
+from ftkit.cli.flags import add_json
 from ftkit.config import FIELDS, Settings, child_environment
 from ftkit.config import add_arguments as add_settings
 from ftkit.dashboard.text import count

@@ -14,17 +14,16 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
+from ftkit.cli.connect import add_connection, open_etcd, settle
+from ftkit.cli.flags import add_json
+from ftkit.dashboard.overview import Overview, overview
 from ftkit.dashboard.text import ago, known, table
 from ftkit.errors import EtcdAuthError
-
-if TYPE_CHECKING:
-    from ftkit.dashboard.overview import Overview
-    from ftkit.etcd.client import Etcd
+from ftkit.etcd.client import Etcd
+from ftkit.etcd.jobs import count_keys, readable_job_names
 
 EXAMPLES = """\
 examples:
@@ -41,7 +40,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Print one row per job."""
-    from ftkit.etcd.jobs import count_keys, readable_job_names  # This import loads grpc, so it is deferred.
 
     settings = settle(args)
     with open_etcd(settings) as etcd, ThreadPoolExecutor(8) as pool:
@@ -69,7 +67,6 @@ def run(args: argparse.Namespace) -> int:
 
 def _read(etcd: Etcd, name: str) -> Overview | None:
     """Return the summary of one job, or None if the etcd user may not read all of the job's keys."""
-    from ftkit.dashboard.overview import overview
 
     try:
         return overview(etcd, name)

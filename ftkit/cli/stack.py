@@ -11,18 +11,17 @@ import argparse
 import contextlib
 import json
 import math
-from typing import TYPE_CHECKING
 
-from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
+from ftkit.cli.connect import add_connection, open_etcd, settle
 from ftkit.cli.control import add_replica, new_request, not_live, until
+from ftkit.cli.flags import add_json
 from ftkit.config import argument
 from ftkit.config.values import seconds
 from ftkit.errors import EtcdError, FtkitError
+from ftkit.etcd.client import Etcd, Put, Unchanged
 from ftkit.etcd.keys import JobKeys, encode
+from ftkit.etcd.stacks import STACK, answer_key, unpack
 from ftkit.telemetry.logs import plain
-
-if TYPE_CHECKING:
-    from ftkit.etcd.client import Etcd
 
 EXAMPLES = """\
 examples:
@@ -67,8 +66,6 @@ def run(args: argparse.Namespace) -> int:
 
 def _ask(etcd: Etcd, keys: JobKeys, name: str, lease: int, wait_s: float) -> list[str]:
     """Ask a replica group through etcd for its Python stacks, and return one text per rank."""
-    from ftkit.etcd.client import Put, Unchanged
-    from ftkit.etcd.stacks import STACK, answer_key, unpack
 
     key = keys.control_of(STACK, name)
 

@@ -18,13 +18,13 @@ import time
 
 import msgspec
 
-from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
-from ftkit.config import argument
-from ftkit.config.values import read_duration
+from ftkit.cli.connect import add_connection, open_etcd, settle
+from ftkit.cli.flags import add_duration, add_json
 from ftkit.dashboard.job import names_of_jobs, read
 from ftkit.dashboard.report import Dater, report
 from ftkit.dashboard.text import render
 from ftkit.errors import ConfigError, EtcdUnavailable
+from ftkit.etcd.space import SpaceGauge
 
 EXAMPLES = """\
 examples:
@@ -37,20 +37,13 @@ examples:
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of `ftkit status`."""
     add_json(parser)
-    parser.add_argument(
-        "--watch",
-        type=argument(read_duration),
-        nargs="?",
-        const=2.0,
-        metavar="S",
-        help="refresh every S seconds (default: 2); with --json, print one line per refresh",
-    )
+    text = "refresh every S seconds (default: 2); with --json, print one line per refresh"
+    add_duration(parser, "--watch", text, nargs="?", const=2.0)
     add_connection(parser)
 
 
 def run(args: argparse.Namespace) -> int:
     """Print the status once, or repeatedly with --watch."""
-    from ftkit.etcd.space import SpaceGauge  # This import loads grpc, so it is deferred.
 
     if args.watch is not None and args.watch <= 0:
         raise ConfigError(f"--watch must be greater than 0 seconds, got {args.watch:g}")

@@ -14,8 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from ftkit.config import argument
-from ftkit.config.values import read_duration
+from ftkit.cli.flags import add_duration, add_json
 from ftkit.errors import ConfigError
 from ftkit.lab.history import read
 from ftkit.lab.oracle.judge import as_text, judge
@@ -36,17 +35,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of `ftkit verify`."""
     text = "the trainers' logs: files, or folders that are searched with their subfolders"
     parser.add_argument("paths", type=Path, nargs="+", metavar="PATH", help=text)
-    parser.add_argument(
-        "--max-pause",
-        type=argument(read_duration),
-        metavar="S",
-        help="longest time between two commits (default: any)",
-    )
+    add_duration(parser, "--max-pause", "longest time between two commits (default: any)")
     parser.add_argument(
         "--min-replicas", type=int, default=1, metavar="N", help="minimum members per commit (default: 1)"
     )
     parser.add_argument("--strict", action="store_true", help="fail if the logs lack the data for a check")
-    parser.add_argument("--json", action="store_true", help="print JSON, for programs")
+    add_json(parser)
 
 
 def run(args: argparse.Namespace) -> int:

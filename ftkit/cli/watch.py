@@ -14,21 +14,17 @@ import threading
 import time
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from ftkit.cli.connect import add_connection, add_json, open_etcd, settle
-from ftkit.config import argument
-from ftkit.config.values import read_duration
+from ftkit.cli.connect import add_connection, open_etcd, settle
+from ftkit.cli.flags import add_duration, add_json
 from ftkit.dashboard.text import clock
 from ftkit.dashboard.timeline import Moment, Timeline
 from ftkit.errors import ConfigError
+from ftkit.etcd.client import KV, prefix_end
+from ftkit.etcd.watch import Watch, WatchEvent
 from ftkit.telemetry.logs import plain
-
-if TYPE_CHECKING:
-    from ftkit.etcd.client import KV
-    from ftkit.etcd.watch import WatchEvent
 
 EXAMPLES = """\
 examples:
@@ -45,16 +41,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--history", type=int, default=10, metavar="N", help="past quorums to show first (default: 10)"
     )
     parser.add_argument("--tickets", action="store_true", help="also show requests to join a new quorum")
-    parser.add_argument(
-        "--for", dest="for_s", type=argument(read_duration), metavar="S", help="exit after S seconds"
-    )
+    add_duration(parser, "--for", "exit after S seconds", dest="for_s")
     add_connection(parser)
 
 
 def run(args: argparse.Namespace) -> int:
     """Print events until Ctrl-C, or until the time given by --for has passed."""
-    from ftkit.etcd.client import prefix_end
-    from ftkit.etcd.watch import Watch
 
     if args.history < 0:
         raise ConfigError(f"--history must not be negative, got {args.history}")
