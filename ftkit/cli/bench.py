@@ -242,7 +242,8 @@ def run(args: argparse.Namespace) -> int:
     # Treat SIGTERM like Ctrl-C, so that the benchmark stops the etcd and the processes that it started.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     benchmark = importlib.import_module(f"ftkit.lab.bench.{args.benchmark}")
-    result = benchmark.measure(args, (lambda _: None) if args.json else partial(print, file=sys.stderr))
+    progress = (lambda _: None) if args.json else partial(print, file=sys.stderr)
+    result = {"bench": args.benchmark, **benchmark.measure(args, progress)}
     if args.json:
         print(json.dumps(result))
     else:

@@ -58,11 +58,7 @@ class Orders(orders.Orders):
 
     def take(self, replica: str) -> bool:  # type: ignore[override]
         """Delete a replica group's pending instruction to inject a fault. Return whether there was one."""
-        try:
-            self._path(replica).unlink()
-        except FileNotFoundError:
-            return False
-        return True
+        return self.withdraw(replica)
 
 
 class Proxy(proxy.Proxy):

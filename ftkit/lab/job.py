@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from ftkit.config import as_variables, child_environment
 from ftkit.errors import ConfigError, FtkitError
@@ -71,7 +71,38 @@ def environment(settings: Mapping[str, object]) -> dict[str, str]:
     return {**clean, **as_variables(settings)}
 
 
-class Launch:
+class Command:
+    """A child process in a session of its own, whose output is appended to the file `log`.
+
+    Ctrl-C reaches only the calling process, which then stops the child in an orderly way.
+    """
+
+    def __init__(self, argv: Iterable[object], log: Path, env: Mapping[str, str], **options: Any) -> None:
+        self._log = log
+        with log.open("ab") as output:
+            self.process = subprocess.Popen(
+                [*map(str, argv)],
+                env=env,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+                **options,
+            )
+
+    @property
+    def exit_code(self) -> int | None:
+        """The exit code of the process, or None while it is running."""
+        return self.process.poll()
+
+    def last_words(self, lines: int = 15) -> str:
+        """Return the last lines of the output."""
+        with contextlib.suppress(OSError):
+            return "\n".join(self._log.read_text(errors="replace").splitlines()[-lines:])
+        return ""
+
+
+class Launch(Command):
     """A running `ftkit launch` process. As a context manager, this object stops the launcher on exit.
 
     The launcher and its children exit when the calling process dies (see `ftkit.launcher`). The launcher
@@ -84,18 +115,9 @@ class Launch:
     def __init__(
         self, words: Iterable[object], *, log: Path, settings: Mapping[str, object], wrap: Sequence[str] = ()
     ) -> None:
-        self._log = log
-        with log.open("wb") as output:
-            self._process = subprocess.Popen(
-                [*wrap, sys.executable, "-m", "ftkit.cli.main", "launch", *map(str, words)],
-                env=environment(settings),
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                # Ctrl-C must reach only this process, which then stops the launcher gracefully.
-                start_new_session=True,
-                preexec_fn=die_with_parent(),
-            )
+        log.write_bytes(b"")
+        argv = [*wrap, sys.executable, "-m", "ftkit.cli.main", "launch", *words]
+        super().__init__(argv, log, environment(settings), preexec_fn=die_with_parent())
 
     def __enter__(self) -> Launch:
         return self
@@ -106,35 +128,21 @@ class Launch:
         SIGTERM is tried first. SIGKILL follows if the launcher does not exit.
         """
         for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
-            if self._process.poll() is not None:
-                break
-            self._process.send_signal(number)  # A second SIGTERM makes the launcher exit immediately.
+            self.process.send_signal(number)  # A second SIGTERM makes the launcher exit immediately.
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(END_S / 4)
+                self.process.wait(END_S / 4)
 
     def ask_to_end(self) -> None:
         """Ask all groups to leave at the next step boundary."""
-        if self._process.poll() is None:
-            self._process.send_signal(signal.SIGTERM)
-
-    @property
-    def exit_code(self) -> int | None:
-        """The exit code of the launcher, or None while it is running."""
-        return self._process.poll()
+        self.process.send_signal(signal.SIGTERM)  # This does nothing if the launcher has exited.
 
     def wait(self, limit_s: float) -> None:
         """Wait for the launcher to exit successfully. Raise FtkitError if it fails or exceeds `limit_s`."""
         with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(limit_s)
+            self.process.wait(limit_s)
         if self.exit_code != 0:
             how = "did not finish" if self.exit_code is None else f"exited with code {self.exit_code}"
             raise FtkitError(f"ftkit launch {how} within {limit_s:g} s: {self.last_words()}")
-
-    def last_words(self, lines: int = 15) -> str:
-        """Return the last lines of the launcher's output."""
-        with contextlib.suppress(OSError):
-            return "\n".join(self._log.read_text(errors="replace").splitlines()[-lines:])
-        return ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

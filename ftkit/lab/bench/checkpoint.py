@@ -46,7 +46,6 @@ def measure(args: Namespace, progress: Progress) -> Row:
         rows += [{"mib": mib, "method": method, **figures} for method, figures in found.items()]
         goals.append({"mib": mib, **_ratios(found, mib / args.groups)})
     result = {
-        "bench": "checkpoint",
         **chosen(args, "groups", "period_ms", "reps"),
         "rows": rows,
         "ratios": goals,

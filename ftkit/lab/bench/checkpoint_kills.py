@@ -14,7 +14,6 @@ import multiprocessing
 import os
 import random
 import signal
-import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -30,7 +29,7 @@ from ftkit.checkpoint.manifest import FOLDER
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.errors import FtkitError
 from ftkit.etcd.embedded import EtcdServer
-from ftkit.lab.bench.figures import Row, read_flags
+from ftkit.lab.bench.figures import Row, exit_with_parent, read_flags
 from ftkit.lab.job import PATIENCE_S
 
 GLOBAL_BATCH = 24
@@ -41,15 +40,9 @@ TERMINATE_EVERY = 5
 """After every this many SIGKILL rounds, the benchmark adds a round that stops the job with SIGTERM."""
 
 
-def _exit_with_parent() -> None:
-    if (parent := multiprocessing.parent_process()) is not None:
-        parent.join()
-        os._exit(1)
-
-
 def train(folder: Path, steps: int, pause_s: float, settings: dict[str, Any]) -> None:
     """Train for one epoch, and log the samples of each committed step."""
-    threading.Thread(target=_exit_with_parent, daemon=True).start()
+    exit_with_parent()
     torch.set_num_threads(1)
     torch.manual_seed(0)
     inputs = torch.randn(steps * GLOBAL_BATCH, 8, dtype=torch.float64)

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 import ftkit
-from ftkit.lab.bench.figures import Row, median, read_flags
+from ftkit.lab.bench.figures import Row, median, read_flags, write_result
 from ftkit.lab.bench.transfer_side import NUM_TENSORS, Spent, Stopwatch
 from ftkit.runtime.telemetry import TimelineEvent
 
@@ -166,9 +166,7 @@ def main() -> None:
         return
     replica, out = Replica(args), Path(args.out)
     result = replica.save() if args.kind == "save" else replica.resume()
-    draft = out / f"{args.kind}.{replica.manager.replica_id}.draft"
-    draft.write_text(json.dumps(result))
-    draft.rename(draft.with_suffix(".json"))
+    write_result(args, f"{args.kind}.{replica.manager.replica_id}", result)
 
     def exit_with_the_others() -> None:
         while len([*out.glob(f"{args.kind}.*.json")]) < args.groups:

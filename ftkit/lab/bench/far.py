@@ -68,7 +68,6 @@ def measure(args: Namespace, progress: Progress) -> Row:
         progress(f"data parallel: held-out loss {ddp_loss:.3f}")
     tokens = groups * BATCH * CONTEXT
     return {
-        "bench": "local",
         "link_mbit": args.link,
         "delay_ms": args.delay,
         **chosen(args, "groups", "sync_every", "quantize"),

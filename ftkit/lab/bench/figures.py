@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import itertools
 import json
+import multiprocessing
+import os
 import socket
 import statistics
 import struct
 import sys
+import threading
 import urllib.request
 from argparse import Namespace
 from collections import Counter
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -37,6 +41,24 @@ def write_flags(**flags: object) -> str:
 def read_flags() -> Any:
     """Decode the settings that this worker was started with, and return them as attributes."""
     return SimpleNamespace(**json.loads(sys.argv[1]))
+
+
+def write_result(args: Any, name: object, result: object) -> None:
+    """Hand a worker's result to the benchmark, in a file `<name>.json` that is never seen half written."""
+    draft = Path(args.out, f"{name}.draft")
+    draft.write_text(json.dumps(result))
+    draft.rename(draft.with_suffix(".json"))
+
+
+def exit_with_parent() -> None:
+    """End this child of `multiprocessing` when its parent dies, so that a killed benchmark leaves nothing."""
+
+    def wait() -> None:
+        if (parent := multiprocessing.parent_process()) is not None:
+            parent.join()
+            os._exit(1)
+
+    threading.Thread(target=wait, daemon=True).start()
 
 
 def chosen(args: Namespace, *names: str) -> Row:

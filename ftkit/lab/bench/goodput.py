@@ -84,7 +84,6 @@ def measure(args: Namespace, progress: Progress) -> Row:
     if args.plot and curves:
         args.plot.write_text(as_svg(curves, schedule))
     return {
-        "bench": "goodput",
         **chosen(args, "groups", "failure", "seed"),
         "kill_every_s": args.kill_every,
         "return_after_s": args.return_after,

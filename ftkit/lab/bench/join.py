@@ -64,7 +64,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
         for trials in (each[::2], each[1::2])
     ]
     settings = chosen(args, "groups", "frozen_mib", "layers", "period_ms", "trials")
-    return {"bench": "join", **settings, "link_mbit": args.link, "rows": rows, "each": each}
+    return {**settings, "link_mbit": args.link, "rows": rows, "each": each}
 
 
 def _trial(job: ChaosJob, victim: str, limit_s: float) -> Row:

@@ -21,7 +21,6 @@ def measure(args: Namespace, _: Progress) -> Row:
     results = run_workers("ftkit.lab.bench.lightning_worker", args.groups, limit_s, **flags)
     found = [pair for pairs_of_one in results for pair in pairs_of_one]
     return {
-        "bench": "lightning",
         "groups": args.groups,
         **compare("ddp", [(ddp[0], kit[0]) for ddp, kit in found]),
         "ddp_cpu_ms": median([ddp[1] for ddp, _ in found]),

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import itertools
-import json
 import logging
 import statistics
 import time
 import warnings
-from pathlib import Path
 from typing import Any
 
 import lightning
@@ -18,7 +16,7 @@ from lightning.pytorch.plugins.environments import LightningEnvironment
 from lightning.pytorch.strategies import DDPStrategy
 
 from ftkit.config import Settings
-from ftkit.lab.bench.figures import read_flags
+from ftkit.lab.bench.figures import read_flags, write_result
 from ftkit.lightning import FtkitStrategy
 
 WARM = 20
@@ -101,7 +99,7 @@ def main() -> None:
         plain = DDPStrategy(cluster_environment=_Place(rank, args.port), process_group_backend="gloo")
         ours = FtkitStrategy(job=f"{settings.job}-{pair}")  # Each fit is a separate job.
         pairs.append([fit(strategy, groups=args.groups, steps=args.steps) for strategy in (plain, ours)])
-    Path(args.out, f"{rank}.json").write_text(json.dumps(pairs))
+    write_result(args, rank, pairs)
 
 
 if __name__ == "__main__":

@@ -60,7 +60,6 @@ def measure(args: Namespace, progress: Progress) -> Row:
             kills.append(job.kill(job.names[number % args.groups], in_round=number % 2 == 1, dice=dice))
             progress(f"kill {number + 1} of {2 * args.trials}: {kills[-1]}")
     return {
-        "bench": "local",
         **chosen(args, "groups", "sync_every", "quantize", "period_ms"),
         "inner_overhead_us": median(extra_us),
         "inner_overhead_spread_us": spread(extra_us),
@@ -88,7 +87,6 @@ def _measure_speeds(args: Namespace, progress: Progress) -> Row:
     with _job(args) as job:
         (alone_s, _), costs = job.alone_and_together(job.names[fastest], progress)
     return {
-        "bench": "local",
         **chosen(args, "speeds", "sync_every", "period_ms"),
         "rounds": ROUNDS,
         "step_alone_ms": round(1e3 * alone_s, 3),

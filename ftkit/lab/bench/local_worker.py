@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import os
 import statistics
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
 
 import ftkit
-from ftkit.lab.bench.figures import bytes_sent, read_flags
+from ftkit.lab.bench.figures import bytes_sent, read_flags, write_result
 from ftkit.lab.bench.trainer import Net, stepper
 
 PAIRS, STEPS = 20, 100
@@ -49,7 +47,7 @@ def main() -> None:
         for _ in range(PAIRS):
             blocks = [[step() * 1e6 for _ in range(STEPS)] for step in steppers]
             pairs_us.append([statistics.median(block) for block in blocks])
-        Path(args.out, f"{rank}.json").write_text(json.dumps({"pairs_us": pairs_us, "ddp_bytes": sent}))
+        write_result(args, rank, {"pairs_us": pairs_us, "ddp_bytes": sent})
         dist.barrier()
     os._exit(0)  # Nothing needs flushing, and tearing down the default group could wait for its peers.
 

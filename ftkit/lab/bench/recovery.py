@@ -67,7 +67,6 @@ def measure(args: Namespace, progress: Progress) -> Row:
     next_ms = [1e3 * seconds for result in each for seconds in result["to_next_commit_s"]]
     rejoins_s = [result["rejoin_s"] for result in each]
     return {
-        "bench": "recovery",
         **chosen(args, "groups", "failure", "state_mib", "period_ms", "lease_ttl", "trials"),
         "ranks": ranks,
         "step_p50_ms": median(steps_ms),

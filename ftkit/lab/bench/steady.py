@@ -39,7 +39,6 @@ def measure(args: Namespace, _: Progress) -> Row:
     first, *_, last = kit[0]["requests"]
     requests = Counter(last) - Counter(first)
     return {
-        "bench": "steady",
         "groups": groups,
         "ranks": ranks,
         "model": model,

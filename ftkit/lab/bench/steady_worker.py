@@ -6,7 +6,6 @@ both jobs equally.
 
 from __future__ import annotations
 
-import json
 import os
 import statistics
 import time
@@ -17,7 +16,7 @@ import torch.distributed as dist
 
 import ftkit
 from ftkit.keeper.stats import FOLLOW_UP_S
-from ftkit.lab.bench.figures import etcd_requests, read_flags
+from ftkit.lab.bench.figures import etcd_requests, read_flags, write_result
 from ftkit.lab.bench.trainer import Net, stepper, wrap
 
 LOOK_S = 0.05
@@ -63,7 +62,7 @@ def main() -> None:
             requests.append(etcd_requests(manager.settings.etcd[0]))
         (out / f"{turn}.{number}.turn").touch()
     result = {"medians_ms": medians_ms[1:], "requests": requests}
-    (out / f"{args.kind}.{number:04d}.json").write_text(json.dumps(result))
+    write_result(args, f"{args.kind}.{number:04d}", result)
     wait_turn(2 * args.pairs + 1)
     if dist.is_initialized():
         dist.barrier()

@@ -5,7 +5,6 @@ In baseline mode, the rank instead runs a fixed number of plain torch steps and 
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from collections.abc import Callable
@@ -19,7 +18,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 import ftkit
-from ftkit.lab.bench.figures import bytes_sent, read_flags
+from ftkit.lab.bench.figures import bytes_sent, read_flags, write_result
 from ftkit.lab.journal import write
 
 WARM_UP = 10
@@ -128,7 +127,7 @@ def train_with_torch(args: Any) -> None:
     begun = train(WARM_UP)
     step_ms = 1e3 * (train(args.steps) - begun) / args.steps
     if dist.get_rank() == 0:
-        Path(args.out, "torch.json").write_text(json.dumps({"step_ms": step_ms}))
+        write_result(args, "torch", {"step_ms": step_ms})
     dist.barrier()
     dist.destroy_process_group()
 

@@ -18,14 +18,12 @@ from ftkit.errors import FtkitError
 from ftkit.lab.bench.figures import Progress, Row
 from ftkit.lab.bench.transfer_bytes import measure_bytes
 from ftkit.lab.bench.transfer_side import Side, Spent
+from ftkit.lab.bench.transfer_ways import WAYS
 from transport.source.memory import available_memory
 
 SNAPSHOTS = ("http_snapshot", "same_host_snapshot")
-OURS = (
-    *("raw1", "raw2", "memcpy", "http", "http_snapshot", "same_host", "same_host_snapshot"),
-    *("gloo", "gloo_one_device"),
-)
-THEIRS = ("torchft_http", "torchft_http_4_chunks", "torchft_gloo")
+THEIRS = tuple(name for name in WAYS if name.startswith("torchft"))
+OURS = tuple(name for name in WAYS if name not in THEIRS)
 SLACK = 2 << 30
 """The bytes of memory needed in addition to the copies of the state.
 
@@ -54,7 +52,6 @@ def measure(args: Namespace, progress: Progress) -> Row:
         results += _measure_size(size, methods, args.reps, notes, progress)
     progress("counting the bytes that a source sends")
     return {
-        "bench": "transfer",
         "cpus": len(os.sched_getaffinity(0)),
         "reps": args.reps,
         "results": results,

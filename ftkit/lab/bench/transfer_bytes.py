@@ -9,7 +9,8 @@ and checksums.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from contextlib import ExitStack
+from typing import Any, Final
 
 import torch
 
@@ -22,6 +23,7 @@ from transport.state.manifest import dump
 VIEWS: Final = 1000
 JOINERS: Final = 4
 JOINERS_MIB: Final = 64
+_OPTIONS: dict[str, Any] = {"token": "bench", "chunk_bytes": 1 << 20, "same_host": False}
 
 
 def measure_bytes() -> list[Row]:
@@ -47,38 +49,26 @@ def _fetch(transport: Transport, source: str, into: object, joiners: Sequence[st
 def _views(method: str) -> Row:
     flat = torch.rand(1_000_000)
     views = [flat[i * 100 : i * 100 + 900_000] for i in range(VIEWS)]
-    ends = [DistributedTransport(token="bench", chunk_bytes=1 << 20, same_host=False) for _ in range(2)]
+    ends = [DistributedTransport(**_OPTIONS) for _ in range(2)]
     if method == "gloo":  # Without a process group, everything is sent over HTTP.
         store = HashStore()
         in_threads(lambda rank: join_gloo(ends[rank], store, rank), 2)()
-    source, receiver = ends
-    try:
+    with ends[0] as source, ends[1] as receiver:
         source.publish("v", views)
         sent = _fetch(receiver, source.address, None)
-    finally:
-        for end in ends:
-            end.close()
     manifest = len(dump(encode(views, version="v").manifest))
     return _row(f"4 MB in {VIEWS} views of one tensor", method, sent + manifest, flat.nbytes)
 
 
-def _transport() -> HTTPTransport:
-    return HTTPTransport(token="bench", chunk_bytes=1 << 20, same_host=False)
-
-
 def _joiners() -> Row:
     size = JOINERS_MIB << 20
-    source, joiners = _transport(), [_transport() for _ in range(JOINERS)]
-    addresses = [joiner.address for joiner in joiners]
 
     def fetch(number: int) -> int:
         into = {"w": torch.zeros(size, dtype=torch.uint8)}
-        return _fetch(joiners[number], source.address, into, addresses)
+        return _fetch(joiners[number], source.address, into, [joiner.address for joiner in joiners])
 
-    try:
+    with ExitStack() as stack:
+        source, *joiners = (stack.enter_context(HTTPTransport(**_OPTIONS)) for _ in range(1 + JOINERS))
         source.publish("v", {"w": torch.randint(0, 256, (size,), dtype=torch.uint8)})
         sent = sum(in_threads(fetch, JOINERS)())
-    finally:
-        for end in (source, *joiners):
-            end.close()
     return _row(f"{JOINERS} joiners of {JOINERS_MIB} MiB from 1 source", "http", sent, size)

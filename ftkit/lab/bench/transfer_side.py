@@ -8,10 +8,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import gc
-import multiprocessing
-import os
 import re
-import threading
 import time
 from contextlib import ExitStack
 from multiprocessing.managers import BaseManager
@@ -21,6 +18,7 @@ from typing import Any, Final, NamedTuple
 import torch
 import xxhash
 
+from ftkit.lab.bench.figures import exit_with_parent
 from ftkit.lab.bench.transfer_ways import WAYS, Way, memories
 
 NUM_TENSORS: Final = 64
@@ -69,22 +67,6 @@ def way(name: str) -> Way:
     The result is cached, so that repeated transfers use the same transport.
     """
     return WAYS[name]()
-
-
-def _end_with_parent() -> None:
-    """Start a thread that ends this process when the parent process dies.
-
-    This process holds large tensors. Without the thread, killing the benchmark would leave that memory in
-    use.
-    """
-
-    def wait() -> None:
-        parent = multiprocessing.parent_process()
-        assert parent is not None, "this process was started by multiprocessing"
-        parent.join()
-        os._exit(1)
-
-    threading.Thread(target=wait, daemon=True).start()
 
 
 class Holder:
@@ -142,7 +124,7 @@ class Side(BaseManager):
 
     def start(self, initializer: Any = None, initargs: Any = ()) -> None:
         """Start the process."""
-        super().start(initializer or _end_with_parent, initargs)
+        super().start(initializer or exit_with_parent, initargs)
 
 
 Side.register("hold", Holder)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import signal
-import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -17,7 +16,7 @@ from ftkit.lab.bench.comparison.accounting import Commit, read_commits
 from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.comparison.systems import System
 from ftkit.lab.bench.figures import Progress, Row
-from ftkit.lab.job import PATIENCE_S, environment
+from ftkit.lab.job import PATIENCE_S, Command, environment
 from ftkit.launcher.guardian import Guardian, kill, processes
 
 WARM_UP_S = 2.0
@@ -53,15 +52,7 @@ class Host:
         own = {"TMPDIR": str(self.folder), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
         # Variables such as TORCHFT_TIMEOUT_SEC would override the settings that the report states.
         clean = {k: v for k, v in environment({}).items() if not k.startswith(("TORCHFT_", "PET_"))}
-        with (self.folder / "log").open("ab") as log:
-            self.process = subprocess.Popen(
-                self._argv,
-                env=clean | own,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+        self.command = Command(self._argv, self.folder / "log", clean | own)
 
     def pids(self) -> list[int]:
         """Return the ids of this host's running processes."""
@@ -69,17 +60,13 @@ class Host:
 
     def check(self) -> None:
         """Raise FtkitError if the command has exited."""
-        if self.process.poll() is not None:
-            raise FtkitError(f"{self.folder.name} exited with code {self.process.returncode}: {self.tail()}")
-
-    def tail(self) -> str:
-        """Return the last lines that this host's processes have printed."""
-        return "\n".join((self.folder / "log").read_text(errors="replace").splitlines()[-15:])
+        if (code := self.command.exit_code) is not None:
+            raise FtkitError(f"{self.folder.name} exited with code {code}: {self.command.last_words()}")
 
     def end(self) -> None:
         """Kill all processes of this host."""
-        self.process.kill()
-        self.process.wait()
+        self.command.process.kill()
+        self.command.process.wait()
         while pids := self.pids():
             for pid in pids:
                 kill(pid)
@@ -114,7 +101,7 @@ class Job:
             if failure == "host":
                 self._replicas[planned.victim].start()
             else:
-                self._replicas[planned.victim].process.send_signal(signal.SIGCONT)
+                self._replicas[planned.victim].command.process.send_signal(signal.SIGCONT)
         _sleep_until(since + schedule.seconds)
         # Wait for one more step, which shows how much of the work at the end of the schedule was kept.
         self._wait(
@@ -135,7 +122,7 @@ class Job:
             raise FtkitError(f"replica {victim} was not training when its kill was due; raise --kill-every")
         _sleep_until(at)
         # Suspending the supervisor delays the restart in the same way for every system.
-        host.process.send_signal(signal.SIGSTOP)
+        host.command.process.send_signal(signal.SIGSTOP)
         now = time.monotonic()
         # The other processes of a lost host die first, because they could otherwise report the failure.
         for pid in [*(pids - trainers if failure == "host" else ()), *trainers]:
@@ -159,7 +146,7 @@ class Job:
             if time.monotonic() > deadline:
                 raise FtkitError(
                     f"timed out after {PATIENCE_S:g} s waiting for {what}; "
-                    f"the first replica printed: {self._replicas[0].tail()}"
+                    f"the first replica printed: {self._replicas[0].command.last_words()}"
                 )
             time.sleep(0.2)
 
