@@ -104,7 +104,7 @@ def main() -> int:
     except FtkitError as error:
         job.trouble = job.trouble or str(error)
     finally:
-        job.end()
+        job.close()
     verdict = judge(job.history)
     print(as_text(verdict))
     print(f"logs: {folder}" + (f"\n{job.trouble}" if job.trouble else ""))

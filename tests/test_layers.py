@@ -271,7 +271,8 @@ def test_etcd_and_the_keeper_import_no_tensor_code():
     wrong = [
         found
         for found in all_imports("ftkit/etcd", "ftkit/keeper")
-        if top(found.module) in {"torch", "transport", "numpy"} and found.module != "transport.net"
+        if top(found.module) in {"torch", "transport", "numpy"}
+        and found.module not in {"transport.closing", "transport.net"}
     ]
     assert not wrong, listed(wrong)
 

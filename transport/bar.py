@@ -7,6 +7,7 @@ import time
 from typing import Final, TextIO
 
 from transport.api import Progress
+from transport.closing import Closing
 
 LINE_S: Final = 5.0
 """The number of seconds between two progress lines when the output is not a terminal."""
@@ -21,7 +22,7 @@ def megabytes(count: float) -> str:
     return f"{count:.2f} GiB"
 
 
-class Bar:
+class Bar(Closing):
     """A progress bar that writes to a stream. As a context manager, it writes a final newline on exit."""
 
     def __init__(self, stream: TextIO) -> None:
@@ -63,10 +64,8 @@ class Bar:
         parts.append(f"{progress.num_sources} source{'s' if progress.num_sources != 1 else ''}")
         return ", ".join(parts)
 
-    def __enter__(self) -> Bar:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
+        """End the line that the bar is drawn on."""
         if self._width:
             self._stream.write("\n")
             self._stream.flush()

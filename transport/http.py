@@ -13,12 +13,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import TracebackType
 from typing import cast
 
 import torch
 
 from transport.api import Progress
+from transport.closing import Closing
 from transport.compat import DeprecatedHTTPNames
 from transport.errors import TransportAborted, TransportError
 from transport.joiner.context import Settings
@@ -49,7 +49,7 @@ threads to start.
 """
 
 
-class HTTPTransport(DeprecatedHTTPNames):
+class HTTPTransport(DeprecatedHTTPNames, Closing):
     """Serve and fetch states over HTTP/1.1; see `Transport` for the methods.
 
     Args:
@@ -393,14 +393,6 @@ class HTTPTransport(DeprecatedHTTPNames):
         self._board.close()
         self._server.close()
         self._pool.close()
-
-    def __enter__(self) -> HTTPTransport:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
     def _make_link(self, fetch: str, address: str, check: Callable[[], None]) -> Link:
         kind = NearLink if self._same_host else Link

@@ -14,8 +14,9 @@ import os
 import queue
 import threading
 from collections.abc import Callable
-from types import TracebackType
 from typing import Final
+
+from transport.closing import Closing
 
 MAX_IDLE: Final = 6
 """The maximum number of idle threads. Additional threads exit when their task is done."""
@@ -50,7 +51,7 @@ class Task:
             self._ended.set()
 
 
-class ThreadPool:
+class ThreadPool(Closing):
     """A pool that runs each task on its own daemon thread; also a context manager."""
 
     def __init__(self) -> None:
@@ -59,14 +60,6 @@ class ThreadPool:
         self._idle: list[_Thread] = []
         self._pid = os.getpid()
         self._closed = False
-
-    def __enter__(self) -> ThreadPool:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
     def start(self, work: Callable[[], object], name: str) -> Task:
         """Start a task, and give its thread the name `name` while it runs.

@@ -17,6 +17,7 @@ from ftkit.errors import EtcdError, FtkitError
 from ftkit.etcd.client import KV, Etcd
 from ftkit.etcd.space import CHECK_S, Space, read_space
 from ftkit.etcd.watch import Watch, WatchEvent
+from transport.closing import Closing
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +29,7 @@ FIRST_S = 5.0
 """The maximum seconds that `Feed.snapshot` waits for the job to be read from etcd for the first time."""
 
 
-class Feed:
+class Feed(Closing):
     """A thread-safe live view of a job, used as a context manager. It starts watching when created.
 
     Call `snapshot` about once a second, because step rates are sampled only during that call.
@@ -53,10 +54,8 @@ class Feed:
         threading.Thread(target=self._measure_etcd, name="dashboard space", daemon=True).start()
         self._watch = Watch(etcd, *self._board.range, self._list, self._change, self._answered, self._failed)
 
-    def __enter__(self) -> Feed:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
+        """Stop following the job."""
         """Stop watching etcd.
 
         This method does not wait for the watching thread to end. During an etcd outage, that would take

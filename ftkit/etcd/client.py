@@ -18,6 +18,7 @@ from ftkit.errors import EtcdAuthError, EtcdError, EtcdUnavailable
 from ftkit.etcd import metrics
 from ftkit.etcd.channel import Channel, LeaseLost, rpc
 from ftkit.etcd.settings import EtcdSettings as EtcdSettings
+from transport.closing import Closing
 
 
 class KV(NamedTuple):
@@ -111,18 +112,12 @@ def prefix_end(prefix: str) -> str:
     return prefix[:-1] + chr(ord(prefix[-1]) + 1)
 
 
-class Etcd:
+class Etcd(Closing):
     """A connection to etcd; a context manager. Constructing it does not connect."""
 
     def __init__(self, settings: EtcdSettings) -> None:
         self.settings = settings
         self.channel = Channel(settings)
-
-    def __enter__(self) -> Etcd:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
 
     def close(self) -> None:
         """Close the connection; pending calls in all threads raise EtcdUnavailable."""

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 from ftkit.errors import EtcdError, EtcdUnavailable
 from ftkit.etcd.channel import Compacted, grpc, rpc
 from ftkit.etcd.client import KV, Etcd, read_kv
+from transport.closing import Closing
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +70,7 @@ _TELLS_S = 0.2
 """The seconds that `close` waits for a running callback, which may itself be waiting for etcd."""
 
 
-class Watch:
+class Watch(Closing):
     """Reports the changes to a range of etcd keys, by calling callbacks from a background thread.
 
     The watch runs until `close` is called. It can be used as a context manager.
@@ -124,12 +125,6 @@ class Watch:
         self._thread = threading.Thread(target=self._run, name=f"watch {start}", daemon=True)
         self._thread.start()
         _open.add(self)
-
-    def __enter__(self) -> Watch:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
 
     def close(self, *, wait: bool = True) -> None:
         """Stop delivering changes; with `wait`, also wait for the watch thread to exit."""

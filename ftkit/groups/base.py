@@ -32,6 +32,7 @@ from ftkit.groups.session import Session, free_sessions
 from ftkit.groups.store import split_address
 from ftkit.groups.torch_inside import AllgatherOptions, allgather_base, process_group_of, reduce_scatter_base
 from ftkit.groups.work import FailedWork
+from transport.closing import Closing
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +57,7 @@ class _Absent(NamedTuple):
         return self.kind(self.why)
 
 
-class ProcessGroup(DeprecatedGroupNames, ABC):
+class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
     """A process group whose members can change.
 
     One collective may take up to `timeout_s` seconds. The same limit can be passed as `timeout` instead,
@@ -228,12 +229,6 @@ class ProcessGroup(DeprecatedGroupNames, ABC):
         # An abandoned operation blocks the freeing until its timeout, so do not wait for it here.
         freeing = free_sessions(leftovers)
         freeing.join(1.0)
-
-    def __enter__(self) -> ProcessGroup:
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self.close()
 
     def __repr__(self) -> str:
         session = self._session

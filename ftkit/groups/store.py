@@ -29,6 +29,7 @@ from typing import Any
 import msgspec
 
 from ftkit.errors import ConfigError
+from transport.closing import Closing
 from transport.net import Peer, Server, dial
 
 MOST_RANKS = 1 << 20
@@ -91,7 +92,7 @@ class _Room:
     lost: int | None = None
 
 
-class RendezvousStore:
+class RendezvousStore(Closing):
     """A small key-value server through which the ranks of a new process group find each other.
 
     The server runs in this process and listens only on `bind`. `advertise` is the host name that peers
@@ -121,12 +122,6 @@ class RendezvousStore:
     def num_keys(self) -> int:
         """Return how many values the store holds."""
         return sum(len(room.values) for room in list(self._rooms.values()))
-
-    def __enter__(self) -> RendezvousStore:
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self.close()
 
     # -- on the server's thread ----------------------------------------------------------------------
 

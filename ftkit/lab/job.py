@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ftkit.config import as_variables, child_environment
 from ftkit.errors import ConfigError, FtkitError
@@ -29,9 +29,7 @@ from ftkit.lab.history import History
 from ftkit.lab.journal import Line, Tail, write
 from ftkit.lab.processes import Victim, is_trainer
 from ftkit.launcher.guardian import die_with_parent
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
+from transport.closing import Closing
 
 JOB = "lab"
 FRESH_S = 2.0
@@ -102,7 +100,7 @@ class Command:
         return ""
 
 
-class Launch(Command):
+class Launch(Command, Closing):
     """A running `ftkit launch` process. As a context manager, this object stops the launcher on exit.
 
     The launcher and its children exit when the calling process dies (see `ftkit.launcher`). The launcher
@@ -119,10 +117,7 @@ class Launch(Command):
         argv = [*wrap, sys.executable, "-m", "ftkit.cli.main", "launch", *words]
         super().__init__(argv, log, environment(settings), preexec_fn=die_with_parent())
 
-    def __enter__(self) -> Launch:
-        return self
-
-    def __exit__(self, *error: object) -> None:
+    def close(self) -> None:
         """Stop the launcher and its child processes.
 
         SIGTERM is tried first. SIGKILL follows if the launcher does not exit.
@@ -183,7 +178,7 @@ class Setup:
     """
 
 
-class LocalJob:
+class LocalJob(Closing):
     """A test job on this host, consisting of an etcd, replica groups and their journals (JSON logs).
 
     Use the job as a context manager, which stops all processes on exit. Each group has its own launcher, as
@@ -219,12 +214,6 @@ class LocalJob:
         self._ending = False
         self._ends = contextlib.ExitStack()
         """The cleanup actions, such as stopping etcd, that must wait until all groups have exited."""
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.end()
 
     # -- processes -----------------------------------------------------------------------------------
 
@@ -369,7 +358,7 @@ class LocalJob:
     def _running(self) -> bool:
         return any(launch.exit_code is None for launch in self.launches.values())
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Ask all groups to leave, wait until they have exited, and log that the job is over."""
         self._ending = True
         self.lasting.take_back(all=True)
@@ -384,8 +373,7 @@ class LocalJob:
             if code != 0:
                 how = "did not exit" if code is None else f"exited with code {code}"
                 self.trouble = self.trouble or f"{name} {how}: {launch.last_words()}"
-            with launch:
-                pass
+            launch.close()
         self._ends.close()
         self.note("over")
         self.look()

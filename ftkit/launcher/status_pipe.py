@@ -16,13 +16,14 @@ from ftkit.config import Settings
 from ftkit.errors import FtkitError
 from ftkit.etcd.settings import etcd_settings
 from ftkit.keeper.status_pipe import EtcdProbe, StatusMessage, StatusWriter
+from transport.closing import Closing
 
 _PROBE_TIMEOUT_S = 0.5
 _RETRY_S = 1.0
 _DECODER: msgspec.json.Decoder[StatusMessage] = msgspec.json.Decoder(StatusMessage)
 
 
-class StatusReader:
+class StatusReader(Closing):
     """A context manager through which the launcher receives status messages.
 
     It creates a named pipe in the launch's folder, and the replica groups write to that pipe. It can also run
@@ -38,10 +39,8 @@ class StatusReader:
         self._ended = threading.Event()
         self._prober: threading.Thread | None = None
 
-    def __enter__(self) -> StatusReader:
-        return self
-
-    def __exit__(self, *error: object) -> None:
+    def close(self) -> None:
+        """Stop probing etcd, and close the pipe."""
         self._ended.set()
         if self._prober is not None:
             self._prober.join()

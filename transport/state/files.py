@@ -15,13 +15,13 @@ import mmap
 import os
 import secrets
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Final
 
 import msgspec
 import torch
 from safetensors import SafetensorError, safe_open
 
+from transport.closing import Closing
 from transport.errors import MalformedState
 from transport.state.dense import is_dense
 from transport.state.destination import Destination
@@ -96,7 +96,7 @@ def _read_header(text: bytes, version: str, chunk_bytes: int) -> Manifest:
     return describe(version, chunk_bytes, blocks, tensors, tree, text.decode())
 
 
-class FileSink:
+class FileSink(Closing):
     """A file that is being received, and that gets its final name only when it is complete.
 
     Use it as a context manager. Leaving the block without calling `commit` deletes the partial file.
@@ -139,12 +139,8 @@ class FileSink:
         _check_file(self._part)
         self._part.replace(self.path)
 
-    def __enter__(self) -> FileSink:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def close(self) -> None:
+        """Delete the temporary data, unless `commit` has moved it into place."""
         os.close(self._fd)
         with contextlib.suppress(FileNotFoundError):
             self._part.unlink()

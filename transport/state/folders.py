@@ -15,12 +15,12 @@ import secrets
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
-from types import TracebackType
 from typing import Final
 
 import msgspec
 import torch
 
+from transport.closing import Closing
 from transport.errors import MalformedState
 from transport.state.destination import Destination
 from transport.state.encoded import Encoded
@@ -88,7 +88,7 @@ def _check_name(name: str) -> None:
         raise MalformedState(f"the file name {name[:200]!r} is not a plain path inside the folder")
 
 
-class FolderSink:
+class FolderSink(Closing):
     """A folder that is being downloaded. Its files appear only when all of them are complete.
 
     The folder must be new or empty. This prevents mixing the files of two models, and prevents writing
@@ -138,10 +138,6 @@ class FolderSink:
         for path in list(self._part.iterdir()):
             path.rename(self.path / path.name)
 
-    def __enter__(self) -> FolderSink:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def close(self) -> None:
+        """Delete the temporary data, unless `commit` has moved it into place."""
         shutil.rmtree(self._part, ignore_errors=True)

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from ftkit.lab.faults.strikes import Undo
+from transport.closing import Closing
 
 _CHUNK = 1 << 16
 _AHEAD = 32
@@ -57,7 +58,7 @@ class Weather(msgspec.Struct, frozen=True, kw_only=True):
 CLEAR = Weather()
 
 
-class Proxy:
+class Proxy(Closing):
     """A TCP proxy that can delay, corrupt or drop traffic. Use it as a context manager.
 
     One proxy can forward to several servers. The same faults then apply to all of those servers.
@@ -97,12 +98,6 @@ class Proxy:
         )
         self._thread.start()
         ready.wait()
-
-    def __enter__(self) -> Proxy:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
 
     def set(self, weather: Weather) -> None:
         """Apply new network conditions from now on."""
