@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import http.client
 import socket
 import ssl
 import statistics
@@ -23,6 +22,7 @@ from ftkit.cli.connect import open_etcd
 from ftkit.config import Settings
 from ftkit.dashboard.text import count
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdError, EtcdNoSpace, EtcdUnavailable, FtkitError
+from ftkit.etcd import metrics
 from ftkit.etcd.settings import etcd_settings
 from ftkit.etcd.tls import https_context
 
@@ -334,24 +334,13 @@ def _name_in_use(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
 
 def _clock(settings: Settings, endpoint: str) -> Iterator[Finding]:
     """Compare the local clock with the etcd server's HTTP Date header, which has one-second resolution."""
-    url = urlsplit(endpoint)
-    connection = (
-        http.client.HTTPSConnection(
-            url.netloc, timeout=PROBE_S, context=https_context(etcd_settings(settings))
-        )
-        if url.scheme == "https"
-        else http.client.HTTPConnection(url.netloc, timeout=PROBE_S)
-    )
+    before = time.time()
+    _, date = metrics.fetch(etcd_settings(settings, timeout_s=PROBE_S), endpoint, "/version")
+    after = time.time()
     try:
-        before = time.time()
-        connection.request("GET", "/version")
-        date = connection.getresponse().headers.get("Date", "")
-        after = time.time()
         theirs = parsedate_to_datetime(date).timestamp()
-    except (OSError, http.client.HTTPException, ValueError, TypeError):
+    except (ValueError, TypeError):
         return  # This check is optional, because a proxy may serve only gRPC.
-    finally:
-        connection.close()
     # The date is truncated to whole seconds, so the server's time is up to one second later.
     offset = max(before - (theirs + 1), theirs - after, 0.0)
     if offset > MOST_OFFSET_S:

@@ -9,7 +9,6 @@ import contextlib
 import dataclasses
 import fcntl
 import functools
-import http.client
 import importlib.util
 import os
 import re
@@ -25,7 +24,9 @@ from typing import IO
 import msgspec
 
 from ftkit.errors import ConfigError, EtcdUnavailable
+from ftkit.etcd import metrics
 from ftkit.etcd.ports import free_ports, is_free
+from ftkit.etcd.settings import EtcdSettings
 
 PORT_S = 30.0
 _HOW_TO_GET_ONE = (
@@ -386,11 +387,5 @@ def _ask(port: int, path: str) -> str:
 
     gRPC is avoided here because it starts background threads, and this process is about to fork.
     """
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=1.0)
-    try:
-        connection.request("GET", path)
-        return connection.getresponse().read().decode()
-    except (OSError, http.client.HTTPException):
-        return ""
-    finally:
-        connection.close()
+    url = f"http://127.0.0.1:{port}"
+    return metrics.page(EtcdSettings(endpoints=(url,), timeout_s=1.0), url, path)

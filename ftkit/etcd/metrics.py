@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
+from functools import partial
 from urllib.parse import urlsplit
 
 from ftkit.etcd.settings import EtcdSettings
@@ -22,24 +23,24 @@ QUOTA = "etcd_server_quota_backend_bytes"
 _MOST_BYTES = 8 << 20
 
 
+def fetch(settings: EtcdSettings, endpoint: str, path: str) -> tuple[str, str]:
+    """Return the body and the `Date` header of one of an etcd server's HTTP pages, or "" for both."""
+    from http.client import HTTPConnection, HTTPException, HTTPSConnection  # This would delay every keeper.
+
+    try:
+        kind = partial(HTTPSConnection, context=https_context(settings)) if settings.tls else HTTPConnection
+        with contextlib.closing(kind(urlsplit(endpoint).netloc, timeout=settings.timeout_s)) as connection:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return response.read(_MOST_BYTES).decode(errors="replace"), response.headers.get("Date", "")
+    except (OSError, HTTPException) as error:
+        logger.debug("cannot read %s%s: %s", endpoint, path, error)
+        return "", ""
+
+
 def page(settings: EtcdSettings, endpoint: str, path: str) -> str:
     """Return the body of an HTTP page of one server, or "" if the server does not serve it."""
-    import http.client  # This import would delay the start of every keeper.
-
-    address, timeout_s = urlsplit(endpoint).netloc, settings.timeout_s
-    try:
-        if settings.tls:
-            connection: http.client.HTTPConnection = http.client.HTTPSConnection(
-                address, timeout=timeout_s, context=https_context(settings)
-            )
-        else:
-            connection = http.client.HTTPConnection(address, timeout=timeout_s)
-        with contextlib.closing(connection):
-            connection.request("GET", path)
-            return connection.getresponse().read(_MOST_BYTES).decode(errors="replace")
-    except (OSError, http.client.HTTPException) as error:
-        logger.debug("cannot read %s%s: %s", endpoint, path, error)
-        return ""
+    return fetch(settings, endpoint, path)[0]
 
 
 def number(metrics: str, name: str) -> int:
