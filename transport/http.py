@@ -360,8 +360,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
     def _run(self, fetch: Fetch | ShardedFetch) -> object:
         """Run a fetch and return its result. While it runs, `abort` can stop it."""
         with self._lock:
-            if self._closed:
-                raise TransportError("this transport is closed")
+            self._check_open()
             if fetch.version == self._unwanted:
                 raise _aborted(fetch.version)
             self._fetches.add(fetch)

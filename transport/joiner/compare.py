@@ -36,7 +36,7 @@ class _Offer:
     """
 
     address: str
-    manifest: Manifest | None = None
+    manifest: Manifest
     checksums: list[bytes] = field(default_factory=list)
 
 
@@ -48,8 +48,8 @@ def compare_sources(
     Both the arrangement of the bytes and their checksums are compared. A source that fails or lacks `version`
     is ignored here. The download itself copes with such sources.
     """
-    offers = [_Offer(address) for address in dict.fromkeys(sources)]
-    if len(offers) < 2:
+    addresses = list(dict.fromkeys(sources))
+    if len(addresses) < 2:
         return
     ended = False
 
@@ -57,14 +57,14 @@ def compare_sources(
         if ended or time.monotonic() >= deadline:
             raise TransportTimeout("the sources could not be compared within the time limit")
 
-    def describe(offer: _Offer) -> None:
-        link = make_link(offer.address, check=check)
+    def describe(address: str) -> _Offer | None:
+        link = make_link(address, check=check)
         with contextlib.closing(link), contextlib.suppress(MalformedState, *TROUBLE):
-            offer.manifest = _manifest(link, version)
+            return _Offer(address, _manifest(link, version))
+        return None
 
     def add_checksums(offer: _Offer) -> None:
         link, manifest = make_link(offer.address, check=check), offer.manifest
-        assert manifest is not None
         with contextlib.closing(link), contextlib.suppress(*TROUBLE):
             for first in range(0, manifest.num_chunks, BATCH):
                 check()
@@ -72,10 +72,9 @@ def compare_sources(
                 what = f"hashes?first={first}&last={last}"
                 offer.checksums += ask_checksums(link, manifest.version, what, last - first)
 
-    with ThreadPoolExecutor(len(offers)) as pool:
+    with ThreadPoolExecutor(len(addresses)) as pool:
         try:
-            list(pool.map(describe, offers))
-            offers = [offer for offer in offers if offer.manifest is not None]
+            offers = [offer for offer in pool.map(describe, addresses) if offer is not None]
             _refuse_differences(offers)
             if len(offers) > 1:
                 list(pool.map(add_checksums, offers))
@@ -99,8 +98,6 @@ def _refuse_differences(offers: Sequence[_Offer]) -> None:
     fullest = max(offers, key=lambda offer: len(offer.checksums), default=None)
     for offer in offers:
         assert fullest is not None
-        assert fullest.manifest is not None
-        assert offer.manifest is not None
         same_bytes = offer.checksums == fullest.checksums[: len(offer.checksums)]
         if offer.manifest.etag != fullest.manifest.etag or not same_bytes:
             raise VersionMismatch(
