@@ -43,8 +43,8 @@ def private_uses(source: str) -> set[str]:
         if isinstance(node, ast.FunctionDef):
             own.add(node.name)
         elif isinstance(node, ast.Attribute):
-            (own if ast.unparse(node.value) in ("self", "cls") else found).add(node.attr)
-        elif isinstance(node, ast.Call) and ast.unparse(node.func) in ("getattr", "hasattr", "setattr"):
+            (own if getattr(node.value, "id", "") in ("self", "cls") else found).add(node.attr)
+        elif isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("getattr", "hasattr", "setattr"):
             found.add(str(getattr(node.args[1], "value", "")))
         elif isinstance(node, ast.alias | ast.ImportFrom):
             found.update((getattr(node, "module", None) or node.name).split("."))
