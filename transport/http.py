@@ -260,17 +260,9 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         enable that, pass all of their addresses as `joiners`. The others may then read from the tensors of
         `into`, even after this call returns, until you call `withdraw`.
         """
+        settings = self._settings(deadline_s, progress, reuse)
         fetch = Fetch(
-            sources,
-            version,
-            into,
-            self._settings(progress),
-            deadline_s=deadline_s,
-            progress=progress,
-            joiners=joiners,
-            reuse=reuse,
-            own=self.address,
-            serve=self._board.put,
+            sources, version, into, settings, joiners=joiners, own=self.address, serve=self._board.put
         )
         if joiners:
             self._withdraw(whole=False)  # stop serving the chunks of the previous fetch
@@ -300,17 +292,9 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         sources, or may be unsharded. Only the bytes that this rank needs are fetched. Contiguous slices are
         received directly in place. With `reuse`, such slices are not fetched if `into` already holds them.
         """
-        fetch = ShardedFetch(
-            shards,
-            version,
-            into,
-            self._settings(progress),
-            deadline_s=deadline_s,
-            progress=progress,
-            prefer=zlib.crc32(self.address.encode()),  # spreads the ranks over the sources
-            reuse=reuse,
-        )
-        return self._run(fetch)
+        settings = self._settings(deadline_s, progress, reuse)
+        prefer = zlib.crc32(self.address.encode())  # spreads the ranks over the sources
+        return self._run(ShardedFetch(shards, version, into, settings, prefer=prefer))
 
     def fetch_offer(
         self,
@@ -334,18 +318,13 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         that was already copied, pass its id as `unless`.
         """
         self._pool.reserve(_READY_THREADS)
-        fetch = OfferFetch(
-            source,
-            into,
-            replace(self._settings(progress), stream=None, to_device=False),
-            deadline_s=deadline_s,
-            progress=progress,
-            before_write=before_write,
-            unless=unless,
-        )
+        settings = replace(self._settings(deadline_s, progress, False), stream=None, to_device=False)
+        fetch = OfferFetch(source, into, settings, before_write=before_write, unless=unless)
         return cast("tuple[str, list[str]]", self._run(fetch))
 
-    def _settings(self, progress: Callable[[Progress], None] | None) -> Settings:
+    def _settings(
+        self, deadline_s: float, progress: Callable[[Progress], None] | None, reuse: bool
+    ) -> Settings:
         _check_token(self._token())
         return Settings(
             make_link=partial(self._make_link, secrets.token_hex(8)),
@@ -354,7 +333,9 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
             stall_s=self._stall_s,
             min_rate=self._min_rate,
             known=self.known,
-            report_chunks=progress is not None,
+            deadline_s=deadline_s,
+            progress=progress,
+            reuse=reuse,
         )
 
     def _run(self, fetch: Fetch | ShardedFetch) -> object:

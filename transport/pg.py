@@ -233,8 +233,10 @@ class DistributedTransport(WrappingTransport, HTTPTransport):
             group = Group.of(group, name, abort=abort, timeout_s=self._timeout_s)
         self._group, self.sender = group, self._send
 
-    def _settings(self, progress: Callable[[Progress], None] | None) -> Settings:
-        settings, group = super()._settings(progress), self._group
+    def _settings(
+        self, deadline_s: float, progress: Callable[[Progress], None] | None, reuse: bool
+    ) -> Settings:
+        settings, group = super()._settings(deadline_s, progress, reuse), self._group
         if group is None:
             return settings
         return replace(settings, stream=partial(self._take, group), to_device=group.launcher is not None)

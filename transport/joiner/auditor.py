@@ -12,7 +12,7 @@ from typing import Final
 from transport import wire
 from transport.errors import SourceError
 from transport.joiner.ask import NotPublished, ask_checksums
-from transport.joiner.context import FetchContext, Over, Source
+from transport.joiner.context import FetchContext, Source
 from transport.joiner.ledger import Ledger
 from transport.joiner.link import Garbled, Link, Lost
 
@@ -50,10 +50,6 @@ class Auditor:
                         self.context.drop_link(link)
                     link, source = self.context.take_link(best), best
                 self._get(link, best, ledger, *wanted)
-        except Over:
-            pass
-        except Exception as error:
-            context.fail(error)
         finally:
             if link is not None:
                 self.context.drop_link(link)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from transport.api import Progress
 from transport.errors import ChecksumError, SourceError
 from transport.joiner.ledger import Ledger, Mask
 from transport.joiner.link import Link
@@ -102,6 +103,11 @@ class Settings:
     pool: ThreadPool
     streams: int
     stall_s: float
+    deadline_s: float
+    progress: Callable[[Progress], None] | None = None
+    """An optional function that receives the progress on the calling thread."""
+    reuse: bool = False
+    """Whether to skip the tensors that the destination already holds."""
     min_rate: float = 0.0
     """The rate in bytes per second below which a warning about a source is logged."""
     stream: Callable[[FetchContext], Generator[int, None, None]] | None = None
@@ -118,8 +124,6 @@ class Settings:
     """Whether to download from other hosts on one connection and in short bursts; see `paced.py`."""
     fault_level: int = logging.WARNING
     """The log level for a wrong checksum and for a source that is dropped."""
-    report_chunks: bool = False
-    """Whether to wake the calling thread after each chunk, so that it can report progress."""
     slow_s: float = 0.5
     """The grace period in seconds for a slow request while other connections are idle.
 
@@ -131,10 +135,10 @@ class Settings:
 class FetchContext:
     """The shared state of one fetch. Any thread may call its methods."""
 
-    def __init__(self, sources: Sequence[str], version: str, settings: Settings, deadline_s: float) -> None:
+    def __init__(self, sources: Sequence[str], version: str, settings: Settings) -> None:
         self.version, self.settings = version, settings
         self.started = time.monotonic()
-        self.deadline = self.started + deadline_s
+        self.deadline = self.started + settings.deadline_s
         self.found = self.started
         """The time at which the first source answered with a description of the state.
 
@@ -261,10 +265,22 @@ class FetchContext:
         return wanted | ledger.avoided
 
     def start_thread(self, target: Callable[[], None]) -> None:
-        """Run `target` on a thread that belongs to this fetch. Do nothing if the fetch has already ended."""
+        """Run `target` on a thread that belongs to this fetch. Do nothing if the fetch has already ended.
+
+        An error in `target` is not a source's fault, so the thread that has called the fetch raises it.
+        """
+
+        def run() -> None:
+            try:
+                target()
+            except Over:
+                pass
+            except Exception as error:
+                self.fail(error)
+
         with self.changed:
             if not self.over:
-                self._tasks.append(self.settings.pool.start(target, "transport-fetch"))
+                self._tasks.append(self.settings.pool.start(run, "transport-fetch"))
 
     def check(self) -> None:
         """Raise `Over` if the threads of this fetch must exit."""
@@ -410,7 +426,7 @@ class FetchContext:
             with self.changed:
                 ledger.verify(chunk)
                 self.bytes_done += end - start
-                if ledger.complete or self.settings.report_chunks:
+                if ledger.complete or self.settings.progress is not None:
                     self.changed.notify_all()
             return
         with self.changed:

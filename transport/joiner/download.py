@@ -100,17 +100,10 @@ def download(
             pool=pool,
             streams=streams,
             stall_s=stall_s,
-            report_chunks=progress is not None,
-        )
-        fetch = Fetch(
-            sources,
-            version,
-            None,
-            settings,
             deadline_s=begun + deadline_s - time.monotonic() if len(sources) > 1 else deadline_s,
             progress=progress,
-            make_destination=open_sink,
         )
+        fetch = Fetch(sources, version, None, settings, make_destination=open_sink)
         fetch.run()
         for source in fetch.sources:
             if source.dead is not None:

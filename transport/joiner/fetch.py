@@ -23,7 +23,6 @@ from typing import Final
 import numpy as np
 import torch
 
-from transport.api import Progress
 from transport.errors import (
     ChecksumError,
     ProtocolError,
@@ -88,11 +87,8 @@ class Fetch:
         into: object,
         settings: Settings,
         *,
-        deadline_s: float,
-        progress: Callable[[Progress], None] | None = None,
         make_destination: Callable[[Manifest], Destination] | None = None,
         joiners: Sequence[str] = (),
-        reuse: bool = False,
         own: str = "",
         serve: Callable[[Publication], None] | None = None,
     ) -> None:
@@ -107,13 +103,13 @@ class Fetch:
             # into host memory serve each other instead.
             turn = joiners.index(own) % len(sources)
             sources, joiners = [*sources[turn:], *sources[:turn]], ()
-        self._progress, self._deadline_s = progress, deadline_s
+        self._progress = settings.progress
         spare = DEVICE_SPARE if settings.to_device else 0
         self._make_destination = make_destination or (lambda manifest: Destination(manifest, into, spare))
-        self._context = FetchContext(sources, version, settings, deadline_s)
+        self._context = FetchContext(sources, version, settings)
         self._meter = Meter(self._context)
         self._report_at = 0.0
-        self._joiners, self._own, self._serve, self._reuse = joiners, own, serve, reuse
+        self._joiners, self._own, self._serve = joiners, own, serve
 
     def run(self) -> object:
         """Fetch the state and return it."""
@@ -127,7 +123,7 @@ class Fetch:
     def receive(self, destination: Destination, selection: Selection | None = None) -> None:
         """Download the state into `destination`. With `selection`, download only those tensor slices."""
         self._context.manifest, self._context.selection = destination.manifest, selection
-        if not (self._reuse and self._receive_missing(destination)):
+        if not (self._context.settings.reuse and self._receive_missing(destination)):
             self._receive(destination)
 
     def _receive_missing(self, destination: Destination) -> bool:
@@ -339,7 +335,7 @@ class Fetch:
             raise context.failure
         if time.monotonic() >= context.deadline:
             raise TransportTimeout(
-                f"{_what(self.version)} could not be fetched within {self._deadline_s:g} s: "
+                f"{_what(self.version)} could not be fetched within {context.settings.deadline_s:g} s: "
                 + _describe((*context.sources, *context.peers))
             )
         if all(source.dead is not None for source in context.sources) and not self._peers_suffice():

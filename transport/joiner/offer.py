@@ -11,7 +11,6 @@ from dataclasses import replace
 
 import torch
 
-from transport.api import Progress
 from transport.errors import SourceError
 from transport.joiner.context import Settings
 from transport.joiner.fetch import Fetch
@@ -31,15 +30,13 @@ class OfferFetch(Fetch):
         into: Mapping[str, torch.Tensor],
         settings: Settings,
         *,
-        deadline_s: float,
-        progress: Callable[[Progress], None] | None,
         before_write: Callable[[], None],
         unless: str,
     ) -> None:
         # The peer keeps training. Its gradients use the same link, and it may write to an offered tensor, so
         # a wrong checksum is no sign of a fault.
         settings = replace(settings, paced=True, fault_level=logging.INFO)
-        super().__init__([source], OFFER, None, settings, deadline_s=deadline_s, progress=progress)
+        super().__init__([source], OFFER, None, settings)
         self._into, self._before_write, self._unless = into, before_write, unless
 
     def run(self) -> tuple[str, list[str]]:

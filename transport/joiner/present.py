@@ -21,7 +21,7 @@ from typing import Final
 import torch
 
 from transport.joiner.ask import TROUBLE, ask, checked_body
-from transport.joiner.context import FetchContext, Over, Source
+from transport.joiner.context import FetchContext, Source
 from transport.joiner.link import Garbled
 from transport.source import rows
 from transport.state.manifest import HASH_BYTES, checksum
@@ -110,13 +110,7 @@ class Comparison:
         answers: list[list[bytes]] = []
 
         def collect() -> None:
-            try:
-                theirs = self._ask_sources(probes, dump_choice(chosen), numbers)
-            except Over:
-                return
-            except Exception as error:
-                context.fail(error)
-                return
+            theirs = self._ask_sources(probes, dump_choice(chosen), numbers)
             with context.changed:
                 answers.append(theirs)
                 context.changed.notify_all()

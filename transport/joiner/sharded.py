@@ -27,35 +27,18 @@ class ShardedFetch:
     """One fetch from several shards. Call `run` once; any other thread may call `abort`."""
 
     def __init__(
-        self,
-        shards: Sequence[Sequence[str]],
-        version: str,
-        into: object,
-        settings: Settings,
-        *,
-        deadline_s: float,
-        progress: Callable[[Progress], None] | None,
-        prefer: int,
-        reuse: bool = False,
+        self, shards: Sequence[Sequence[str]], version: str, into: object, settings: Settings, *, prefer: int
     ) -> None:
         if not shards:
             raise ValueError("a fetch needs at least one shard")
         self.version = version
-        self._into, self._progress, self._prefer = into, progress, prefer
+        self._into, self._progress, self._prefer = into, settings.progress, prefer
         self._pool, self._lock = settings.pool, threading.Lock()
         self._reports: dict[int, Progress] = {}
         settings = replace(settings, streams=max(1, settings.streams // len(shards)))
         # Each shard has two fetches: one for its large parts and one for its small parts.
         self._fetches = [
-            Fetch(
-                sources,
-                version,
-                None,
-                settings,
-                deadline_s=deadline_s,
-                progress=self._reporter(number),
-                reuse=reuse,
-            )
+            Fetch(sources, version, None, replace(settings, progress=self._reporter(number)))
             for number, sources in enumerate(sources for sources in shards for _ in range(2))
         ]
 

@@ -16,7 +16,7 @@ import numpy as np
 from transport import wire
 from transport.errors import MalformedState, ProtocolError, SourceError, TokenRefused, VersionMismatch
 from transport.joiner.ask import SMALL_BODY, NotPublished, OtherLayout, ask, checked_body
-from transport.joiner.context import FetchContext, Over, Source
+from transport.joiner.context import FetchContext, Source
 from transport.joiner.ledger import Extent
 from transport.joiner.link import Garbled, Link, Lost
 from transport.joiner.paced import PacedReceiver
@@ -75,10 +75,6 @@ class Worker:
                 if self._link is None:
                     self._link = self.context.new_link(self.source, self._receiver.check)
                 self._once(self._link)
-        except Over:
-            pass
-        except Exception as error:
-            self.context.fail(error)  # This is not the source's fault, so the calling thread raises it.
         finally:
             self._drop_link()
             with self.context.changed:
