@@ -27,7 +27,7 @@ from transport.joiner.link import Link
 from transport.joiner.offer import OfferFetch
 from transport.joiner.sharded import ShardedFetch
 from transport.near import NearLink
-from transport.source.connection import Limits
+from transport.source.connection import Limits, Service
 from transport.source.memory import Memory, copy_of
 from transport.source.offer import Offered, publication_of
 from transport.source.publication import Board, Publication, Sender
@@ -131,15 +131,14 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         """
         self._closed = False
         self._pool = ThreadPool()
-        self._listen = partial(
-            Server,
-            self._board,
-            self._token,
+        service = Service(
+            board=self._board,
+            token=self._token,
             limits=limits or Limits(),
             tls=server_ssl,
-            pool=self._pool,
             same_host=same_host and server_ssl is None,
         )
+        self._listen = partial(Server, service, self._pool)
         self._scheme = "http" if server_ssl is None else "https"
         self._server, self._host = self._listen(bind=bind, port=port), advertise or bind
 

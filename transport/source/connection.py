@@ -64,8 +64,6 @@ class Service:
     tls: ssl.SSLContext | None
     same_host: bool
     """Whether clients on the same host may read this process's memory directly."""
-    ended: Callable[[Connection], None]
-    """The callback that is called when a connection has closed."""
 
 
 class Connection:
@@ -121,7 +119,6 @@ class Connection:
             self._visit(None, _NOTHING)
             net.shut_down(self.sock)
             self.sock.close()
-            service.ended(self)
 
     def _serve_one(self) -> bool:
         service = self._service

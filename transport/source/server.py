@@ -9,14 +9,12 @@ from __future__ import annotations
 import logging
 import select
 import socket
-import ssl
 import threading
 import time
-from collections.abc import Callable
+from functools import partial
 
 from transport import net
-from transport.source.connection import Connection, Limits, Service
-from transport.source.publication import Board
+from transport.source.connection import Connection, Service
 from transport.threadpool import ThreadPool
 
 logger = logging.getLogger(__name__)
@@ -25,22 +23,8 @@ logger = logging.getLogger(__name__)
 class Server:
     """A server that listens on one address from its construction until `close`."""
 
-    def __init__(
-        self,
-        board: Board,
-        token: Callable[[], str],
-        *,
-        bind: str,
-        port: int,
-        limits: Limits,
-        tls: ssl.SSLContext | None,
-        pool: ThreadPool,
-        same_host: bool,
-    ) -> None:
-        self._limits, self._pool = limits, pool
-        self._service = Service(
-            board=board, token=token, limits=limits, tls=tls, same_host=same_host, ended=self._forget
-        )
+    def __init__(self, service: Service, pool: ThreadPool, *, bind: str, port: int) -> None:
+        self._service, self._limits, self._pool = service, service.limits, pool
         self._lock = threading.Lock()
         self._connections: set[Connection] = set()
         self._closed = False
@@ -97,13 +81,19 @@ class Server:
                 oldest.abort()
             self._connections.add(connection)
         try:
-            connection.task = self._pool.start(connection.run, "transport-serve")
+            connection.task = self._pool.start(partial(self._serve, connection), "transport-serve")
         except RuntimeError as err:
             logger.warning(
                 "the state server closed a new connection because it cannot start a thread: %s", err
             )
             self._forget(connection)
             sock.close()
+
+    def _serve(self, connection: Connection) -> None:
+        try:
+            connection.run()
+        finally:
+            self._forget(connection)
 
     def _forget(self, connection: Connection) -> None:
         with self._lock:
