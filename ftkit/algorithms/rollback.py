@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from ftkit.runtime.state.optimizer_state import nested_optimizers, parameters_of
+from ftkit.runtime.state.tree import map_leaves
 
 
 class Rollback:
@@ -44,10 +45,8 @@ def _copy(value: Any) -> Any:
 
     An optimizer's state uses parameters as keys. A copied key would no longer match the model's parameter.
     """
-    if isinstance(value, torch.Tensor):
-        return value.detach().clone()
-    if isinstance(value, dict):
-        return {key: _copy(item) for key, item in value.items()}
-    if type(value) in (list, tuple):
-        return type(value)(_copy(item) for item in value)
-    return copy.deepcopy(value)
+    return map_leaves(value, _copy_leaf)
+
+
+def _copy_leaf(value: object) -> object:
+    return value.detach().clone() if isinstance(value, torch.Tensor) else copy.deepcopy(value)

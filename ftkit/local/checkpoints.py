@@ -21,7 +21,7 @@ import torch
 from ftkit.local.handover import Handover
 from ftkit.runtime.checkpoints.edits import report_overrides
 from ftkit.runtime.drivers.peers import Peers, hand_over
-from ftkit.runtime.state.registry import map_tensors
+from ftkit.runtime.state.tree import map_tensors
 
 logger = logging.getLogger(__name__)
 

@@ -35,7 +35,7 @@ from ftkit.runtime.state.optimizer_state import (
     needs_closure,
     parameters_of,
 )
-from ftkit.runtime.state.registry import map_tensors
+from ftkit.runtime.state.tree import map_tensors
 from transport.state.tensors import as_shard_of
 
 _SLICE = 2**18

@@ -13,14 +13,14 @@ from itertools import chain
 from typing import Any
 
 import msgspec
-import torch
 from torch.distributed.tensor import DTensor
 
 from ftkit.errors import JobMismatch
 from ftkit.runtime.state.digest import plain_tensors
-from ftkit.runtime.state.registry import SCHEDULER_KEYS, STRUCTURE, StateRegistry, map_tensors
+from ftkit.runtime.state.registry import SCHEDULER_KEYS, STRUCTURE, StateRegistry
 from ftkit.runtime.state.structure.edits import Comparison, facts_of
 from ftkit.runtime.state.structure.specs import join, uncompiled
+from ftkit.runtime.state.tree import tensors_in
 from transport.state.manifest import TensorEntry
 from transport.state.tree import children
 
@@ -258,11 +258,4 @@ def _listed(names: Mapping[str, Sequence[str]]) -> list[str]:
 
 def _addresses(state: object) -> set[int]:
     """Return the memory addresses of the tensors in a state."""
-    found: set[int] = set()
-
-    def note(tensor: torch.Tensor) -> torch.Tensor:
-        found.update(part.data_ptr() for part in plain_tensors([tensor]))
-        return tensor
-
-    map_tensors(state, note)
-    return found
+    return {part.data_ptr() for part in plain_tensors(tensors_in(state))}

@@ -8,11 +8,12 @@ the CPU waits for only one result.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator
 
 import torch
 
 from ftkit.core.drift import digest_of
+from ftkit.runtime.state.tree import tensors_in
 
 _SMALL = 1 << 16
 """The size in bytes below which tensors are concatenated before they are summed.
@@ -125,7 +126,7 @@ def _sum_elements(tensor: torch.Tensor) -> int:
 
 def state_tensors(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> Iterator[torch.Tensor]:
     """Yield the tensors of a parameter's optimizer state, in the same order on all replicas."""
-    return _tensors_in(optimizer.state.get(parameter))
+    return tensors_in(optimizer.state.get(parameter))
 
 
 def _replicated(
@@ -148,17 +149,6 @@ def _replicated(
         if parameter not in exempt:
             for tensor in state_tensors(optimizer, parameter):
                 yield parameter, tensor
-
-
-def _tensors_in(value: object) -> Iterator[torch.Tensor]:
-    if isinstance(value, torch.Tensor):
-        yield value
-    elif isinstance(value, Mapping):
-        for key in sorted(value, key=str):
-            yield from _tensors_in(value[key])
-    elif isinstance(value, list | tuple):
-        for item in value:
-            yield from _tensors_in(item)
 
 
 def plain_tensors(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:

@@ -5,7 +5,6 @@ The module knows the names and callbacks of the parts. It does not know how the 
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import logging
 import sys
@@ -30,6 +29,7 @@ from ftkit.runtime.state.structure.layout import layout_of
 from ftkit.runtime.state.structure.restore import Restoration
 from ftkit.runtime.state.structure.specs import is_plain
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, steps_in_backward
+from ftkit.runtime.state.tree import map_tensors, walk
 from ftkit.runtime.state.unchanged.checksums import Checksums
 from transport.errors import UnsupportedState
 from transport.state.boxes import Box
@@ -470,20 +470,6 @@ def refuse_step_in_backward(*_: object) -> None:
         raise ConfigError(_IN_BACKWARD)
 
 
-def map_tensors(state: object, function: Callable[[torch.Tensor], torch.Tensor]) -> object:
-    """Copy the containers of a state, and apply a function to its tensors."""
-    if isinstance(state, torch.Tensor):
-        return function(state)
-    if isinstance(state, dict):
-        copied = copy.copy(state)  # keeps the type, and the `_metadata` of a module's state dict
-        for key, value in state.items():
-            copied[key] = map_tensors(value, function)
-        return copied
-    if isinstance(state, list | tuple) and type(state) in (list, tuple):
-        return type(state)(map_tensors(value, function) for value in state)
-    return state
-
-
 def _structure_of(state: object) -> object:
     """Return the text that describes the structure of a state's models and optimizers, or None."""
     description = state.get(STRUCTURE) if isinstance(state, Mapping) else None
@@ -492,9 +478,7 @@ def _structure_of(state: object) -> object:
 
 def _has_key(state: object, keys: set[str]) -> bool:
     """Return whether any dict in a state has one of these keys."""
-    if isinstance(state, Mapping):
-        return not keys.isdisjoint(state) or any(_has_key(value, keys) for value in state.values())
-    return isinstance(state, list | tuple) and any(_has_key(value, keys) for value in state)
+    return any(isinstance(part, Mapping) and not keys.isdisjoint(part) for part in walk(state))
 
 
 def _misfit(name: str, error: Exception) -> JobMismatch:

@@ -1,0 +1,40 @@
+"""Walk the nested dicts, lists and tuples of a training state."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+
+
+def walk(state: object) -> Iterator[object]:
+    """Yield a state and everything in it. The order does not depend on the order of a dict's keys."""
+    yield state
+    if isinstance(state, Mapping):
+        state = [state[key] for key in sorted(state, key=str)]
+    for item in state if isinstance(state, list | tuple) else ():
+        yield from walk(item)
+
+
+def tensors_in(state: object) -> Iterator[torch.Tensor]:
+    """Yield the tensors of a state, in the same order on all replicas."""
+    return (value for value in walk(state) if isinstance(value, torch.Tensor))
+
+
+def map_leaves(state: Any, function: Callable[[Any], object]) -> Any:
+    """Copy the containers of a state, and apply a function to all other values. Dict keys are not copied."""
+    if isinstance(state, dict):
+        copied = copy.copy(state)  # keeps the type, and the `_metadata` of a module's state dict
+        for key, value in state.items():
+            copied[key] = map_leaves(value, function)
+        return copied
+    if type(state) in (list, tuple):
+        return type(state)(map_leaves(value, function) for value in state)
+    return function(state)
+
+
+def map_tensors(state: object, function: Callable[[torch.Tensor], torch.Tensor]) -> object:
+    """Copy the containers of a state, and apply a function to its tensors."""
+    return map_leaves(state, lambda value: function(value) if isinstance(value, torch.Tensor) else value)
