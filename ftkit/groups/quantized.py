@@ -7,6 +7,7 @@ decodes the same bytes. The codecs have no state. The caller decides whether to 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
@@ -51,49 +52,44 @@ class Codec:
         """Return the encoded size in bytes of `count` values, where `count` is a multiple of `block`."""
         return count // self.block * 4 + (count // 2 if self.packed else count)
 
-    def _parts(self, data: torch.Tensor, count: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Split the bytes of a quantized tensor into its per-block scales and its integer values."""
-        boundary = count // self.block * 4
-        return data[:boundary].view(torch.float32), data[boundary:]
+    def _slices(self, values: torch.Tensor, data: torch.Tensor) -> Iterator[tuple[torch.Tensor, ...]]:
+        """Yield the values, their scales and their codes in slices, each with one row or scale per block.
+
+        `data` holds the scales of all blocks, followed by their codes.
+        """
+        blocks = values.view(-1, self.block)
+        width = self.block // 2 if self.packed else self.block
+        boundary = 4 * len(blocks)
+        parts = blocks, data[:boundary].view(torch.float32), data[boundary:].view(len(blocks), width)
+        for begin in range(0, len(blocks), step := _SLICE // self.block):
+            yield tuple(part[begin : begin + step] for part in parts)
 
     def encode(self, values: torch.Tensor, out: torch.Tensor) -> None:
         """Quantize float32 `values` into the byte tensor `out`.
 
         `values.numel()` must be a multiple of `block`.
         """
-        scales, codes = self._parts(out, values.numel())
-        step = _SLICE // self.block
-        width = self.block // 2 if self.packed else self.block
-        blocks = values.view(-1, self.block)
-        for begin in range(0, len(blocks), step):
-            part = blocks[begin : begin + step]
+        for part, scales, codes in self._slices(values, out):
             largest = torch.linalg.vector_norm(part, float("inf"), dim=1)
             largest.masked_fill_(largest < _SMALLEST, 0.0)
-            scales[begin : begin + step] = largest / self.most
+            scales[:] = largest / self.most
             factor = (self.most / largest).masked_fill_(largest == 0.0, 0.0)
             whole = (part * factor[:, None]).round_().to(torch.int8)
-            target = codes[begin * width : (begin + len(part)) * width].view(len(part), width)
             if self.packed:
-                pairs = whole.add_(8).view(torch.uint8).view(len(part), width, 2)
-                torch.bitwise_or(pairs[..., 0], pairs[..., 1] << 4, out=target)
+                pairs = whole.add_(8).view(torch.uint8).view(*codes.shape, 2)
+                torch.bitwise_or(pairs[..., 0], pairs[..., 1] << 4, out=codes)
             else:
-                target.copy_(whole.view(torch.uint8))
+                codes.copy_(whole.view(torch.uint8))
 
     def decode(self, data: torch.Tensor, out: torch.Tensor) -> None:
         """Decode bytes into the float32 tensor `out`, whose size gives the number of values."""
-        scales, codes = self._parts(data, out.numel())
-        step = _SLICE // self.block
-        width = self.block // 2 if self.packed else self.block
-        blocks = out.view(-1, self.block)
-        for begin in range(0, len(blocks), step):
-            part = blocks[begin : begin + step]
-            source = codes[begin * width : (begin + len(part)) * width].view(len(part), width)
+        for part, scales, codes in self._slices(out, data):
             if self.packed:
-                both = torch.stack((source & 15, source >> 4), dim=2).view(len(part), self.block)
+                both = torch.stack((codes & 15, codes >> 4), dim=2).view(len(part), self.block)
                 part.copy_(both.view(torch.int8) - 8)
             else:
-                part.copy_(source.view(torch.int8))
-            part.mul_(scales[begin : begin + step, None])
+                part.copy_(codes.view(torch.int8))
+            part.mul_(scales[:, None])
 
 
 INT8 = Codec("int8", 127, 256)
