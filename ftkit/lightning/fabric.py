@@ -281,8 +281,12 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         A replica that joins receives the state of all of these from a running replica.
         """
         if scheduler is not None:
-            self._prepared.schedule(scheduler)
+            self.setup_scheduler(scheduler)
         return super().setup_module_and_optimizers(module, optimizers, scheduler)
+
+    def setup_scheduler(self, scheduler: Any) -> None:
+        """Replicate a scheduler that is not passed to `fabric.setup`. Its step after a failure is undone."""
+        self._prepared.schedule(scheduler)
 
     def process_dataloader(self, dataloader: Any) -> Any:
         """Wrap the loader so that its training batches are split across the current replicas."""

@@ -37,9 +37,7 @@ class GroupStrategy(RanksOfGroup, ReplicaStrategy):
 
     def setup(self, trainer: Any) -> None:
         """Set up the model, the optimizers, and gradient averaging across the replicas."""
-        reshard(
-            self.lightning_module
-        )  # otherwise the optimizers of a second fit would get the gathered weights
+        reshard(self.lightning_module)  # otherwise a second fit's optimizers would get the gathered weights
         loops = (trainer.validate_loop, trainer.test_loop, trainer.predict_loop)
         for loop in (trainer.fit_loop.epoch_loop.val_loop, *loops):
             loop.inference_mode = False  # weights gathered in an evaluation are reused in training
