@@ -74,9 +74,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     goodput.add_argument("--plot", type=Path, metavar="FILE.svg", help="also draw the lost time as a chart")
 
     steady = which.add_parser("steady", help="time per step while nothing fails, against plain DDP")
-    several = "ranks per group; with several ranks the model is sharded and the baseline is torch's HSDP"
+    several = "ranks per group; several ranks shard the model by default, and the baseline is torch's HSDP"
     _numbers(steady, groups=(2, "replica groups"), nproc_per_group=(1, several))
     _numbers(steady, pairs=(10, "pairs of alternating ftkit and baseline blocks"))
+    steady.add_argument(
+        "--unsharded", action="store_true", help="give each rank the whole model, as DDP does"
+    )
     sizes_of_model = "medium: 16.8 MB of gradients (default tiny, with several ranks medium)"
     steady.add_argument("--model", choices=("tiny", "medium"), help=sizes_of_model)
     steady.add_argument("--steps", type=int, metavar="N", help="steps per block (default 100, medium 20)")

@@ -39,9 +39,8 @@ def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tens
         reduced = torch.tensor(sums, dtype=torch.double).reshape(own.shape) / count * factor
     dtype = tensor.dtype if tensor.is_floating_point() or kind in ("sum", "max", "min") else torch.float32
     ranks = manager.settings.group_world_size
-    if holds_shards(
-        manager
-    ):  # within a step, each rank has only reduced with the same rank of the other groups
+    # Within a step, each rank has only reduced with the same rank of the other groups.
+    if holds_shards(manager):
         operations = {"max": dist.ReduceOp.MAX, "min": dist.ReduceOp.MIN}
         reduced = reduced.to(tensor.device)
         dist.all_reduce(reduced, operations.get(kind, dist.ReduceOp.SUM))

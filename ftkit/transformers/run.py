@@ -372,9 +372,8 @@ class Run:
 
         The replica that logs and saves may have died, so that role is assigned again afterwards.
         """
-        if not any_in_group(
-            self._driver.is_left_out()
-        ):  # an excluded replica has no peers until its next step
+        # An excluded replica has no peers until its next step.
+        if not any_in_group(self._driver.is_left_out()):
             numbers = self._manager.average_metrics(numbers, by_all_ranks=True)
         self._choose_writer()
         return numbers

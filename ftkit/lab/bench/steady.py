@@ -19,15 +19,17 @@ def measure(args: Namespace, _: Progress) -> Row:
 
     Times are in milliseconds, and are medians over all blocks and ranks. If a replica group has several
     ranks, the model is sharded over them, and the baseline is torch's HSDP over the ranks of all groups.
+    With `args.unsharded`, the baseline is torch's DDP over those ranks.
     """
     groups, ranks, pairs = args.groups, args.nproc_per_group, args.pairs
     model = args.model or ("tiny" if ranks == 1 else "medium")
     steps = args.steps or (20 if model == "medium" else 100)
+    shards = 1 if getattr(args, "unsharded", False) else ranks
     limit_s = 120 + 2 * pairs * steps * groups * ranks * 0.1
     size = {"width": 1024, "model_mib": 16} if model == "medium" else {"width": 8, "model_mib": 0}
     with scratch() as folder, Embedded() as etcd:
         words = ("ftkit.lab.bench.steady_worker", folder)
-        flags = {"groups": groups, "ranks": ranks, "steps": steps, "pairs": pairs, **size}
+        flags = {"groups": groups, "ranks": ranks, "shards": shards, "steps": steps, "pairs": pairs, **size}
         with (
             launch(*words, 1, groups * ranks, kind="torch", **flags) as torch_alone,
             launch(*words, groups, ranks, "--etcd", etcd.endpoints[0], kind="ftkit", **flags) as with_ftkit,
@@ -42,8 +44,8 @@ def measure(args: Namespace, _: Progress) -> Row:
         "groups": groups,
         "ranks": ranks,
         "model": model,
-        **compare("ddp" if ranks == 1 else "hsdp", [pair for of_rank in both for pair in of_rank]),
+        **compare("ddp" if shards == 1 else "hsdp", [pair for of_rank in both for pair in of_rank]),
         "steps": steps * pairs,
         "etcd_requests": sum(requests.values()),
-        "etcd_requests_by_method": requests,
+        "etcd_requests_by_method": dict(requests),
     }

@@ -33,14 +33,13 @@ def main() -> None:
     The file holds the median step time of each block, and etcd's request counts after each block.
     """
     args = read_flags()
-    out, number = Path(args.out), 0
+    out, number = Path(args.out), int(os.environ.get("RANK", 0))
     torch.set_num_threads(1)
-    if args.kind == "torch" or args.ranks > 1:  # With plain torch, all ranks form one job.
+    if args.kind == "torch" or args.shards > 1:  # With plain torch, all ranks form one job.
         dist.init_process_group("gloo")
-        number = dist.get_rank()
     manager = ftkit.Manager() if args.kind == "ftkit" else None
     model = Net(args.width, args.model_mib, torch.device("cpu"))
-    net = wrap(model, args.groups, args.ranks, manager)
+    net = wrap(model, args.groups, args.shards, manager)
     optimizer: torch.optim.Optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
     if manager is not None:
         number += args.ranks * int(manager.replica_id.rpartition("-")[2])
