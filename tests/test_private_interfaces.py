@@ -32,6 +32,7 @@ ALLOWED = {
     ),  # Python
     *("_driver", "_engine"),  # ftkit's own
     "_strip_protocol",  # fsspec
+    "_distributed",  # Hugging Face datasets, which `library_check` reads for a warning
     "_metadata",  # part of the format of a state dict
 }
 
