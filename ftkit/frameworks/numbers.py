@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from typing import Any, TypeVar
 
@@ -111,16 +110,6 @@ def _alone(manager: Manager, own: T) -> T:
     if not driver_of(manager).in_step:
         logger.warning(_NO_ANSWER)
     return own
-
-
-def tell(manager: Manager, value: Any, source: int) -> Any:
-    """Broadcast a number or a bool from rank `source`. Return None if that rank's value has another type.
-
-    All processes must call this function.
-    """
-    sends = place_of(manager)[0] == source and type(value) in (bool, int, float)
-    parts = exchange(manager, json.dumps(value).encode() if sends else b"")
-    return next((json.loads(part) for part in parts if part), None)
 
 
 def average_statistics(manager: Manager, module: torch.nn.Module) -> None:

@@ -25,7 +25,7 @@ from ftkit.algorithms.clip import clip_grad_norm_
 from ftkit.algorithms.gather import all_gather
 from ftkit.algorithms.hsdp import shard
 from ftkit.algorithms.optimizer import Optimizer
-from ftkit.frameworks.numbers import gather, reduce, tell
+from ftkit.frameworks.numbers import gather, reduce
 from ftkit.frameworks.prepared import Prepared, is_sharded, place_of, place_to_save, planned_place
 from ftkit.lightning import create_parallel, first_of
 from ftkit.lightning.checkpoints import UnreadableCheckpoint, is_confirmed, make_atomic
@@ -416,14 +416,8 @@ class _GroupStrategy(RanksOfGroup, _ReplicaStrategy):
         return clip_grad_norm_(self.manager, *args, **options)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Broadcast a value.
-
-        A number is sent from rank `src` to all replicas. Any other value is sent only within this replica,
-        from its first process.
-        """
-        told = tell(self.manager, obj, src) if self._is_in_job else None
-        self._update_rank()
-        return tell_first(obj) if told is None else told
+        """Broadcast a value from rank `src`, or within this replica if it has not joined the job."""
+        return super().broadcast(obj, src) if self._is_in_job else tell_first(obj)
 
 
 class _ShardedStrategy(_GroupStrategy):
