@@ -70,9 +70,7 @@ class GlooManager:
     def declare_optimizer(self, optimizer: torch.optim.Optimizer, create_state: object) -> None:
         """States are not compared here."""
 
-    def declare_model(
-        self, module: torch.nn.Module, name: str = "", *, any_cut: bool = False, sent: str = ""
-    ) -> None:
+    def declare_model(self, module: torch.nn.Module, name: str = "", **properties: object) -> None:
         self.models.append(module)
 
     def start_step(self) -> int:
