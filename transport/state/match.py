@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -31,7 +31,7 @@ from transport.state import composite
 from transport.state.boxes import Box
 from transport.state.dtypes import DTYPES, NAMES
 from transport.state.manifest import Manifest, TensorEntry
-from transport.state.tensors import DistSpec, local_tensor, sharding_of
+from transport.state.tensors import DistSpec, dist_spec, local_tensor, sharding_of
 from transport.state.tree import DICTS, LEAF_TAGS, LISTS, MAX_DEPTH, children, join_path, numpy_dtype
 
 
@@ -63,6 +63,13 @@ class Target:
         return self.finish(filled) if self.memory is None else self.result
 
 
+@dataclass(frozen=True)
+class Examples:
+    """A destination that receives nothing in place. Its tensors only supply the meshes of new DTensors."""
+
+    tensors: Sequence[torch.Tensor]
+
+
 def _array(dtype: np.dtype[Any], shape: tuple[int, ...], tensor: torch.Tensor) -> object:
     return np.frombuffer(tensor.numpy(), dtype).reshape(shape) if tensor.numel() else np.empty(shape, dtype)
 
@@ -85,6 +92,10 @@ def match(manifest: Manifest, into: object, *, boxes: bool = False) -> list[Targ
     If `boxes` is true, the local tensors may be sharded differently from the tensors in the manifest.
     """
     matcher = _Matcher(manifest, boxes=boxes)
+    if isinstance(into, Examples):
+        for tensor in into.tensors:
+            matcher.learn(tensor)
+        into = None
     try:
         matcher.walk(manifest.tree, into, "", 0)
     except (TypeError, ValueError, KeyError, IndexError, OverflowError) as error:
@@ -108,6 +119,13 @@ class _Matcher:
 
         If an incoming DTensor does not exist locally, it gets the sharding of the local tensor with its key.
         """
+
+    def learn(self, value: torch.Tensor) -> DTensor | None:
+        """Keep the DTensor that `value` is or wraps as an example, and return it."""
+        if (like := sharding_of(value)) is not None:
+            dist = dist_spec(like)
+            self._dtensors[dist.mesh_shape, dist.placements] = like
+        return like
 
     def walk(self, node: Any, value: object, path: str, depth: int) -> None:
         if depth > 2 * MAX_DEPTH:
@@ -195,9 +213,7 @@ class _Matcher:
                 target.finish = value.copy_  # a conjugate or negative view cannot be received in place
                 return
             target.memory, target.result = memory, value
-            like = sharding_of(value)
-            if like is not None and dist is not None:
-                self._dtensors[dist.mesh_shape, dist.placements] = like
+            like = self.learn(value)
             if entry.dist is not None:
                 self._counterparts[_sharding(entry.dist)] = value if like is None else like
         elif isinstance(value, (dict, list, tuple, np.ndarray)):

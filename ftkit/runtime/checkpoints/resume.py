@@ -27,6 +27,7 @@ from ftkit.runtime.checkpoints.saver import Saver
 from ftkit.runtime.checkpoints.source import choose, open_source
 from ftkit.runtime.quorum.quorums import Quorums
 from transport import StateMismatch, UnsupportedState
+from transport.state.match import Examples
 from transport.state.tree import flatten
 
 logger = logging.getLogger(__name__)
@@ -247,7 +248,7 @@ class Resumer:
                 "and passed to `load_state_dict`: %s",
                 error,
             )
-            return store.read(checkpoint, None, rank=rank, ranks=ranks)
+            return store.read(checkpoint, Examples(self._contents.trained()), rank=rank, ranks=ranks)
 
     def _agree(self, flag: bool) -> bool:
         """Return whether `flag` is true on any rank of this group."""

@@ -45,6 +45,7 @@ from transport import (
     UnsupportedState,
 )
 from transport.pg import Group
+from transport.state.match import Examples
 from transport.state.tree import flatten
 
 logger = logging.getLogger(__name__)
@@ -551,7 +552,8 @@ class Healer:
                 "tensors and passed to `load_state_dict`: %s",
                 error,
             )
-            return fetch(None)
+            is_ours = isinstance(self._transport, HTTPTransport)
+            return fetch(Examples(self._state.trained()) if is_ours else None)
 
 
 def _largest_alike(sources: Sequence[str], records: Mapping[str, Record], own: str) -> list[str]:
