@@ -9,6 +9,8 @@ from pathlib import Path
 
 KINDS = ("tensors", "forward", "loaders", "options", "healing", "optimizers", "ports", "size")
 MOMENTS = ("before_forward", "in_backward", "between_optimizers", "after_step")
+LAYOUTS = {"single": 1, "copies": 2, "fsdp": 2}
+"""The number of ranks in a replica group: one rank, ranks with copies of the model, and ranks with FSDP2."""
 
 
 @dataclass(frozen=True)
@@ -41,12 +43,17 @@ class Situation:
     extended: bool = False
     """Whether only `make check-all` runs the situation."""
     arguments: dict = field(default_factory=dict)
+    layout: str = "single"
+
+    @property
+    def ranks(self) -> int:
+        return LAYOUTS[self.layout]
 
     def kill(self) -> dict:
-        """Return who is killed and when. The name decides what the situation leaves open."""
+        """Return which rank is killed and when. The name decides what the situation leaves open."""
         number = zlib.crc32(self.name.encode())
         return {
-            "victim": number % 2 if self.victim is None else self.victim,
+            "victim": (number % 2 if self.victim is None else self.victim) * self.ranks + self.ranks - 1,
             "moment": self.moment or ("before_forward", "in_backward", "after_step")[number // 2 % 3],
             "step": self.step,
         }

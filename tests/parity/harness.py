@@ -13,6 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
+from ftkit.etcd.ports import free_ports
 from tests.parity.catalog import Situation
 from tests.runtime import warm
 
@@ -21,12 +22,13 @@ SECONDS = float(os.environ.get("PARITY_SECONDS", 90))
 
 
 class Process:
-    """One rank of the oracle, or one replica until it exits."""
+    """One rank of the oracle, or one rank of a replica until it exits."""
 
     def __init__(self, situation: Situation, folder: Path, env: dict[str, str], **run: object) -> None:
         self._path = folder / str(run["name"])
         module = f"tests.parity.situations.{situation.module}"
-        order = {"folder": str(folder), "module": module, "function": situation.name, "run": run}
+        order = {"folder": str(folder), "module": module, "function": situation.name}
+        order["run"] = run | {"layout": situation.layout}
         words = [
             str(Path(__file__).with_name("script.py")),
             json.dumps(order | {"arguments": situation.arguments}),
@@ -92,7 +94,7 @@ class Job:
 
 def run_oracle(situation: Situation, folder: Path) -> list[dict]:
     """Return the result of each rank under plain torch."""
-    size = situation.oracle_size
+    size = situation.oracle_size * (situation.ranks if situation.oracle_size > 1 else 1)
     with Job(situation, folder) as job:
         for rank in range(size):
             # The frameworks look for torchrun's variables. The ranks meet in a file, so no port is opened.
@@ -111,36 +113,54 @@ def run_oracle(situation: Situation, folder: Path) -> list[dict]:
 
 
 def run_ftkit(situation: Situation, folder: Path, etcd: str, *, killed: bool) -> list[dict]:
-    """Return the result of each replica, or nothing if ftkit refuses the situation as it should."""
+    """Return the result of each rank, or nothing if ftkit refuses the situation as it should."""
     kill = situation.kill() if killed else None
     late = situation.starts_late and not killed
     settings = {"ETCD": etcd, "JOB": uuid.uuid4().hex, "RUN_ID": "parity", "LEASE_TTL": 30}
-    size = situation.replicas
+    size, ranks = situation.replicas, situation.ranks
     minimum = size if situation.rejoins and not late else 1
     settings |= {"MIN_REPLICAS": minimum, "EXPECTED_REPLICAS": size, "DIGEST_EVERY": 2}
 
     with Job(situation, folder) as job:
 
-        def start(index: int, kill: dict | None) -> Process:
+        def start(index: int, kill: dict | None) -> list[Process]:
             own = settings | {"REPLICA_ID": f"trainer-{index}", "REPLICA_INDEX": index}
             env = {f"FTKIT_{name}": str(value) for name, value in own.items()}
-            return job.start(env, ftkit=True, size=size, index=index, kill=kill)
+            if ranks > 1:
+                env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_ports(1)[0])}
+                env |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(ranks))
+            return [
+                job.start(
+                    env | dict.fromkeys(("RANK", "LOCAL_RANK") * (ranks > 1), str(rank)),
+                    ftkit=True,
+                    size=size * ranks,
+                    index=index * ranks + rank,
+                    kill=kill,
+                )
+                for rank in range(ranks)
+            ]
 
-        replicas = [start(0, kill)]
+        replicas = start(0, kill)
         if late:
             time.sleep(2)  # This delay is the fault. A correct job passes whatever its length.
-        replicas += [start(index, kill) for index in range(1, size)]
+        replicas += [process for index in range(1, size) for process in start(index, kill)]
         if situation.refused:
             _require_refusal(job, situation.refused)
             return []
         if kill:
-            victim = replicas.pop(kill["victim"])
-            job.wait(lambda: victim.child.poll() is not None, f"the kill {kill}", replicas)
+            lost = slice(kill["victim"] + 1 - ranks, kill["victim"] + 1)
+            *others, victim = replicas[lost]
+            del replicas[lost]
+            job.wait(
+                lambda: all(p.child.poll() is not None for p in (*others, victim)),
+                f"the kill {kill}",
+                replicas,
+            )
             was_killed = victim.child.poll() == -signal.SIGKILL
-            job.wait(lambda: True, f"the kill {kill}", [] if was_killed else [victim])
+            job.wait(lambda: True, f"the kill {kill}", [] if was_killed else [*others, victim])
             job.require(was_killed and victim.steps()[-1] == kill["step"], f"the kill {kill} did not happen")
             if situation.rejoins:
-                replicas.insert(kill["victim"], start(kill["victim"], None))
+                replicas[lost.start : lost.start] = start(kill["victim"] // ranks, None)
         job.wait(
             lambda: all(p.child.poll() is not None for p in replicas), f"the end (kill: {kill})", replicas
         )
@@ -160,7 +180,7 @@ def run_ftkit(situation: Situation, folder: Path, etcd: str, *, killed: bool) ->
 def _require_refusal(job: Job, error: str) -> None:
     job.wait(lambda: all(p.child.poll() is not None for p in job.processes), "the refusal", [])
     for process in job.processes:
-        named = re.search(rf"^[\w.]*{error}", process.read(".log"), re.MULTILINE)
+        named = re.search(rf"^(?:\[rank\d\]: )?[\w.]*{error}", process.read(".log"), re.MULTILINE)
         job.require(process.child.poll() and named, f"no error matches {error!r}")
         job.require(not process.steps(), "the error came only after training had begun")
 

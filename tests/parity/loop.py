@@ -1,13 +1,36 @@
-"""A plain training loop, written with torch's DDP and with ftkit as the documentation ports it."""
+"""A plain training loop, written with torch's DDP or FSDP2, and with ftkit as the documentation ports it."""
 
 from __future__ import annotations
 
+from contextlib import contextmanager
+from functools import partial
+
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 import ftkit
 from ftkit import DistributedDataParallel, Manager, Optimizer
 from tests.parity.parts import BATCH, STEPS, X, Y, mse, sgd, tensors_of
+
+
+def shard(model, optimizers):
+    """Apply FSDP2, and give the optimizers the new parameters, as if they had been created afterwards."""
+    before = [*model.parameters()]
+    fully_shard(model)
+    new = dict(zip(before, model.parameters(), strict=True))
+    for optimizer in optimizers:
+        optimizer.state.clear()
+        for group in optimizer.param_groups:
+            group["params"][:] = [new.get(parameter, parameter) for parameter in group["params"]]
+
+
+@contextmanager
+def no_sync(model):
+    model.set_requires_gradient_sync(False)
+    yield
+    model.set_requires_gradient_sync(True)
 
 
 class Loop:
@@ -24,6 +47,7 @@ class Loop:
         self.run, self.module, self.schedulers, self.number = run, model, schedulers, 0
         optimizers = optimizers or [sgd(model.parameters())]
         inner = [one for entry in optimizers for one in (entry if isinstance(entry, list) else [entry])]
+        self._inner = inner
         if not run.ftkit:
             self.model = self.wrap(model, **options)
             self.optimizers = inner
@@ -39,13 +63,26 @@ class Loop:
         ]
 
     def wrap(self, model, **options):
+        if self.run.is_sharded:
+            shard(model, self._inner)
+            if self.run.ftkit:
+                ftkit.replicate(self.manager, model)
+            model.no_sync = partial(no_sync, model)
+            return model
         if self.run.ftkit:
             return DistributedDataParallel(self.manager, model, **options)
         return torch.nn.parallel.DistributedDataParallel(model, **options) if self.run.size > 1 else model
 
     @property
     def rank(self):
-        return self.manager.participating_rank() if self.run.ftkit else self.run.index
+        if self.run.ftkit and self.run.is_sharded:
+            return self.manager.participating_rank() * dist.get_world_size() + dist.get_rank()
+        return self.manager.data_parallel_rank() if self.run.ftkit else self.run.index
+
+    @property
+    def mesh(self):
+        """The argument that names the ranks of a sharded group for ftkit's loader and `all_gather`."""
+        return {"mesh": init_device_mesh("cpu", (dist.get_world_size(),))} if self.run.is_sharded else {}
 
     @property
     def committed(self):
@@ -83,7 +120,7 @@ class Loop:
     def mean(self, value):
         """Average a number over the ranks."""
         if self.run.ftkit:
-            return self.manager.average_metrics({"value": value})["value"]
+            return self.manager.average_metrics({"value": value}, by_all_ranks=True)["value"]
         total = torch.tensor(float(value))
         dist.all_reduce(total)
         return total.item() / self.run.size

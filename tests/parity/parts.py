@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import torch
 from torch import nn
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
 
 STEPS = 8
 BATCH = 8
@@ -32,7 +34,11 @@ def tokens(x: torch.Tensor) -> torch.Tensor:
 
 
 def tensors_of(model: nn.Module) -> dict[str, torch.Tensor]:
-    return dict(model.named_parameters()) | dict(model.named_buffers())
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()
+    found = dict(model.named_parameters()) | dict(model.named_buffers())
+    return {name: part.full_tensor() if isinstance(part, DTensor) else part for name, part in found.items()}
 
 
 class Formula(nn.Module):

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from torch.distributed.tensor import DTensor
 
 _GROUPS: list[dist.ProcessGroup] = []
 
@@ -27,10 +28,16 @@ class Run:
     """False in the oracle."""
     size: int
     index: int
-    """The oracle's rank, or the number of the replica, which is the same after a restart."""
+    """The oracle's rank, or the rank in the whole job, which is the same after a restart."""
     name: str
     """Names the files of this process."""
     kill: dict | None
+    layout: str
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether this process uses FSDP2. An oracle of one process does not."""
+        return self.layout == "fsdp" and self.size > 1
 
     def reached(self, moment: str, step: int) -> None:
         """Record the progress, and send SIGKILL to this process if the test has planned that here."""
@@ -43,13 +50,15 @@ class Run:
         """Reach the moment `in_backward` when the first trained parameter gets its gradient."""
         if self.kill == {"victim": self.index, "moment": "in_backward", "step": step}:
             first = next(p for p in model.parameters() if p.requires_grad)
-            first.register_hook(lambda _: self.reached("in_backward", step))
+            hook = first.register_post_accumulate_grad_hook if self.is_sharded else first.register_hook
+            hook(lambda _: self.reached("in_backward", step))
 
 
 def flatten(value: object, name: str = "") -> dict[str, dict]:
     """Turn nested results into lists of numbers by name, which the test can read without torch."""
     if isinstance(value, dict):
         return {k: v for key, part in value.items() for k, v in flatten(part, f"{name}/{key}").items()}
+    value = value.full_tensor() if isinstance(value, DTensor) else value
     tensor = torch.as_tensor(value).detach().to_dense().resolve_conj()
     numbers = torch.view_as_real(tensor) if tensor.is_complex() else tensor
     return {name: {"type": f"{tensor.dtype}{[*tensor.shape]}", "values": numbers.double().flatten().tolist()}}
@@ -66,6 +75,8 @@ def main(order: dict) -> None:
         # If a situation destroys the group, DDP's reducer would drop the last reference while it holds the
         # GIL. It would then wait forever for a thread of gloo that needs the GIL to free the last all-reduce.
         _GROUPS.append(dist.group.WORLD)
+    elif run.is_sharded:
+        dist.init_process_group("gloo")
     function = getattr(importlib.import_module(order["module"]), order["function"])
     torch.set_default_dtype(torch.float64)
     torch.manual_seed(0)

@@ -1,15 +1,18 @@
 """Each situation gives the result of plain torch, without a fault and with a kill and a rejoin."""
 
+import random
 from collections import Counter
 
 import pytest
 
-from tests.parity import harness
+from tests.parity import harness, layouts
 from tests.parity.catalog import KINDS, Situation, situations
 
 SITUATIONS = situations()
 PER_KIND = 3
 """How many situations of each kind `make check` runs per framework. It runs all plain torch situations."""
+SAMPLE = 5
+"""How many situations `make check` runs in each layout with several ranks per group."""
 
 
 def cases():
@@ -25,15 +28,29 @@ def cases():
         yield pytest.param(one, False, id=f"{one.module}-{one.name}-steady", marks=mark)
 
 
+def cases_with_several_ranks():
+    """Yield each situation once for each other layout. A run with a kill begins as a run without a fault."""
+    for layout in ("copies", "fsdp"):
+        found = [*filter(None, (layouts.in_layout(one, layout) for one in SITUATIONS))]
+        sample = random.Random(layout).sample(found, SAMPLE)
+        for one in found:
+            killed = not (one.refused or layouts.loses_state_in_a_kill(one))
+            mark = pytest.mark.slow if one in sample else pytest.mark.extended
+            yield pytest.param(one, killed, id=f"{one.module}-{one.name}-{layout}", marks=mark)
+
+
 @pytest.fixture(scope="module")
 def oracles():
     return {}
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(("situation", "killed"), [*cases()])
+@pytest.mark.parametrize(
+    ("situation", "killed"),
+    sorted([*cases(), *cases_with_several_ranks()], key=lambda case: case.values[0].module),
+)
 def test_ftkit_trains_the_same_model_as_torch(situation, killed, oracles, etcd_url, tmp_path):
-    key = situation.module, situation.name
+    key = situation.module, situation.name, situation.layout
     if key not in oracles:
         oracles[key] = harness.run_oracle(situation, tmp_path / "oracle")
     replicas = harness.run_ftkit(situation, tmp_path / "ftkit", etcd_url, killed=killed)

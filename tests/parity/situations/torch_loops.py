@@ -212,7 +212,9 @@ def contrastive_loss_over_gathered_rows(run):
     loop = Loop(run, mlp())
     for x, y in loop:
         rows = torch.cat([loop.model(x), y], 1)
-        left, right = (ftkit.all_gather(loop.manager, rows)[0] if run.ftkit else rows).chunk(2, 1)
+        left, right = (ftkit.all_gather(loop.manager, rows, **loop.mesh)[0] if run.ftkit else rows).chunk(
+            2, 1
+        )
         nn.functional.cross_entropy(left @ right.T, torch.arange(len(left))).backward()
         loop.step()
     return loop.finish()
@@ -226,7 +228,7 @@ def nested_loop_over_a_rollout(run):
     for _ in loop:
         if notes["round"] != loop.number // 3:
             notes.update(round=loop.number // 3, old=model(X[: 2 * BATCH]).detach())
-        rows = slice(loop.rank, 2 * BATCH, 2)
+        rows = slice(loop.rank, 2 * BATCH, run.size)
         ratio = (loop.model(X[rows]) - notes["old"][rows]).exp()
         (-torch.min(ratio * Y[rows], ratio.clamp(0.9, 1.1) * Y[rows]).mean()).backward()
         loop.step()
@@ -247,7 +249,7 @@ def script_that_takes_every_replica_for_rank_zero(run):
 @situation(kind="ports", warns_after_kill="(?i)repeat\\w* .*(batch|data)")
 def iterator_that_starts_again_after_a_restart(run):
     """The script is wrong after a restart, so the test requires a warning instead of equal weights."""
-    batches = zip(X[run.index :: 2].split(2), Y[run.index :: 2].split(2), strict=True)
+    batches = zip(X[run.index :: run.size].split(2), Y[run.index :: run.size].split(2), strict=True)
     loop = Loop(run, mlp())
     for _ in loop:
         x, y = next(batches)
@@ -260,7 +262,9 @@ def iterator_that_starts_again_after_a_restart(run):
 def global_batch_in_uneven_micro_batches(run):
     loop, data = Loop(run, mlp()), torch.utils.data.TensorDataset(X[:76], Y[:76])
     if run.ftkit:
-        loader = ftkit.DataLoader(loop.manager, data, 3, shuffle=False, global_batch_size=10, epochs=1)
+        loader = ftkit.DataLoader(
+            loop.manager, data, 3, shuffle=False, global_batch_size=10, epochs=1, **loop.mesh
+        )
     else:
         loader = ([batch] for batch in torch.utils.data.DataLoader(data, 10))
     for batches in loader:
@@ -309,7 +313,7 @@ def evaluation_between_steps_drives_a_plateau_schedule(run):
         loop.step()
         if loop.committed:
             with torch.no_grad():
-                error = mse(loop.model.eval()(X[loop.rank :: 2]), Y[loop.rank :: 2])
+                error = mse(loop.model.eval()(X[loop.rank :: run.size]), Y[loop.rank :: run.size])
             loop.model.train()
             plateau.step(loop.mean(error))
     return loop.finish()

@@ -226,8 +226,8 @@ def accumulation_under_no_sync(run):
     loop = Loop(run, mlp())
     for x, y in loop:
         with loop.model.no_sync():
-            mse(loop.model(x[:2]), y[:2]).backward()
-        mse(loop.model(x[2:]), y[2:]).backward()
+            mse(loop.model(x[:1]), y[:1]).backward()
+        mse(loop.model(x[1:]), y[1:]).backward()
         loop.step()
     return loop.finish()
 

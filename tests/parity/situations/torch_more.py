@@ -17,7 +17,9 @@ def train_on_global_batches(run, loop, step=None):
     """Train on the same samples in each step, however many replicas are present."""
     data = torch.utils.data.TensorDataset(X[: STEPS * BATCH], Y[: STEPS * BATCH])
     if run.ftkit:
-        loader = ftkit.DataLoader(loop.manager, data, 2, shuffle=False, global_batch_size=BATCH, epochs=1)
+        loader = ftkit.DataLoader(
+            loop.manager, data, 2, shuffle=False, global_batch_size=BATCH, epochs=1, **loop.mesh
+        )
     else:
         loader = ([batch] for batch in torch.utils.data.DataLoader(data, BATCH))
     for batches in loader:
@@ -116,12 +118,12 @@ def train_with_a_reset_between_steps(run, ranks):
 
 @situation(kind="forward", victim=1, extended=True)
 def script_resets_a_buffer_from_its_own_batch_between_steps(run):
-    return train_with_a_reset_between_steps(run, ranks=(0, 1))
+    return train_with_a_reset_between_steps(run, ranks=range(run.size))
 
 
 @situation(kind="forward", victim=1, step=3, moment="before_forward")
 def replica_rejoins_just_after_the_script_has_reset_a_buffer(run):
-    return train_with_a_reset_between_steps(run, ranks=(0, 1))
+    return train_with_a_reset_between_steps(run, ranks=range(run.size))
 
 
 @situation(kind="forward", victim=1, extended=True)
@@ -136,8 +138,8 @@ def batch_norm_and_a_codebook_with_accumulation(run):
     loop = Loop(run, mlp(nn.BatchNorm1d(6), codebook()))
     for x, y in loop:
         with loop.model.no_sync():
-            mse(loop.model(x[:2]), y[:2]).backward()
-        mse(loop.model(x[2:]), y[2:]).backward()
+            mse(loop.model(x), y).backward()
+        mse(loop.model(y), x).backward()
         loop.step()
     return loop.finish()
 
@@ -313,12 +315,12 @@ def second_derivative_in_evaluation_mode_is_clipped(run):
 
 @situation(kind="ports", oracle_size=1, extended=True)
 def inner_step_of_meta_learning_stays_local(run):
-    """Each rank has one task, and the single process of the oracle has both."""
+    """A task has two samples, and the single process of the oracle has the tasks of all ranks."""
     model = mlp()
     loop = Loop(run, model)
     for x, y in loop:
         losses = []
-        for inputs, targets in zip(x.split(4), y.split(4), strict=True):
+        for inputs, targets in zip(x.split(2), y.split(2), strict=True):
             inner = torch.autograd.grad(
                 mse(loop.model(inputs), targets), [*model.parameters()], create_graph=True
             )
@@ -344,7 +346,7 @@ def few_batches_that_recur_in_every_epoch_cause_no_warning(run):
 def equal_inputs_with_different_targets_cause_no_warning(run):
     loop = Loop(run, mlp())
     for _, y in loop:
-        mse(loop.model(X[:4]), y).backward()
+        mse(loop.model(X[: len(y)]), y).backward()
         loop.step()
     return loop.finish()
 
@@ -365,7 +367,7 @@ def buffers_of_unusual_types_and_layouts_change(run):
         m.seen |= x.detach()[0] > 0
         m.half_mean.lerp_(x.detach().mean(0).half(), 0.5)
         m.phase.mul_(torch.polar(torch.ones(()), x.detach().mean()))
-        m.table.add_(x.detach()[:3])
+        m.table.add_(x.detach()[[0, 1, -1]])
         m.ring = m.ring.roll(1)
         return x * (1 + m.seen + m.half_mean + m.phase.real + m.table.mean(0) + m.ring + m.wide) / 8
 

@@ -1,6 +1,5 @@
 """Trainer, Accelerate, PEFT and TRL, compared with their own use of DDP."""
 
-import os
 from pathlib import Path
 
 import accelerate
@@ -9,13 +8,16 @@ import peft
 import tokenizers
 import torch
 import transformers
+from accelerate import FullyShardedDataParallelPlugin
 from torch import nn
+from torch.distributed.fsdp import FSDPModule
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, WeightedRandomSampler
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
 
 from ftkit.accelerate import Accelerator
 from ftkit.transformers import FtkitCallback
+from tests.frameworks.layouts_script import use_fsdp2
 from tests.parity.adversarial import Adversaries
 from tests.parity.catalog import situation
 from tests.parity.parts import BATCH, Stream, Tally, X, Y, mlp, mse, seeded, sgd, tensors_of
@@ -57,6 +59,7 @@ def arguments(run, kind=TrainingArguments, **options):
     quiet = {"report_to": [], "disable_tqdm": True, "logging_strategy": "no", "save_strategy": "no"}
     usual = {"per_device_train_batch_size": BATCH // run.size, "num_train_epochs": 2, "learning_rate": 0.02}
     usual |= {"train_sampling_strategy": "sequential", "use_cpu": True, "bf16": False}
+    usual |= {"fsdp": True} if run.is_sharded else {}
     return kind("output", **quiet | usual | options)
 
 
@@ -65,8 +68,12 @@ def callbacks(run, *more):
 
 
 def train(trainer, resume=None):
+    if trainer.args.fsdp:
+        use_fsdp2(trainer.accelerator, FullyShardedDataParallelPlugin(**trainer.args.fsdp_plugin_args))
+        trainer.is_fsdp_enabled = True
     before = {name: p.detach().clone() for name, p in trainer.model.named_parameters()}
     trainer.train(resume_from_checkpoint=resume)
+    assert isinstance(trainer.model, FSDPModule) == bool(trainer.args.fsdp)
     after = tensors_of(trainer.model)
     assert any((after[name] - old).abs().max() > 1e-3 for name, old in before.items()), "nothing was learned"
     return after | {"steps": trainer.state.global_step}
@@ -248,6 +255,8 @@ def reward(completions, **_):
 
 
 def grpo(run, **options):
+    if run.size > 2:  # With float64 as the default, TRL's ranks may gather a metric in different types.
+        torch.set_default_dtype(torch.float32)
     usual = {"num_generations": 4, "max_completion_length": 4, "shuffle_dataset": False, "max_steps": 8}
     data, more = [{"prompt": sentence(i)} for i in range(16)], {"reward_funcs": reward}
     return trl_fit(
@@ -265,9 +274,16 @@ def grpo_that_reuses_its_completions(run):
     return grpo(run, num_iterations=2)
 
 
+def accelerator_of(run, **options):
+    plugin = FullyShardedDataParallelPlugin(fsdp_version=2) if run.is_sharded else None
+    made = (Accelerator if run.ftkit else accelerate.Accelerator)(cpu=True, fsdp_plugin=plugin, **options)
+    if plugin:
+        use_fsdp2(made, plugin)
+    return made
+
+
 def accelerate_fit(run, loader, *, net=None, clip=None, handlers=(), **options):
-    kind = Accelerator if run.ftkit else accelerate.Accelerator
-    accelerator, net = kind(cpu=True, kwargs_handlers=[*handlers], **options), net or mlp()
+    accelerator, net = accelerator_of(run, kwargs_handlers=[*handlers], **options), net or mlp()
     optimizer = sgd(net.parameters())
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.95)
     model, optimizer, loader, schedule = accelerator.prepare(net, optimizer, loader, schedule)
@@ -284,29 +300,36 @@ def accelerate_fit(run, loader, *, net=None, clip=None, handlers=(), **options):
                 schedule.step()
                 optimizer.zero_grad()
             run.reached("after_step", step)
+    found = tensors_of(net) | {"learning_rate": schedule.get_last_lr()}
     accelerator.end_training()
-    return tensors_of(net) | {"learning_rate": schedule.get_last_lr()}
+    return found
 
 
 @situation(kind="options")
 def accelerate_accumulates_clips_and_steps_the_schedule(run):
-    return accelerate_fit(run, DataLoader(range(40), 4), clip=0.1, gradient_accumulation_steps=2)
+    return accelerate_fit(
+        run, DataLoader(range(40), BATCH // run.size), clip=0.1, gradient_accumulation_steps=2
+    )
 
 
 @situation(kind="loaders")
 def accelerate_with_a_seeded_random_sampler(run):
-    return accelerate_fit(run, DataLoader(range(32), 4, sampler=RandomSampler(range(32), generator=seeded())))
+    return accelerate_fit(
+        run, DataLoader(range(32), BATCH // run.size, sampler=RandomSampler(range(32), generator=seeded()))
+    )
 
 
 @situation(kind="loaders")
 def accelerate_dispatches_a_stream(run):
-    return accelerate_fit(run, DataLoader(Stream(range(32)), 4))
+    return accelerate_fit(run, DataLoader(Stream(range(32)), BATCH // run.size))
 
 
 @situation(kind="forward", victim=1)
 def accelerate_with_batch_norm_and_ddp_options(run):
     handler = accelerate.DistributedDataParallelKwargs(broadcast_buffers=True, find_unused_parameters=True)
-    return accelerate_fit(run, DataLoader(range(32), 4), net=mlp(nn.BatchNorm1d(6)), handlers=[handler])
+    return accelerate_fit(
+        run, DataLoader(range(32), BATCH // run.size), net=mlp(nn.BatchNorm1d(6)), handlers=[handler]
+    )
 
 
 @situation(kind="loaders")
@@ -364,9 +387,10 @@ def accelerate_splits_batches_and_keeps_the_schedule_per_step(run):
 def unprepared_loader_with_a_distributed_sampler(run):
     class Sharded(Trainer):
         def get_train_dataloader(self):
-            rank = int(os.environ.get("FTKIT_REPLICA_INDEX", os.environ.get("RANK", "0")))
-            sampler = DistributedSampler(self.train_dataset, 2, rank, shuffle=False)
-            return DataLoader(self.train_dataset, 4, sampler=sampler, collate_fn=self.data_collator)
+            sampler = DistributedSampler(self.train_dataset, run.size, run.index, shuffle=False)
+            return DataLoader(
+                self.train_dataset, BATCH // run.size, sampler=sampler, collate_fn=self.data_collator
+            )
 
     return train(Sharded(Regression(), arguments(run), train_dataset=rows(), callbacks=callbacks(run)))
 
@@ -421,22 +445,24 @@ def survivor_keeps_the_schedule_of_the_expected_replicas(run):
 
 @situation(kind="optimizers", moment="between_optimizers", victim=1)
 def accelerate_gan_loses_a_replica_between_its_updates(run):
-    accelerator, both = (Accelerator if run.ftkit else accelerate.Accelerator)(cpu=True), Adversaries()
+    accelerator, both = accelerator_of(run), Adversaries()
     optimizers, schedules = both.optimizers_and_schedules()
-    loader = DataLoader(range(32), 4, shuffle=True, generator=seeded())
+    loader = DataLoader(range(32), BATCH // run.size, shuffle=True, generator=seeded())
     both.generator, both.critic, loader, *rest = accelerator.prepare(
         both.generator, both.critic, loader, *optimizers, *schedules
     )
     for _ in accelerator.epochs(3) if run.ftkit else range(3):
         for batch in loader:
-            both.train_on(run, batch, accelerator.backward, rest[:2], rest[2:], schedule_steps=2)
+            both.train_on(run, batch, accelerator.backward, rest[:2], rest[2:], schedule_steps=run.size)
     return {name.replace("module.", ""): tensor for name, tensor in tensors_of(both).items()}
 
 
 @situation(kind="healing", step=6, moment="before_forward", victim=0)
 def accelerate_stops_on_a_trigger_after_a_damaged_checkpoint(run):
-    accelerator, net = (Accelerator if run.ftkit else accelerate.Accelerator)(cpu=True), mlp()
-    model, optimizer, loader = accelerator.prepare(net, sgd(net.parameters()), DataLoader(range(32), 4))
+    accelerator, net = accelerator_of(run), mlp()
+    model, optimizer, loader = accelerator.prepare(
+        net, sgd(net.parameters()), DataLoader(range(32), BATCH // run.size)
+    )
     if Path("saved/optimizer.bin").exists():
         Path("saved/optimizer.bin").write_bytes(b"PK half a file")
         accelerator.load_state("saved")
@@ -447,7 +473,7 @@ def accelerate_stops_on_a_trigger_after_a_damaged_checkpoint(run):
             accelerator.backward(mse(model(X[batch]), Y[batch]))
             optimizer.step()
             optimizer.zero_grad()
-            if epoch == 2 and 13 in batch:  # only rank 1 gets this row
+            if epoch == 2 and 13 in batch:  # only one rank gets this row
                 accelerator.set_trigger()
             if stops := accelerator.check_trigger():
                 break

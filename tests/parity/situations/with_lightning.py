@@ -8,12 +8,13 @@ import torch
 import torchmetrics
 from lightning.pytorch import callbacks
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, WeightedRandomSampler
 
-from ftkit.lightning import FtkitStrategy
-from ftkit.lightning.fabric import FtkitStrategy as FabricStrategy
+from ftkit.lightning import FtkitStrategy, ModelParallelStrategy
+from ftkit.lightning import fabric as for_fabric
 from tests.parity.adversarial import Adversaries
-from tests.parity.catalog import situation
+from tests.parity.catalog import LAYOUTS, situation
 from tests.parity.parts import BATCH, EpochSampler, Stream, Tally, X, Y, mlp, mse, seeded, sgd, tensors_of
 
 ROWS = range(32)
@@ -71,10 +72,19 @@ def unshuffled(run):
     return loader_of(run, sampler=DistributedSampler(ROWS, run.size, run.index, shuffle=False))
 
 
+def shard(model, mesh):
+    return fully_shard(model, mesh=mesh["data_parallel"]) if [*model.parameters()] else model
+
+
 def fit(run, module, data=None, validation=None, *, callbacks=(), ddp=None, resume=None, **options):
     """Train for three epochs. `data=False` leaves the loaders to the module."""
-    if run.ftkit:
-        where = {"strategy": FtkitStrategy(**(ddp or {})), "devices": 1}
+    if run.is_sharded:
+        module.configure_model = lambda: [shard(part, module.device_mesh) for part in module.children()]
+        kind = ModelParallelStrategy if run.ftkit else L.pytorch.strategies.ModelParallelStrategy
+        strategy = kind(data_parallel_size=run.size, tensor_parallel_size=1)
+        where = {"strategy": strategy, "devices": LAYOUTS[run.layout] if run.ftkit else run.size}
+    elif run.ftkit:
+        where = {"strategy": FtkitStrategy(**(ddp or {})), "devices": LAYOUTS[run.layout]}
     else:
         strategy = L.pytorch.strategies.DDPStrategy(**(ddp or {})) if run.size > 1 else "auto"
         where = {"strategy": strategy, "devices": run.size}
@@ -107,7 +117,7 @@ def short_last_batch(run):
 
 @situation(kind="loaders")
 def own_distributed_sampler_gets_the_epoch(run):
-    sampler = DistributedSampler(ROWS, num_replicas=2, rank=run.index, seed=5)
+    sampler = DistributedSampler(ROWS, num_replicas=run.size, rank=run.index, seed=5)
     return fit(run, Module(), loader_of(run, sampler=sampler), use_distributed_sampler=False)
 
 
@@ -123,13 +133,13 @@ def batch_sampler_of_the_script(run):
         def __iter__(self):
             return iter(sorted(super().__iter__(), key=sum))
 
-    batches = SortedBatches(torch.utils.data.SequentialSampler(range(30)), 3, drop_last=False)
+    batches = SortedBatches(torch.utils.data.SequentialSampler(range(30)), 6 // run.size, drop_last=False)
     return fit(run, Module(), DataLoader(range(30), batch_sampler=batches), max_epochs=2)
 
 
 @situation(kind="loaders")
 def stream_that_the_script_has_split(run):
-    return fit(run, Module(), loader_of(run, Stream(ROWS[run.index :: 2])))
+    return fit(run, Module(), loader_of(run, Stream(ROWS[run.index :: run.size])))
 
 
 class Curriculum(torch.utils.data.Dataset):
@@ -277,17 +287,26 @@ def schedule_sized_by_estimated_stepping_batches(run):
 
 
 def launched(run):
-    where = {"strategy": FabricStrategy(), "devices": 1} if run.ftkit else {"strategy": "ddp", "devices": 2}
-    fabric = L.Fabric(accelerator="cpu", **where)
+    strategy, devices = (for_fabric.FtkitStrategy(), LAYOUTS[run.layout]) if run.ftkit else ("ddp", run.size)
+    if run.is_sharded:
+        kind = (for_fabric if run.ftkit else L.fabric.strategies).ModelParallelStrategy
+        strategy = kind(shard, data_parallel_size=run.size, tensor_parallel_size=1)
+    fabric = L.Fabric(accelerator="cpu", strategy=strategy, devices=devices)
     fabric.launch()
     return fabric
 
 
 def fabric_fit(run, loader, clip=None):
     fabric, net = launched(run), mlp()
+    model = run.is_sharded and fabric.setup(net)  # FSDP2 replaces the parameters
     optimizer = sgd(net.parameters())
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
-    model, optimizer, schedule = fabric.setup(net, optimizer, scheduler=schedule)
+    if run.is_sharded:
+        optimizer = fabric.setup_optimizers(optimizer)
+        if run.ftkit:
+            fabric.strategy.setup_scheduler(schedule)
+    else:
+        model, optimizer, schedule = fabric.setup(net, optimizer, scheduler=schedule)
     loader = fabric.setup_dataloaders(loader)
     for _ in fabric.strategy.epochs(3) if run.ftkit else range(3):
         for rows in loader:
@@ -532,7 +551,7 @@ def fabric_metrics_cover_all_replicas(run):
     fabric, net = launched(run), mlp()
     errors = {"mse": torchmetrics.MeanSquaredError(), "rmse": torchmetrics.MeanSquaredError(squared=False)}
     training, seen, tested = torchmetrics.MetricCollection(errors), *(torchmetrics.SumMetric() for _ in "ab")
-    model, optimizer = fabric.setup(net, sgd(net.parameters()))
+    model, optimizer = fabric.setup(net), fabric.setup_optimizers(sgd(net.parameters()))
     loader, validation = fabric.setup_dataloaders(loader_of(run, range(40)), loader_of(run, range(64, 80)))
     for _ in fabric.strategy.epochs(3) if run.ftkit else range(3):
         for metric in (training, seen, tested):
@@ -599,13 +618,13 @@ def survivor_finishes_every_epoch_alone(run):
 class ShuffledShard(torch.utils.data.IterableDataset):
     """Yield one rank's rows in an order that changes with each pass."""
 
-    def __init__(self, rank):
-        self.rows, self.generator = torch.arange(32)[rank::2], seeded(rank)
+    def __init__(self, run):
+        self.rows, self.generator = torch.arange(32)[run.index :: run.size], seeded(run.index)
 
     def __iter__(self):
-        return iter(self.rows[torch.randperm(16, generator=self.generator)].tolist())
+        return iter(self.rows[torch.randperm(len(self.rows), generator=self.generator)].tolist())
 
 
 @situation(kind="loaders", step=6, moment="in_backward", victim=0)
 def shuffled_stream_that_the_script_has_split(run):
-    return fit(run, Module(), loader_of(run, ShuffledShard(run.index)))
+    return fit(run, Module(), loader_of(run, ShuffledShard(run)))

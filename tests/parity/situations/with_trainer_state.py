@@ -2,16 +2,22 @@
 
 import copy
 
-import accelerate
 import peft
 import torch
 import transformers
 from torch.utils.data import DataLoader
 
-from ftkit.accelerate import Accelerator
 from tests.parity.catalog import situation
-from tests.parity.parts import X, Y, mlp, mse, sgd, tensors_of
-from tests.parity.situations.with_hugging_face import Regression, fit, fit_language_model, grpo, llama, rows
+from tests.parity.parts import BATCH, X, Y, mlp, mse, sgd, tensors_of
+from tests.parity.situations.with_hugging_face import (
+    Regression,
+    accelerator_of,
+    fit,
+    fit_language_model,
+    grpo,
+    llama,
+    rows,
+)
 
 
 class Averages(transformers.TrainerCallback):
@@ -63,10 +69,12 @@ def grpo_scales_rewards_over_all_ranks(run):
 
 @situation(kind="healing", moment="before_forward")
 def accelerate_with_a_teacher_a_registered_ema_and_gathers(run):
-    accelerator = (Accelerator if run.ftkit else accelerate.Accelerator)(cpu=True)
+    accelerator = accelerator_of(run)
     net = mlp()
     teacher, ema = copy.deepcopy(net).requires_grad_(False), copy.deepcopy(net).requires_grad_(False)
-    model, optimizer, loader = accelerator.prepare(net, sgd(net.parameters()), DataLoader(range(32), 4))
+    model, optimizer, loader = accelerator.prepare(
+        net, sgd(net.parameters()), DataLoader(range(32), BATCH // run.size)
+    )
     teacher = accelerator.prepare_model(teacher, evaluation_mode=True)
     accelerator.register_for_checkpointing(ema)
     for _ in accelerator.epochs(2) if run.ftkit else range(2):
@@ -85,5 +93,6 @@ def accelerate_with_a_teacher_a_registered_ema_and_gathers(run):
                 for follower in (teacher, ema):
                     for average, weight in zip(follower.parameters(), net.parameters(), strict=True):
                         average.lerp_(weight.detach(), 0.3)
+    found = tensors_of(net) | {"teacher": tensors_of(teacher), "ema": tensors_of(ema)}
     accelerator.end_training()
-    return tensors_of(net) | {"teacher": tensors_of(teacher), "ema": tensors_of(ema)}
+    return found
