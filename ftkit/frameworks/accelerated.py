@@ -31,6 +31,7 @@ from ftkit.frameworks import sharding
 from ftkit.frameworks.proxy import inner_loader, length_of, patched
 from ftkit.frameworks.streamed import Split, iterate, iterate_whole
 from ftkit.frameworks.torch_inside import KEPT_ITERATOR
+from ftkit.runtime.state.registry import reshard
 
 
 class LoaderState(DataLoaderStateMixin):  # type: ignore[misc]  # accelerate has no types that mypy could follow
@@ -46,10 +47,12 @@ def is_prepared(part: object) -> bool:
 
 @contextmanager
 def without_wrappers(accelerator: Any) -> Iterator[None]:
-    """Remove ftkit's wrappers from the prepared optimizers within the context.
+    """Let torch save or load sharded state within the context, without ftkit's optimizer wrappers.
 
     torch steps an empty optimizer before it saves or loads its sharded state. That step must not be voted on.
     """
+    for model in accelerator._models:
+        reshard(model)  # An evaluation leaves FSDP2's weights gathered, unless this replica has saved since.
     with ExitStack() as stack:
         for prepared in accelerator._optimizers:
             stack.enter_context(patched(prepared, optimizer=prepared.optimizer.optimizer))

@@ -23,6 +23,7 @@ from ftkit.frameworks.prepared import place_of, replicate_model
 from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.saving import LoadFailure
 from ftkit.manager import Manager, driver_of
+from ftkit.runtime.state.registry import reshard
 from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.collectives import routed
@@ -362,6 +363,11 @@ class Run:
         if checkpoints.is_finished(best):  # the best evaluation may be one after which nothing was saved
             state.best_model_checkpoint = str(best)
 
+    def load_best_model(self, method: Method) -> None:
+        """Load the best checkpoint on the ranks of this replica."""
+        reshard(self._trainer.model)  # An evaluation leaves FSDP2's weights gathered, unless a save follows.
+        self.in_group(method)
+
     def end_training(self) -> None:
         """Decide together with the other replicas which one saves the final model."""
         self._average({"ended": 1.0})
@@ -394,7 +400,7 @@ WRAPPED: dict[str, Method] = {
     "predict": Run.evaluate,
     "log": Run.log,
     inside.COUNT_TOKENS: Run.track_tokens,
-    inside.LOAD_BEST_MODEL: Run.in_group,
+    inside.LOAD_BEST_MODEL: Run.load_best_model,
     inside.LOAD_RNG_STATE: Run.load_rng_state,
     inside.SAVE_CHECKPOINT: Run.save_checkpoint,
 }
