@@ -46,6 +46,7 @@ class GlooManager:
         self.passes = Passes()
         self.state = StateRegistry()
         self.in_step = False
+        self.has_peers = True
         self._driver = self
         self.form("first", rank, size)
 
