@@ -244,7 +244,7 @@ def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterat
     else:
         yield ok("etcd cluster", f"{count(len(servers), 'server')} checked, the cluster has a leader")
     alarms = sorted({a for s in servers for a in s.alarms})
-    space = max((Space(s.db_size, s.quota or DEFAULT_QUOTA) for s in servers), key=lambda s: s.share)
+    space = max((Space(s.db_size, s.quota or DEFAULT_QUOTA) for s in servers), key=lambda s: s.fraction)
     text = str(space)
     if any(a.startswith("NOSPACE") for a in alarms):
         advice = f"{REMEDY}; then run `etcdctl alarm disarm`"

@@ -301,17 +301,17 @@ class Detector:
         that the job would save if `member` were as fast as the slowest replica outside `stragglers`.
         """
         recent = [w for w in list(self._windows)[-_RECENT:] if member in w.summaries]
-        slowdowns, costs, data_shares = [], [], []
+        slowdowns, costs, data_fractions = [], [], []
         for window in [w for w in recent if self._was_slow(member, w)] or recent:
             own, typical = window.summaries[member], window.typical
             rest_s = max((s.mean for m, s in window.summaries.items() if m not in stragglers), default=0.0)
             slowdowns.append(own.mean / max(typical.mean, 1e-6))
             costs.append(max(0.0, own.mean - rest_s) / max(window.step_s, own.mean, 1e-6))
-            data_shares.append((own.data - typical.data) / max(own.mean - typical.mean, 1e-6))
+            data_fractions.append((own.data - typical.data) / max(own.mean - typical.mean, 1e-6))
         return Straggler(
             slowdown=round(median(slowdowns), 3),
             cost=round(median(costs), 3) if self.holds_up else 0.0,
-            cause="data" if median(data_shares) > 0.5 else "compute",
+            cause="data" if median(data_fractions) > 0.5 else "compute",
         )
 
 

@@ -18,7 +18,7 @@ from ftkit.etcd.channel import rpc
 from ftkit.etcd.client import Etcd
 
 DEFAULT_QUOTA = 2 << 30
-WARNING_SHARE = 0.5
+WARNING_FRACTION = 0.5
 CHECK_S = 60.0
 REMEDY = (
     "run `etcdctl compact <revision>` (see `etcdctl endpoint status -w json`) and `etcdctl defrag "
@@ -38,18 +38,18 @@ class Space:
     """The server's quota, or etcd's default if the server does not report one."""
 
     @property
-    def share(self) -> float:
+    def fraction(self) -> float:
         """The part of the quota that is used, where 1 means full."""
         return self.size / self.quota
 
     @property
     def is_low(self) -> bool:
         """Whether so little space is left that an operator should act."""
-        return self.share >= WARNING_SHARE
+        return self.fraction >= WARNING_FRACTION
 
     def __str__(self) -> str:
         used, quota = self.size / 2**20, self.quota / 2**20
-        return f"etcd's database uses {self.share:.0%} of its quota ({used:.1f} of {quota:.0f} MiB)"
+        return f"etcd's database uses {self.fraction:.0%} of its quota ({used:.1f} of {quota:.0f} MiB)"
 
     @property
     def warning(self) -> str:

@@ -367,17 +367,17 @@ class Batches(LoaderProxy):
         positions = [at for span in spans for at in range(*span)]
         is_last = within.ended(total)
         self._after = _Place(start.epoch + 1) if is_last else _Place(start.epoch, within)
-        share = 0
+        slot = 0
         if self._source.is_shared:
             owners = [(member, rank) for member, number in self._takes().items() for rank in range(number)]
-            share = owners.index((self._manager.replica_id, self._rank))
+            slot = owners.index((self._manager.replica_id, self._rank))
             self._assigned += zip(owners, positions, strict=False)
             if is_last or self._ranks:
                 self._bind(weighted=len(positions) < count or bool(self._ranks))
-        self._stands_in = share >= len(positions)
+        self._stands_in = slot >= len(positions)
         self._driver.passes.begin_batch(is_last=True, stands_in=self._stands_in)
         with self._driver.passes.timer.spend(Use.DATA):  # The loader need not be torch's.
-            batch = epoch.get(positions[share % len(positions)], count)
+            batch = epoch.get(positions[slot % len(positions)], count)
         if positions[0] == 0 and self._source.is_shared and isinstance(epoch, StreamedEpoch):
             # The text covers strings too. Addresses, devices and the order of keys differ between processes.
             words = re.findall(r"\w+", re.sub(r"0x\w+|cuda:\d+", "", repr(epoch.get(0, count))))

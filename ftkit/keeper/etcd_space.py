@@ -30,6 +30,6 @@ class SpaceWarner:
         space = self._gauge.read()
         if space is None:
             return
-        before, self._level = self._level, int(space.share * 20)
+        before, self._level = self._level, int(space.fraction * 20)
         if space.is_low and self._level > before:
             logger.warning("%s", space.warning)

@@ -77,7 +77,7 @@ class History:
         self.lives: list[Life] = []
         self.faults: list[Line] = []
         """The injected faults, in chronological order."""
-        self.cuts: list[Line] = []
+        self.unreadable: list[Line] = []
         """The log lines that could not be parsed.
 
         Such a line is either corrupt or was cut short when its writer died.
@@ -109,7 +109,7 @@ class History:
         """
         self.files.add(line.file)
         if line.type in (TORN, UNREADABLE):
-            self.cuts.append(line)
+            self.unreadable.append(line)
             return
         self.num_lines += 1
         if line.type in HARM:

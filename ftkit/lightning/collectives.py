@@ -97,5 +97,5 @@ class Collectives(Sections):
         manager = self._reachable
         if manager is None:
             return decision
-        share = float(reduce(manager, torch.tensor(float(decision)), "mean"))
-        return share == 1.0 if all else share > 0.0
+        fraction = float(reduce(manager, torch.tensor(float(decision)), "mean"))
+        return fraction == 1.0 if all else fraction > 0.0

@@ -51,7 +51,7 @@ from transport.state.pieces import Part, Piece, pieces_of
 logger = logging.getLogger(__name__)
 
 PROGRESS_S: Final = 0.1
-MIN_SHARE: Final = 2
+MIN_CHUNKS_PER_JOINER: Final = 2
 """How many chunks a state must have per downloading process for those processes to share the work.
 
 Processes that download the same state can pass chunks to each other. For a small state, that is not worth the
@@ -260,7 +260,7 @@ class Fetch:
         """
         context, serve = self._context, self._serve
         swarm, turn = neighbours(self._joiners, self._own)
-        if serve is None or manifest.num_chunks < MIN_SHARE * len(swarm) or len(swarm) == 1:
+        if serve is None or manifest.num_chunks < MIN_CHUNKS_PER_JOINER * len(swarm) or len(swarm) == 1:
             return
         if not destination.in_place(0, manifest.size):
             return  # The destination has no host memory from which to serve the other joiners.

@@ -58,8 +58,8 @@ def raw(streams: int) -> Way:
             def serve(_: int) -> None:
                 sock, _ = listener.accept()
                 with sock:
-                    share = sock.recv(1)[0]
-                    for view in views[share::streams]:
+                    stream = sock.recv(1)[0]
+                    for view in views[stream::streams]:
                         sock.sendall(view)
 
             join = in_threads(serve, streams)
@@ -70,10 +70,10 @@ def raw(streams: int) -> Way:
         host, _, port = address.rpartition(":")
         views = memories(state)
 
-        def take(share: int) -> None:
+        def take(stream: int) -> None:
             with socket.create_connection((host, int(port)), LIMIT_S) as sock:
-                sock.sendall(bytes([share]))
-                for view in views[share::streams]:
+                sock.sendall(bytes([stream]))
+                for view in views[stream::streams]:
                     while view:
                         n = sock.recv_into(view)
                         if n == 0:

@@ -457,7 +457,7 @@ class StepDriver:
         sharding layout; see `shardings_differ`. `sent` is a text that describes how the gradients are sent.
         That text must also be the same on all replicas. `is_ddp` marks a wrapper for unsharded models.
         """
-        self.state.declare_model(module, name, any_cut=any_cut, sent=sent)
+        self.state.declare_model(module, name, any_sharding=any_cut, sent=sent)
         self._copies.note_model(is_ddp=is_ddp)
 
     def replicate_ranks(self) -> None:

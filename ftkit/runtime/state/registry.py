@@ -318,20 +318,20 @@ class StateRegistry:
             self.in_callback, self.edits = False, None
 
     def declare_model(
-        self, module: torch.nn.Module, name: str = "", *, any_cut: bool = False, sent: str = ""
+        self, module: torch.nn.Module, name: str = "", *, any_sharding: bool = False, sent: str = ""
     ) -> None:
         """Register a model whose structure must be the same on all replicas.
 
         The job refuses a joining replica whose model differs. Loading a peer's state also reproduces the
         peer's later changes to the structure, such as pruning.
 
-        `any_cut` says whether each replica group may use its own sharding layout. `sent` is a text that
+        `any_sharding` says whether each replica group may use its own sharding layout. `sent` is a text that
         describes how the gradients are sent. That text must also be the same on all replicas.
         """
         self._in_models.update(module.parameters())
         if sent:
             self._ways.append(f"sent {sent}")
-        self._any_sharding = any_cut and (self._any_sharding or not self._models)
+        self._any_sharding = any_sharding and (self._any_sharding or not self._models)
         name = name or f"model{len(self._models) or ''}"
         reshard(module)
         self._models[name], self._declared[name] = module, Declared(module)

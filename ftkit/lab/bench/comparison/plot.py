@@ -70,12 +70,12 @@ def as_svg(curves: Sequence[Curve], schedule: Schedule) -> str:
         gap_s = schedule.seconds / (len(curve.lost_s) - 1)
         points = " ".join(f"{x(n * gap_s)},{y(lost)}" for n, lost in enumerate(curve.lost_s))
         label_y = max(TOP - 20, min(y(end), label_y - LABEL_HEIGHT))  # Labels must not overlap.
-        share = 100 * (1 - end / schedule.seconds)
+        percent = 100 * (1 - end / schedule.seconds)
         parts += [
             f'<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="2.5"/>',
             f'<path d="M{RIGHT + 3} {y(end)}L{RIGHT + 22} {label_y:.1f}" stroke="{colour}"/>',
             f'<text x="{RIGHT + 27}" y="{label_y:.1f}" fill="{colour}" font-weight="600">'
             f"{escape(curve.label)}</text>",
-            f'<text x="{RIGHT + 27}" y="{label_y + 15:.1f}">{share:.1f}% of its undisturbed rate</text>',
+            f'<text x="{RIGHT + 27}" y="{label_y + 15:.1f}">{percent:.1f}% of its undisturbed rate</text>',
         ]
     return "\n".join([*parts, "</svg>"]) + "\n"

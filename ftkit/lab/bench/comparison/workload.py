@@ -24,7 +24,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 TEXT_BYTES = 500_000
-COMPUTE_SHARE = 0.7
+COMPUTE_FRACTION = 0.7
 """The fraction of a step's fixed duration that the forward and backward passes fill, padded by a sleep.
 
 The rest is available for averaging the gradients, the commit and the update. If these need more time, the
@@ -34,7 +34,7 @@ step takes longer.
 
 def end_of_backward(started: float, previous_end: float, period_s: float) -> float:
     """Return the time until which a step's backward pass is padded, given when its forward pass began."""
-    return max(started + COMPUTE_SHARE * period_s, previous_end + period_s)
+    return max(started + COMPUTE_FRACTION * period_s, previous_end + period_s)
 
 
 class Workload:
