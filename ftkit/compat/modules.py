@@ -30,6 +30,7 @@ MOVED = {
     "ftkit.chaos.netns": "ftkit.lab.faults.netns",
     "ftkit.chaos.orders": "ftkit.lab.faults.orders",
     "ftkit.chaos.proxy": "ftkit.lab.faults.proxy",
+    "ftkit.groups.recut": "ftkit.groups.mixed_sharding",
     "ftkit.keeper.embedded": "ftkit.etcd.embedded",
     "ftkit.keeper.news": "ftkit.keeper.status_pipe",
     "ftkit.launcher.hearing": "ftkit.launcher.status_pipe",

@@ -38,9 +38,9 @@ from ftkit.groups.ballots import BallotBox
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.direct import DirectWork, is_small
 from ftkit.groups.gloo import ProcessGroupGloo
+from ftkit.groups.mixed_sharding import MixedShardingWork, Part, ShardTable
 from ftkit.groups.nccl import ProcessGroupNCCL
 from ftkit.groups.quantized import Codec, QuantizedWork
-from ftkit.groups.recut import Part, RecutWork, ShardTable
 from ftkit.groups.rendezvous import Attempt
 from ftkit.runtime.state.digest import WRAP
 from ftkit.telemetry.logs import plain
@@ -454,7 +454,7 @@ class Connections:
         self._launching_since = None if data.takes_host_tensors else time.monotonic()
         try:
             if self.shard_table is not None and parts:
-                return RecutWork(data, tensor, self.shard_table, parts)
+                return MixedShardingWork(data, tensor, self.shard_table, parts)
             # the callers of other reductions may need a future
             if is_bucket and codec is None and is_small(tensor, data):
                 return DirectWork(data, tensor)

@@ -16,7 +16,7 @@ import torch
 from torch.distributed.tensor import DTensor
 
 from ftkit.errors import ConfigError, FtkitError, JobMismatch
-from ftkit.groups.recut import Part, ShardTable
+from ftkit.groups.mixed_sharding import Part, ShardTable
 from ftkit.runtime.state.digest import digest, total
 from ftkit.runtime.state.divergence import Divergence, Highest
 from ftkit.runtime.state.generators import RandomGenerator, find_generators

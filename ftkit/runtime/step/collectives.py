@@ -26,8 +26,8 @@ from torch.futures import Future
 
 from ftkit.errors import ConfigError, GroupError
 from ftkit.groups.halves import HalvedWork
+from ftkit.groups.mixed_sharding import Part
 from ftkit.groups.quantized import Codec
-from ftkit.groups.recut import Part
 from ftkit.groups.work import in_stream_order
 from ftkit.runtime.activity.timer import StepTimer
 from ftkit.runtime.state.host_copy import HostCopy

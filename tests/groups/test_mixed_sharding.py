@@ -10,7 +10,7 @@ import torch
 from ftkit.core.plane import Plane
 from ftkit.errors import GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
-from ftkit.groups.recut import RecutWork, ShardTable
+from ftkit.groups.mixed_sharding import MixedShardingWork, ShardTable
 from tests.groups.ranks import in_a_group
 from transport.state.boxes import Box
 
@@ -58,7 +58,7 @@ def test_each_rank_gets_its_part_of_one_sum_with_equal_bits() -> None:
             views = [
                 v.view(c.shape) for v, c in zip(flat.split([c.numel() for c in cuts]), cuts, strict=True)
             ]
-            works.append(RecutWork(group, flat, mine, list(zip(numbers, views, strict=True))))
+            works.append(MixedShardingWork(group, flat, mine, list(zip(numbers, views, strict=True))))
             found += views
         assert all(work.wait(timedelta(seconds=10)) for work in works)
         return [found[2], found[1], found[0]]

@@ -100,7 +100,7 @@ class ShardTable:
         return self._common[key]
 
 
-class RecutWork(HalvedWork):
+class MixedShardingWork(HalvedWork):
     """A pending sum of a bucket of tensors across replica groups that shard the model differently.
 
     For example, one group may split each tensor over two ranks and another group over four. A plain

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.algorithms import recut_cases as cases
+from tests.algorithms import mixed_sharding_cases as cases
 from tests.algorithms.hsdp_world import World
 
 
