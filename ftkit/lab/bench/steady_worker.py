@@ -33,11 +33,12 @@ def main() -> None:
     The file holds the median step time of each block, and etcd's request counts after each block.
     """
     args = read_flags()
-    out, number = Path(args.out), int(os.environ.get("RANK", 0))
+    out = Path(args.out)
     torch.set_num_threads(1)
     if args.kind == "torch" or args.shards > 1:  # With plain torch, all ranks form one job.
         dist.init_process_group("gloo")
     manager = ftkit.Manager() if args.kind == "ftkit" else None
+    number = dist.get_rank() if manager is None else manager.settings.group_rank
     model = Net(args.width, args.model_mib, torch.device("cpu"))
     net = wrap(model, args.groups, args.shards, manager)
     optimizer: torch.optim.Optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
