@@ -31,6 +31,7 @@ from torchdata import nodes
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 import ftkit
+from ftkit.frameworks.batches import Batches
 from tests.algorithms.hsdp_world import Place, World, manager
 
 ARCHIVES, SAMPLES = 8, 32
@@ -154,6 +155,25 @@ def with_ftkit(place: Place, settings: dict[str, Any], folder: Path, is_ported: 
     return {"rank": rank, "named": named, "gradients": gradients, "samples": is_ported and read(sources)}
 
 
+def refused_loaders(place: Place, settings: dict[str, Any]) -> list[str]:
+    """Return the names of the loaders that Lightning's and Fabric's adapters refuse to train on."""
+    split = {"nodesplitter": wds.split_by_node, "shardshuffle": False}
+    loaders = {
+        "split": DataLoader(wds.WebDataset(["unread.tar"], **split).shuffle(4)),
+        "WebLoader": wds.WebLoader(wds.WebDataset(["unread.tar"], **split)).shuffle(4),
+        "resampled": DataLoader(wds.WebDataset(["unread.tar"], resampled=True, **split)),
+        "ported": DataLoader(wds.WebDataset(["unread.tar"], nodesplitter=None, shardshuffle=False)),
+    }
+    refused = []
+    with manager(settings) as m:
+        for name, loader in loaders.items():
+            try:
+                Batches(m, loader, lambda _: None, name=name)
+            except ftkit.ConfigError:
+                refused.append(name)
+    return refused
+
+
 def main(etcd: str, folder: Path) -> None:
     """Write the results for one and for two ranks per group to `folder`."""
     World.start_method, World.are_daemons = "fork", False  # A daemon cannot have DataLoader workers.
@@ -163,5 +183,6 @@ def main(etcd: str, folder: Path) -> None:
             found = {"ddp": world.run(with_ddp, folder)}
         with closing(World(folder, etcd, groups=2, ranks=ranks)) as world:
             found["unchanged"] = world.run(with_ftkit, folder, False)
+            found["refused"] = world.run(refused_loaders)
             found["ported"] = world.run(with_ftkit, folder, True)
         (folder / f"{ranks}.json").write_text(json.dumps(found))

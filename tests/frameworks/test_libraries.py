@@ -115,3 +115,9 @@ def test_each_library_is_named_until_it_is_ported_and_then_gives_the_result_of_d
         assert ported["samples"] == ddp["samples"]
         torch.testing.assert_close(ported["gradients"], ddp["gradients"], rtol=1e-4, atol=1e-5)
         assert unchanged["gradients"]["ClipLoss"] != pytest.approx(ddp["gradients"]["ClipLoss"], abs=1e-3)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+def test_a_framework_refuses_a_training_loader_that_splits_archives_by_node(folder: Path):
+    assert json.loads((folder / "1.json").read_text())["refused"] == [["split", "WebLoader"]] * 2

@@ -8,6 +8,7 @@ has imported, so an unused import causes no warning. docs/porting.md has the rep
 from __future__ import annotations
 
 import gc
+import inspect
 import logging
 import re
 import sys
@@ -15,6 +16,9 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
+from torch.utils.data import DataLoader
+
+from ftkit.errors import ConfigError
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.step.training_step import TrainingStep
 
@@ -52,7 +56,7 @@ class LibraryCheck(Feature):
 
 
 _RULES: dict[str, Callable[[Any, LibraryCheck], object]] = {
-    r"webdataset.* DataPipeline": lambda it, job: _splits_archives(it),
+    r"webdataset.* DataPipeline": lambda it, job: _splits_archives(it, {"split_by_node", "single_node_only"}),
     r"(webdataset|open_clip).* ResampledShards2?": lambda it, job: it.deterministic,
     r"datasets.* IterableDataset": lambda it, job: it._distributed.world_size <= job.ranks,
     r"torchdata.* MultiNodeWeightedSampler": lambda it, job: it.world_size <= job.ranks,
@@ -84,7 +88,27 @@ def _ruled_classes(kind: type, inherited: str | None) -> Iterator[tuple[type, st
         yield from _ruled_classes(child, rule)
 
 
-def _splits_archives(dataset: Any) -> bool:
+def refuse_split_by_node(loader: Any) -> None:
+    """Raise a `ConfigError` if a training loader relies on WebDataset to divide the job's data."""
+    if _splits_archives(loader, {"split_by_node"}):
+        raise ConfigError(
+            "WebDataset's split_by_node divides the archives only within one replica group, so all replicas "
+            "would train on the same samples. Pass urls[global_rank::world_size] and nodesplitter=None; see "
+            "'Data and loss libraries' in docs/porting.md"
+        )
+
+
+def _splits_archives(dataset: Any, splitters: set[str]) -> bool:
     """Return whether a WebDataset pipeline depends on its rank. Randomly drawn archives need no rank."""
-    names = {getattr(stage, "__name__", type(stage).__name__) for stage in dataset.pipeline}
-    return bool(names & {"split_by_node", "single_node_only"}) and "ResampledShards" not in names
+    names = set(_stages(dataset))
+    return bool(names & splitters) and "ResampledShards" not in names
+
+
+def _stages(source: Any) -> Iterator[str]:
+    """Yield the names of the stages of a pipeline. A `WebLoader` is a pipeline around a `DataLoader`."""
+    yield source.__name__ if inspect.isfunction(source) else type(source).__name__
+    if isinstance(source, DataLoader):
+        yield from _stages(source.dataset)
+    elif any(kind.__name__ == "DataPipeline" for kind in type(source).__mro__):
+        for stage in getattr(source, "pipeline", ()):
+            yield from _stages(stage)
