@@ -52,7 +52,8 @@ class Nodes:
 
     def kill(self, node):
         process = self.running.pop(node)
-        for one in (process, *psutil.Process(process.pid).children(recursive=True)):
+        launcher = psutil.Process(process.pid)
+        for one in (launcher, *launcher.children(recursive=True)):
             with suppress(psutil.NoSuchProcess):
                 if "ftkit.keeper" not in one.cmdline():  # it reports the death, so no lease must expire
                     one.kill()
