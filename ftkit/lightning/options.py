@@ -142,3 +142,13 @@ def refuse_group(group: Any) -> None:
     """
     if group is not None and group is not torch.distributed.group.WORLD:
         raise ConfigError("FtkitStrategy does not support `group`: collectives span all current replicas")
+
+
+def check_converted(module: torch.nn.Module) -> None:
+    """Refuse `sync_batchnorm` for a sharded module whose layers Lightning would have to replace."""
+    kinds = (torch.nn.BatchNorm1d, torch.nn.BatchNorm2d, torch.nn.BatchNorm3d)
+    if any(isinstance(layer, kinds) for layer in module.modules()):
+        raise ConfigError(
+            "sync_batchnorm cannot replace the layers of a model that is already sharded: call "
+            "torch.nn.SyncBatchNorm.convert_sync_batchnorm in configure_model, before fully_shard"
+        )

@@ -14,7 +14,7 @@ from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.replica import Replica
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.numbers import gather
-from ftkit.frameworks.prepared import place_of, place_to_save, planned_place
+from ftkit.frameworks.prepared import is_sharded, place_of, place_to_save, planned_place
 from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.trainings import settings_of_training
@@ -25,7 +25,7 @@ from ftkit.lightning.collectives import Collectives
 from ftkit.lightning.loaders import TrainingLoaders, whole
 from ftkit.lightning.metrics import SharedMetrics
 from ftkit.lightning.objects import broadcast
-from ftkit.lightning.options import Options, check_processes, check_trainer
+from ftkit.lightning.options import Options, check_converted, check_processes, check_trainer
 from ftkit.lightning.place import device_at, one_at_a_time, tell_rank
 from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
@@ -224,7 +224,10 @@ class ReplicaStrategy(Steps, Collectives):
         """Set up the model, the optimizers, and gradient averaging across the replicas."""
         manager = self.manager if trainer.state.fn == "fit" else None
         if manager is not None and self._layer_sync:
-            self.model = self._layer_sync.apply(self.model)
+            if is_sharded(self.lightning_module):
+                check_converted(self.lightning_module)
+            else:
+                self.model = self._layer_sync.apply(self.model)
         super().setup(trainer)
         if manager is None:
             return
@@ -302,7 +305,7 @@ class ReplicaStrategy(Steps, Collectives):
         replica, self._replica = self._replica, None
         if replica is not None:
             replica.remove()
-            if self._layer_sync:
+            if self._layer_sync and not self.shards:  # FSDP2 would not know the new layers
                 self.model = self._layer_sync.revert(self.model)
         if self._metrics is not None:
             self._metrics.end()

@@ -44,6 +44,7 @@ class Situation:
     """Whether only `make check-all` runs the situation."""
     arguments: dict = field(default_factory=dict)
     layout: str = "single"
+    """A situation that names another layout runs only in that one."""
 
     @property
     def ranks(self) -> int:

@@ -58,7 +58,7 @@ def in_layout(situation: Situation, layout: str) -> Situation | None:
     """Return the situation for another layout, or None if it cannot run there."""
     if situation.oracle_size > 2:  # A batch has too few samples for six ranks.
         return None
-    if situation.name == ONE_RANK:
+    if situation.name == ONE_RANK or situation.layout != "single":
         return None
     if layout == "fsdp" and situation.name in " ".join(WITHOUT_FSDP.values()).split():
         return None

@@ -193,6 +193,12 @@ def accumulation_with_a_remainder_and_clipping(run):
 
 @situation(kind="options", oracle_size=1)
 def sync_batchnorm_flag(run):
+    layer = nn.SyncBatchNorm(6) if run.is_sharded else nn.BatchNorm1d(6)
+    return fit(run, Module(mlp(layer)), unshuffled(run), sync_batchnorm=run.size > 1)
+
+
+@situation(kind="options", oracle_size=1, refused="ConfigError: sync_batchnorm", layout="fsdp")
+def sync_batchnorm_flag_after_sharding(run):
     return fit(run, Module(mlp(nn.BatchNorm1d(6))), unshuffled(run), sync_batchnorm=run.size > 1)
 
 
