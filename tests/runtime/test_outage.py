@@ -81,7 +81,8 @@ def test_no_replica_commits_after_a_long_etcd_outage(cluster: MakeCluster, own_e
     groups = c.start_all(2)
     own_etcd.kill()
     since = time.monotonic()
-    c.wait(lambda: all(g.events("failed_step") for g in groups), "the fence", groups, timeout=20)
+    # A replica that is fenced between two steps has no step to fail.
+    c.wait(lambda: all(g.events("failed_step") + g.events("abort") for g in groups), "the fence", groups, 20)
     fenced = max(g.commits()[-1]["t"] for g in groups)
     assert fenced - since < 4 + 2
     own_etcd.start()
