@@ -13,6 +13,7 @@ from torch import nn
 
 from ftkit.algorithms.hsdp import shard
 from ftkit.errors import ConfigError
+from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.numbers import average_statistics, clip_alike
 from ftkit.frameworks.prepared import is_sharded
 from ftkit.frameworks.proxy import patched
@@ -64,11 +65,8 @@ class GroupStrategy(RanksOfGroup, ReplicaStrategy):
         return super().validation_step(*args, **kwargs)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Broadcast a value from the first process of this replica group to the group's other processes.
-
-        After this replica has joined the job, a boolean is broadcast across all replicas instead.
-        """
-        if isinstance(obj, bool) and self.joined:
+        """Broadcast a value from rank `src`, or within this replica if it cannot reach the others now."""
+        if (isinstance(obj, bool) and self.joined) or not any_in_group(self._reachable is None):
             return super().broadcast(obj, src)
         return tell_first(obj)
 
