@@ -22,7 +22,12 @@ WITHOUT_FSDP = {
         fabric_heals_a_moving_teacher_after_a_damaged_checkpoint""",
     "a library treats the parameters as plain tensors": """
         adafactor_with_early_stopping_and_the_best_model adalora_prunes_ranks_by_importance
-        adalora_prunes_by_scores_from_before_the_kill""",
+        adalora_prunes_by_scores_from_before_the_kill stochastic_weight_averaging pruning_callback
+        exponential_weight_averaging_callback lottery_ticket_pruning_with_different_seeds
+        rejoin_in_the_batchnorm_epoch_of_weight_averaging moving_average_with_scheduled_accumulation""",
+    "Lightning's toggle_optimizer and methods other than forward bypass FSDP2": """
+        generator_and_discriminator_take_turns gan_loses_a_replica_before_its_first_update
+        gan_loses_a_replica_in_the_second_update_of_an_epochs_last_batch""",
     "the framework shards only one model, and only before its optimizer exists": """
         accelerate_gan_loses_a_replica_between_its_updates fabric_gan_loses_a_replica_in_the_second_update""",
     "FSDP2 does not support autograd.grad": """
@@ -30,7 +35,8 @@ WITHOUT_FSDP = {
         torch_clips_assigned_gradients_before_they_are_averaged inner_step_of_meta_learning_stays_local
         second_derivative_in_evaluation_mode_is_clipped""",
     "FSDP2 does not cover a parameter that is outside the model or is created later": """
-        loss_weight_outside_the_model_has_its_own_optimizer head_is_replaced_and_its_group_is_swapped""",
+        loss_weight_outside_the_model_has_its_own_optimizer head_is_replaced_and_its_group_is_swapped
+        hook_replaces_a_layer_at_the_start_of_an_epoch""",
     "a damaged sharded checkpoint stops the script": """
         accelerate_stops_on_a_trigger_after_a_damaged_checkpoint""",
     "the script needs a feature of DDP": """

@@ -73,7 +73,8 @@ def unshuffled(run):
 
 
 def shard(model, mesh):
-    return fully_shard(model, mesh=mesh["data_parallel"]) if [*model.parameters()] else model
+    has_plain = any(type(parameter) is nn.Parameter for parameter in model.parameters())
+    return fully_shard(model, mesh=mesh["data_parallel"]) if has_plain else model
 
 
 def fit(run, module, data=None, validation=None, *, callbacks=(), ddp=None, resume=None, **options):
