@@ -29,7 +29,8 @@ def replicate(
     Within its group, the model may be parallelized in any way that leaves plain parameters or DTensors: with
     `fully_shard`, with `parallelize_module`, or as pipeline stages. Parallelize the model before you call
     this function. If a group's loss does not depend on a parameter, that group contributes a zero gradient.
-    If a step fails, `.grad` keeps this group's own gradients.
+    A sharded parameter that no group uses is not updated. If a step fails, `.grad` keeps this group's own
+    gradients.
 
     The module's forward pass starts the step. In a pipeline, the schedule's `step()` starts the step, and
     averages the gradients before it returns. FSDP2's `set_requires_all_reduce(False)` and

@@ -468,6 +468,8 @@ class Replica:
         if self._by_wrapper and passes.is_of_another(number, parameter, self):
             return
         self._owes_in, self._held_back = passes.step, False
+        if passes.unused:
+            passes.note_used(parameter)
         if not self.syncs_gradients or passes.more_follow or self._in_schedule or number == OUTSIDE:
             return
         if (
@@ -573,7 +575,11 @@ class Replica:
         while len(running.sent) < len(running.buckets):
             self._send(running)
         missing, users = self._count_users() if self._finds_unused and self._names else ({}, None)
+        notes_unused = self._model.is_sharded and not self._finds_unused
+        unused = [p for p in self._names if p.grad is None] if notes_unused else ()
         is_flagged = hand_out(self._manager, running.buckets, running.sent, copies=False)
+        for parameter in unused:
+            self._driver.passes.note_unused(parameter, self._names[parameter])
         if running.buckets and running.buckets[-1].has_flag:
             self.buffers.note_flag(is_flagged)
         sparse = [p for p in self._model.sparse if p.requires_grad]

@@ -52,6 +52,7 @@ from ftkit.runtime.features.library_check import LibraryCheck
 from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.features.rank_check import RankCheck
+from ftkit.runtime.features.unused_gradients import UnusedGradients
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.quorum.copies import Copies
 from ftkit.runtime.quorum.healing import Healer
@@ -177,6 +178,7 @@ class Engine:
             driver.add_feature(self._batch_check)
             driver.add_feature(LibraryCheck(step, driver.has_loader))
         driver.add_feature(self.meter)
+        driver.add_feature(UnusedGradients(step.passes))
         if self.settings.digest_every:
             driver.add_feature(HyperparameterCheck(self.state, step.num_replicas))
             driver.add_feature(FinalCheck(step.quorums, self.state))

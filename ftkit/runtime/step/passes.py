@@ -122,11 +122,24 @@ class Passes:
 
         The value is infinite if the script averages all gradients.
         """
+        self.unused: dict[torch.Tensor, tuple[str, torch.Tensor | None]] = {}
+        """The sharded parameters that no backward pass of this rank has reached in this step.
+
+        Each value holds the parameter's name and the gradient that averaging has given to it.
+        """
         self.computes = True
         """Whether this step computes gradients.
 
         It is False for an empty step, in which the replicas only agree on whether to commit.
         """
+
+    def note_unused(self, parameter: torch.Tensor, name: str) -> None:
+        """Record that only averaging has given `parameter` its gradient."""
+        self.unused[parameter] = name, parameter.grad
+
+    def note_used(self, parameter: torch.Tensor) -> None:
+        """Record that a later backward pass has reached `parameter`."""
+        self.unused.pop(parameter, None)
 
     def add_replica(self, replica: Replica, end: Callable[[], None]) -> None:
         """Register a model wrapper. Its callback `end` runs after the last backward pass of each step.
