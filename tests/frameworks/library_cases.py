@@ -31,6 +31,7 @@ from torchdata import nodes
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 import ftkit
+from ftkit.errors import ConfigError
 from ftkit.frameworks.batches import Batches
 from tests.algorithms.hsdp_world import Place, World, manager
 
@@ -169,7 +170,7 @@ def refused_loaders(place: Place, settings: dict[str, Any]) -> list[str]:
         for name, loader in loaders.items():
             try:
                 Batches(m, loader, lambda _: None, name=name)
-            except ftkit.ConfigError:
+            except ConfigError:
                 refused.append(name)
     return refused
 
