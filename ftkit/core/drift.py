@@ -26,11 +26,12 @@ class Held(NamedTuple):
     healed_at: int
     """The step at which the replica last copied its state from a peer.
 
-    The value is 0 if the replica has trained from the start.
+    The value is 0 if the replica has trained from the start, and `_SPOILED` if its state is not finite.
     """
 
 
 NOTHING = Held(0, 0)
+_SPOILED = 2**62
 
 
 def digest_of(numbers: Iterable[int]) -> int:
@@ -42,8 +43,9 @@ def digest_of(numbers: Iterable[int]) -> int:
 def choose(held: Sequence[Held]) -> int:
     """Decide which state is correct when the replicas' states differ, and return its hash.
 
-    The majority wins. A tie goes to the replica that has trained longest since it last copied a peer's state,
-    because a recent copy is more likely to be wrong. A remaining tie goes to the first replica.
+    The majority wins. A tie goes to a finite state, and then to the replica that has trained longest since it
+    last copied a peer's state, because a recent copy is more likely to be wrong. A remaining tie goes to the
+    first replica.
     """
 
     def order(digest: int) -> tuple[int, int, int]:
@@ -118,12 +120,12 @@ class Drift:
         """
         return self.every > 0 and (self.found or (bool(made.healing) and len(made.sources) > 1))
 
-    def held(self, digest: int) -> Held:
+    def held(self, digest: int, *, finite: bool = True) -> Held:
         """Return what this replica contributes to a comparison of states, given its state hash.
 
         Call this method only if the replica has the newest state version.
         """
-        return Held(digest, self._healed_at)
+        return Held(digest, self._healed_at if finite else _SPOILED)
 
     def compared(self, made: Plan, replica_id: str) -> None:
         """Record the result of a comparison of state hashes. `made.drifted` lists the diverged replicas."""

@@ -538,14 +538,14 @@ class Rank:
             return False
         return self.trains_since is not None or not self.plan.heals  # a checkpoint is not the live state
 
-    def holding(self, digest: int) -> list[int]:
+    def holding(self, digest: int, *, finite: bool = True) -> list[int]:
         """Encode this replica's state hash as integers, so that the replicas can compare their states.
 
         `digest` is the hash of the whole replica group's state. A replica that is behind sends zeros instead.
         The caller combines the integers with a MAX all-reduce, and passes the result to `compared`.
         """
         assert self.quorum is not None, "there are members"
-        own = self.drift.held(digest) if self.is_up_to_date else NOTHING
+        own = self.drift.held(digest, finite=finite) if self.is_up_to_date else NOTHING
         return [n for s in self.quorum.members for n in (own if s.replica_id == self.replica_id else NOTHING)]
 
     def compared(self, numbers: Sequence[int]) -> Plan:

@@ -62,6 +62,17 @@ def test_a_bit_that_flips_in_one_of_three_replicas_is_noticed_healed_and_named(
 
 
 @pytest.mark.slow
+def test_a_finite_state_wins_a_tie(cluster: MakeCluster, etcd_url: str) -> None:
+    """By the other rules, the first replica would overwrite the only good state."""
+    c = cluster(etcd_url, digest_every=EVERY, min_replicas=2)
+    groups = [c.start("trainer-0", "--nan-at", 5), c.start("trainer-1")]
+    c.wait(lambda: all(g.events("drifted") for g in groups), "the comparison", groups)
+    for g in groups:
+        assert g.events("drifted")[0]["detail"] == {"members": ["trainer-0"], "kept": ["trainer-1"]}
+    check_equal(c, groups)
+
+
+@pytest.mark.slow
 def test_the_state_of_the_replica_that_has_trained_longer_wins_a_tie(
     cluster: MakeCluster, etcd_url: str
 ) -> None:

@@ -96,6 +96,7 @@ def main() -> None:
     parser.add_argument("--peers", choices=["say", "die", "flip"], help="as live state is sent")
     parser.add_argument("--flip-weight-at", type=int, default=-1, help="flip a bit of a weight in this step")
     parser.add_argument("--flip-moment-at", type=int, default=-1, help="the same in the optimizer's state")
+    parser.add_argument("--nan-at", type=int, default=-1, help="write NaN into a weight in this step")
     parser.add_argument("--flip-always", action="store_true", help="a bit of a weight, in each step")
     parser.add_argument(
         "--decay-at", type=int, default=-1, help="change weight_decay once, from this step on"
@@ -159,6 +160,7 @@ def main() -> None:
     optimizer = ftkit.Optimizer(manager, inner)
     once = {"fail": args.fail_at, "report": args.report_at, "gil": args.hold_gil_at}
     once |= {"weight": args.flip_weight_at, "moment": args.flip_moment_at, "decay": args.decay_at}
+    once["nan"] = args.nan_at
     while manager.current_step() < args.steps and not (args.until and os.path.exists(args.until)):
         before = manager.current_step()
         hold(args.until, before)
@@ -172,6 +174,9 @@ def main() -> None:
             inner.param_groups[0]["lr"] = 1 / os.getpid()
         if 0 <= once["decay"] <= step:
             once["decay"], inner.param_groups[0]["weight_decay"] = -1, 0.25
+        if 0 <= once["nan"] <= step:
+            once["nan"] = -1
+            model[0].weight.data[0, 0] = torch.nan
         if args.flip_always or 0 <= once["weight"] <= step:
             once["weight"] = -1
             flip(model[0].weight)

@@ -54,7 +54,7 @@ class FinalCheck(Feature):
         held = self._gather()
         if len({one.digest for one in held}) > 1 and connections.shard_table is None:
             self._state.examine(connections.votes.highest, is_up_to_date=True)
-            held = self._gather()  # The members may have exempted more parameters.
+            held = self._gather(finite=self._state.is_finite())  # They may have exempted more parameters.
         digests = dict(zip(quorums.members(), (one.digest for one in held), strict=True))
         right = choose(held)
         kept = [member for member, digest in digests.items() if digest == right]
@@ -64,10 +64,13 @@ class FinalCheck(Feature):
             quorums.record("drifted", members=drifted, kept=kept)
             self._state.divergence.members = drifted
 
-    def _gather(self) -> list[Held]:
+    def _gather(self, *, finite: bool = True) -> list[Held]:
         """Return the hash of each member's parameters and optimizer state, in rank order."""
         quorums = self._quorums
-        own = quorums.settings.replica_id, quorums.rank.drift.held(quorums.healer.digest_tensors())
+        own = (
+            quorums.settings.replica_id,
+            quorums.rank.drift.held(quorums.healer.digest_tensors(), finite=finite),
+        )
         parts = quorums.connections.votes.all_gather(msgspec.json.encode(own))
         found: dict[str, Held] = {}
         for name, held in (msgspec.json.decode(part, type=tuple[str, Held]) for part in parts):

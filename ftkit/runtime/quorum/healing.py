@@ -165,7 +165,7 @@ class Healer:
         numbers = self._together(self._exchange_digests, rank)
         if len(set(numbers[::2]) - {0}) > 1 and self._connections.shard_table is None:
             self._together(examine, highest)
-            numbers = self._exchange_digests(rank)  # the members may have exempted more parameters
+            numbers = self._exchange_digests(rank, differ=True)  # they may have exempted more parameters
         return numbers
 
     def _together(self, vote: Callable[[A], T], argument: A) -> T:
@@ -188,7 +188,8 @@ class Healer:
 
         A group in which all ranks differ is left to the heal that follows.
         """
-        votes, own = self._connections.votes, rank.drift.held(self.digest() * rank.is_up_to_date)
+        votes = self._connections.votes
+        own = rank.drift.held(self.digest() * rank.is_up_to_date, finite=self._state.is_finite())
         parts = self._together(partial(votes.all_gather, timeout_s=self._timeout_s), json.dumps(own).encode())
         held = [Held(*json.loads(part)) for part in parts]
         first, right = votes.rank - self._group_rank, choose(held)
@@ -245,13 +246,16 @@ class Healer:
         """Return the names of the tensors and hyperparameters that last differed, or "" if none is known."""
         return ", ".join(filter(None, [self._hyperparameters, self._state.divergence.report()]))
 
-    def _exchange_digests(self, rank: Rank) -> list[int]:
+    def _exchange_digests(self, rank: Rank, *, differ: bool = False) -> list[int]:
+        """All-gather the groups' hashes. The states are scanned for NaN only if they are known to differ."""
+        scans = (differ or rank.drift.found) and rank.is_up_to_date
+        finite = not self._connections.agree([scans and not self._state.is_finite()])[0]
         digest = 0
         if self._connections.shard_table is not None:
             digest = self.digest() * rank.is_up_to_date
         elif rank.is_up_to_date:
             digest = digest_of(self._connections.gather(self.digest()))
-        return self._connections.votes.highest(rank.holding(digest), timeout_s=self._timeout_s)
+        return self._connections.votes.highest(rank.holding(digest, finite=finite), timeout_s=self._timeout_s)
 
     def heal(self, plan: Plan, records: Mapping[str, Record], rank: Rank) -> Progress | None:
         """Send or receive the training state, and wait until all replicas have it.
