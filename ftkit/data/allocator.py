@@ -151,8 +151,11 @@ class SampleAllocator:
 
     @property
     def finished(self) -> bool:
-        """Whether all samples have been trained on, and the resulting updates have been averaged."""
-        return self._known.finished
+        """Whether all samples have been trained on, and the resulting updates have been averaged.
+
+        After a resume, the script may have more epochs than the checkpoint. The next round takes them over.
+        """
+        return self._known.finished and self.fingerprint()[0] <= self._known.fingerprint[0]
 
     def draw(self) -> Draw | None:
         """Return this replica's next batch, or None when the whole job has finished.
