@@ -269,6 +269,13 @@ def test_a_new_rate_is_reported_on_each_resume_until_it_is_applied(tmp_path: Pat
     assert (new.rates, Script(lr=1e-4).train(tmp_path, 6).rates, warned()) == ([1e-4], [1e-4], "")
 
 
+@pytest.mark.parametrize("rate", [0.1, 0.001])
+def test_a_new_rate_is_reported_if_a_schedule_is_added_too(tmp_path: Path, warned: Any, rate: float) -> None:
+    Script().train(tmp_path, 2)
+    scheduled("linear", 9, lr=rate).train(tmp_path, 3)
+    assert ("learning rate (lr) is 0.1" in warned()) == (rate == 0.001)
+
+
 def test_a_rate_that_the_loop_lowers_is_reported_only_after_an_edit(tmp_path: Path, warned: Any) -> None:
     def halve(script: Script, _: int) -> None:
         script.optimizer.param_groups[0]["lr"] /= 2
@@ -313,3 +320,20 @@ def test_local_training_names_the_rate_that_a_checkpoint_overrides(tmp_path, cap
                 inner.step()
     assert "lr is 0.5, not 0.25" in caplog.text
     assert ("T_max is 8, not 16" in caplog.text) == has_schedule
+
+
+def test_a_finished_local_training_trains_on_after_its_epochs_are_raised(tmp_path):
+    def train(epochs):
+        model, seen = nn.Linear(1, 1), []
+        inner = torch.optim.SGD(model.parameters(), 0.1)
+        with (
+            ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager,
+            ftkit.DiLoCo(manager, model, inner, sync_every=2),
+        ):
+            for batch in ftkit.DataLoader(manager, range(6), 2, epochs=epochs):
+                model(torch.ones(1)).backward()
+                inner.step()
+                seen += batch.tolist()
+        return sorted(seen)
+
+    assert [train(1), train(1), train(3)] == [[*range(6)], [], sorted([*range(6)] * 2)]

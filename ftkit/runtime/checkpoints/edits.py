@@ -122,10 +122,12 @@ class Edits:
     def _compare_options(self, saved: Any, before: Any, after: Any) -> None:
         """Note each hyperparameter that the user has changed and that loading has changed back."""
         wanted, loaded, start = _flat(before), _flat(after), _flat(self._options)
-        earlier = _flat(saved.get("start_options", []))
-        for place, value in wanted.items():
+        earlier, theirs = _flat(saved.get("start_options", [])), _flat(saved.get("options", []))
+        for place, current in wanted.items():
             optimizer, group, key = place
-            if loaded.get(place, value) == value or (key == "lr" and (*place[:2], "initial_lr") in wanted):
+            base = optimizer, group, "initial_lr"  # A scheduler adds it, and then changes `lr`.
+            value = wanted.get(base, current) if key == "lr" else current
+            if loaded.get(place, value) == value or (key == "lr" and base in wanted and base in theirs):
                 continue
             if place not in earlier:
                 is_edited = key in _BASE_RATES or not self._is_scheduled
