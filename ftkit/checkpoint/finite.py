@@ -6,6 +6,7 @@ checkpoint therefore records the values that it tolerates, and the next checkpoi
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -29,6 +30,11 @@ _INFINITY: Final = {
 }
 """Maps a dtype to the size of one real number in bytes, and to the bits of positive infinity."""
 
+_STATISTICS: Final = re.compile(
+    r"running_(mean|var)|(max_)?exp_avg(_sq(_row|_col)?)?|momentum_buffer|square_avg|(row|col)_var|variance"
+)
+"""The names of the moving averages of BatchNorm and of optimizers, which never recover from an infinity."""
+
 
 def worst_value(data: memoryview, dtype: str) -> int:
     """Return `NAN`, `INFINITE` or `FINITE` for the bytes of a tensor."""
@@ -47,8 +53,8 @@ def judge(indexes: Sequence[Index], previous: Finiteness | None) -> Finiteness:
     """Decide whether the state in `indexes` is finite. `previous` is the record of the last checkpoint.
 
     In trainable parameters and optimizer state, NaN is always a failure, and so is an infinity that is new.
-    In the rest of a model, such as BatchNorm's statistics, only a new NaN is a failure. The script's other
-    objects may hold any value.
+    In the rest of a model, only a new NaN is a failure. Known moving averages must always be finite. The
+    script's other objects may hold any value.
     """
     found: dict[str, int] = {}
     for index in indexes:
@@ -60,6 +66,8 @@ def judge(indexes: Sequence[Index], previous: Finiteness | None) -> Finiteness:
     watched = tuple(path for index in indexes for path in _models_and_optimizers(index.state.tree, ""))
 
     def has_failed(name: str, worst: int) -> bool:
+        if name.startswith(watched) and _STATISTICS.fullmatch(re.split("[./]", name)[-1]):
+            return True
         is_new = previous is not None and worst > previous.tolerated.get(name, FINITE)
         if name in learned:
             return worst == NAN or is_new
