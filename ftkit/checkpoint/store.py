@@ -49,6 +49,7 @@ from ftkit.errors import (
     CheckpointDamaged,
     CheckpointError,
     CheckpointMismatch,
+    ConfigError,
     NoUsableCheckpoint,
     StorageError,
 )
@@ -126,6 +127,8 @@ class CheckpointStore:
         `url` is a checkpoint directory, or the folder of one checkpoint. In the second case, the store shows
         only that checkpoint.
         """
+        if (storage := Storage(url)).is_local and os.path.islink(url.rstrip("/")):
+            url = storage.location
         parent, slash, name = url.rstrip("/").rpartition("/")
         is_folder = FOLDER.fullmatch(name) is not None
         store = CheckpointStore((parent + slash or ".") if is_folder else url)
@@ -135,6 +138,23 @@ class CheckpointStore:
     def checkpoints(self) -> list[Checkpoint]:
         """Return all checkpoints, newest first, including those that are damaged."""
         return Catalog(self._storage, self._only).checkpoints
+
+    def lost(self) -> list[Checkpoint]:
+        """Return the checkpoints that were once complete but have lost their manifest."""
+        names = Catalog(self._storage, self._only).lost()
+        return [Checkpoint(name, None, CheckpointDamaged(f"{name}/{MANIFEST} is missing")) for name in names]
+
+    def refuse_renamed(self) -> None:
+        """Raise `ConfigError` if this directory is itself the folder of a checkpoint, under another name."""
+        if self._only is None and MANIFEST in self._storage.list():
+            with suppress(FileNotFoundError, CheckpointDamaged):
+                manifest = parse(self._storage.read(MANIFEST), Manifest, MANIFEST)
+                name = max((path.partition("/")[0] for path in manifest.shards), default="step-...")
+                raise ConfigError(
+                    f"{self.url} is the folder of a single checkpoint, and has been renamed. Its manifest "
+                    f"refers to {name}, so give the folder that name again. You can rename the directory "
+                    "that contains it"
+                )
 
     def has_been_used(self) -> bool:
         """Return whether the directory has a checkpoint, or a folder that was once a checkpoint."""

@@ -59,9 +59,10 @@ def run(args: argparse.Namespace) -> int:
     from ftkit.checkpoint.store import CheckpointStore
 
     store = CheckpointStore(args.directory)
-    if not (found := store.checkpoints()):
+    if not (found := _all(store)):
         store = CheckpointStore.for_reading(args.directory)
-        found = store.checkpoints()
+        store.refuse_renamed()
+        found = _all(store)
     found = [one for one in found if args.step in (None, one.step)]
     nothing = f"{store.url} contains no checkpoint" + ("" if args.step is None else f" of step {args.step}")
     if not found and args.action != "list":
@@ -69,16 +70,7 @@ def run(args: argparse.Namespace) -> int:
     if args.action == "export":
         return _export(store, found, args)
     if args.action == "copy":
-        checkpoint, target = min(found, key=lambda one: not one.is_good), CheckpointStore(args.target)
-        store.copy(checkpoint, target)
-        folder = f"{target.url.rstrip('/')}/{checkpoint.name}"
-        result = {"folder": folder, "step": checkpoint.step}
-        print(
-            json.dumps(result)
-            if args.json
-            else f"copied the checkpoint of step {checkpoint.step} to {folder}"
-        )
-        return 0
+        return _copy(store, found, CheckpointStore(args.target), as_json=args.json)
     is_verify = args.action == "verify"
     rows = [_row(one, _verify(store, one) if is_verify else one.problem) for one in found]
     if args.json:
@@ -88,12 +80,44 @@ def run(args: argparse.Namespace) -> int:
     return int(is_verify and any(row["problem"] or row["non_finite"] for row in rows))
 
 
+def _all(store: CheckpointStore) -> list[Checkpoint]:
+    """Return the checkpoints, newest first. One that has lost its manifest is placed by its step."""
+    found = store.checkpoints()
+    for lost in store.lost():
+        found.insert(next((at for at, one in enumerate(found) if one.step <= lost.step), len(found)), lost)
+    return found
+
+
+def _copy(store: CheckpointStore, found: list[Checkpoint], target: CheckpointStore, *, as_json: bool) -> int:
+    for checkpoint in sorted(found, key=lambda one: bool(one.non_finite)):
+        try:
+            store.copy(checkpoint, target)
+        except CheckpointDamaged as error:
+            if len(found) == 1:
+                raise
+            print(f"ftkit: skipping the damaged checkpoint {checkpoint.name}: {error}", file=sys.stderr)
+            continue
+        _name_non_finite(found[0], checkpoint)
+        folder = f"{target.url.rstrip('/')}/{checkpoint.name}"
+        text = f"copied the checkpoint of step {checkpoint.step} to {folder}"
+        print(json.dumps({"folder": folder, "step": checkpoint.step}) if as_json else text)
+        return 0
+    raise CheckpointError(f"{store.url} contains no usable checkpoint to copy")
+
+
+def _name_non_finite(newest: Checkpoint, chosen: Checkpoint) -> None:
+    from ftkit.checkpoint.finite import describe
+
+    if (spoiled := chosen if chosen.non_finite else newest).non_finite:
+        print(f"ftkit: the checkpoint {spoiled.name} has {describe(spoiled.non_finite)}", file=sys.stderr)
+
+
 def _verify(store: CheckpointStore, checkpoint: Checkpoint) -> str | None:
     """Verify a checkpoint. Return its problem, "" if it is intact, or None if it has been deleted."""
     try:
         store.reader(checkpoint).verify()
     except (CheckpointDamaged, CheckpointTooNew) as error:
-        if all(one.name != checkpoint.name for one in store.checkpoints()):
+        if all(one.name != checkpoint.name for one in _all(store)):
             return None  # A running job's retention has deleted it in the meantime.
         return str(error)
     return ""
@@ -134,7 +158,6 @@ def _as_text(rows: list[dict[str, Any]], good: str) -> str:
 def _export(store: CheckpointStore, found: list[Checkpoint], args: argparse.Namespace) -> int:
     from ftkit.checkpoint.adapters import export_adapter
     from ftkit.checkpoint.export import choose_model, export, find_models
-    from ftkit.checkpoint.finite import describe
     from transport.errors import TransportError
 
     output = Path(args.output)
@@ -159,8 +182,7 @@ def _export(store: CheckpointStore, found: list[Checkpoint], args: argparse.Name
             continue
         except TransportError as error:
             raise CheckpointError(f"cannot export the checkpoint {checkpoint.name}: {error}") from error
-        if (newest := found[0]).non_finite:
-            print(f"ftkit: the checkpoint {newest.name} has {describe(newest.non_finite)}", file=sys.stderr)
+        _name_non_finite(found[0], checkpoint)
         if left_out:
             print(
                 f"ftkit: left out {', '.join(left_out)}, because safetensors holds only dense tensors; load "

@@ -67,3 +67,24 @@ def test_the_commands_name_a_non_finite_checkpoint_and_export_the_finite_one(sto
         said = "".join(capsys.readouterr())
         assert "NaN or infinite values in model/0.weight" in said
     assert "at step 1 to" in said
+
+
+@pytest.mark.parametrize("name", ["running_var", "exp_avg_sq"])
+def test_an_infinite_moving_average_is_a_failure_even_in_the_first_checkpoint(store, name):
+    spoiled = {name: torch.full((600,), math.inf)}
+    state = {"model": {"weight": torch.ones(600), **spoiled}}
+    if name == "exp_avg_sq":
+        state = {"inner": {"state": {0: spoiled}, "param_groups": []}}
+    (found,) = save(store, state, 1).non_finite
+    assert found.endswith(name)
+
+
+def test_the_commands_name_a_checkpoint_that_has_lost_its_manifest(store, tmp_path, capsys):
+    saved(store, 1)
+    saved(store, 2)
+    next(tmp_path.glob("step-000000002-*/manifest.json")).unlink()
+    for words, code in ((["list"], 0), (["verify"], 1), (["copy", str(tmp_path / "out")], 0)):
+        assert main(["checkpoint", words[0], str(tmp_path), *words[1:]]) == code
+        said = "".join(capsys.readouterr())
+        assert "manifest.json is missing" in said
+    assert "copied the checkpoint of step 1" in said
