@@ -393,6 +393,33 @@ def test_resume_from_is_only_read_and_applies_until_the_job_has_a_checkpoint(
     assert (stored(tmp_path / "new"), files(tmp_path / "old")) == ([6, 5], before)
 
 
+def test_a_branch_without_a_finite_checkpoint_starts_from_its_source_again(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def spoil(_: object, model: torch.nn.Module) -> None:
+        model[0].weight.data[0, 0] = torch.nan
+
+    train(tmp_path / "old", 2)
+    train(tmp_path / "new", 6, resume_from=tmp_path / "old", after=spoil)
+    for steps in (4, 7):
+        found = train(tmp_path / "new", steps, resume_from=tmp_path / "old")
+        torch.testing.assert_close(found, plain_torch(steps), rtol=0, atol=0)
+        assert "training goes back to resume_from" in caplog.text
+    assert "resumed at step 4 " in caplog.text
+
+
+def test_a_link_to_a_checkpoint_works_and_a_renamed_folder_is_refused(tmp_path: Path) -> None:
+    train(tmp_path / "old", 2)
+    (folder,) = tmp_path.glob("old/step-*")
+    (tmp_path / "latest").symlink_to(folder)
+    found = train(tmp_path / "new", 1, resume_from=tmp_path / "latest")
+    torch.testing.assert_close(found, plain_torch(2), rtol=0, atol=0)
+    shutil.copytree(folder, tmp_path / "best")
+    for directory, source in (("best", None), ("other", tmp_path / "best")):
+        with pytest.raises(ConfigError, match=f"has been renamed. Its manifest refers to {folder.name}"):
+            train(tmp_path / directory, 3, resume_from=source)
+
+
 def test_a_resume_from_that_cannot_apply_is_refused(tmp_path: Path) -> None:
     train(tmp_path / "old", 1)
     (folder,) = tmp_path.glob("old/step-*")

@@ -93,7 +93,7 @@ class Resumer:
         def look() -> None:
             with suppress(FtkitError):  # A storage failure must not stop a running job.
                 newest = choose(self._store)
-                if newest is not None and not newest.problem:
+                if newest is not None and (newest.is_good if self._source else not newest.problem):
                     found.append(version_of(newest))
 
         self._quorums.connections.pool.start(look, "ftkit-checkpoint-look").wait(LOOK_S)
@@ -144,8 +144,11 @@ class Resumer:
                 "" if chosen is None else "later usable ",
             )
         is_own = store is self._store
+        if not is_own and own is not None and checkpoint is not None:
+            text = "the checkpoints in %s are not finite, so training goes back to resume_from"
+            logger.warning(text, self._store.url)
         # A script that has loaded a later state by itself is taken to continue the directory's training.
-        self._directory.origin.set((checkpoint or chosen) if is_own else None, claim.token)
+        self._directory.origin.set((checkpoint or chosen) if is_own else own, claim.token)
         self._saver.report((checkpoint or good) if is_own else None, publishes=leads)
         is_used = chosen is not None or checkpoint is not None
         if is_used:
@@ -176,9 +179,16 @@ class Resumer:
 
     def _pick(self, own: Checkpoint | None) -> tuple[CheckpointStore, Checkpoint | None]:
         """Return the store to load from and its best checkpoint. `own` is the best in `checkpoint_dir`."""
-        if self._source is None or self._store.has_been_used():
+        is_used = self._store.has_been_used()
+        if not is_used:
+            self._store.refuse_renamed()
+        if self._source is not None and own is not None and own.non_finite:
+            start = choose(self._source)
+            return (self._source, start) if start is not None and start.is_good else (self._store, own)
+        if self._source is None or is_used:
             return self._store, own
         if not self._source.has_been_used():
+            self._source.refuse_renamed()
             raise NoUsableCheckpoint(
                 f"resume_from={redact(self._settings.resume_from or '')} has no checkpoint"
             )
