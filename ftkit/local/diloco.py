@@ -204,7 +204,7 @@ class DiLoCo:
         self._hooks.append(self._inner[-1].register_step_post_hook(self._after_step))
         self._hooks += [m.register_forward_pre_hook(ModuleHook(self._before_forward)) for m in self._timed]
         if self._driver.copies > 1:
-            self._hooks += InnerAverage(self._peers, self._trained()).hooks
+            self._hooks += InnerAverage(self._peers, self._trained(), self._inner).hooks
         return self
 
     def __exit__(

@@ -20,10 +20,18 @@ from ftkit.runtime.state.torch_inside import backward_id
 class InnerAverage:
     """The hooks that keep a group's copies of the model equal between two rounds."""
 
-    def __init__(self, peers: Peers, parameters: Sequence[torch.Tensor]) -> None:
+    def __init__(
+        self, peers: Peers, parameters: Sequence[torch.Tensor], optimizers: Sequence[torch.optim.Optimizer]
+    ) -> None:
         self._peers, self._parameters = peers, parameters
         self._backward: int | None = None
         self.hooks = hook_gradients(parameters, self._arrived)
+        self.hooks += [optimizer.register_step_pre_hook(self._before_step) for optimizer in optimizers]
+
+    def _before_step(self, *_: object) -> None:
+        """Average now if the script assigns its gradients, for example from `torch.autograd.grad`."""
+        if self._backward is None and any(parameter.grad is not None for parameter in self._parameters):
+            self._average()
 
     def _arrived(self, _: torch.Tensor) -> None:
         if self._backward != backward_id():

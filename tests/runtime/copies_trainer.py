@@ -70,7 +70,12 @@ def main():
                     y = net(x)
                     if "gather" in flags:
                         y, x = (ftkit.all_gather(manager, rows).rows for rows in (y, x))
-                    (loss_of(y, x) * (loader.loss_scale if size else 1)).backward()
+                    loss = loss_of(y, x) * (loader.loss_scale if size else 1)
+                    if "assigns" in flags:
+                        for p in model.parameters():
+                            (p.grad,) = torch.autograd.grad(loss, p, retain_graph=True)
+                    else:
+                        loss.backward()
                 if not is_local:
                     ftkit.clip_grad_norm_(manager, model.parameters(), 1.0)
                 optimizer.step()

@@ -119,8 +119,9 @@ def test_the_job_survives_the_loss_of_a_rank_and_of_all_ranks_and_stores_the_sta
     assert sum(shard.size for shard in newest.manifest.shards.values()) < 2.1 * 4 * 2**22
 
 
-def test_the_ranks_of_a_group_stay_equal_between_the_rounds_of_local_training(job, plain):
-    c, flags = job(), ("local", "unseeded", "norm")
+@pytest.mark.parametrize("gradients", ["backward", "assigns"])
+def test_the_ranks_of_a_group_stay_equal_between_the_rounds_of_local_training(job, plain, gradients):
+    c, flags = job(), ("local", "unseeded", "norm", gradients)
     groups = [c.start_ranks(f"trainer-{i}", *flags) for i in range(2)]
     ranks = [rank for group in groups for rank in group]
     results = c.wait_end(ranks)
