@@ -171,10 +171,11 @@ def _own_node(args: argparse.Namespace, place: Placement) -> Hello:
 
 def _settings(args: argparse.Namespace, place: Placement, me: Hello) -> Settings:
     """Return the validated settings. The scheduler's values apply only where the user has given none."""
+    per_node = args.replicas_per_node
     found = {
         "replica_id": place.replica_id,
         "master_addr": place.first_host,
-        "expected_replicas": place.num_groups and place.num_groups * (args.replicas_per_node or 1),
+        "expected_replicas": place.num_groups * (per_node or 1) if place.num_groups else per_node,
     }
     unset = [name for name in found if getattr(args, name) is None and not is_set(name)]
     # RANK and WORLD_SIZE in this command's own environment do not apply to its ranks.

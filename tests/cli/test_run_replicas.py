@@ -66,12 +66,12 @@ def node(start, etcd_url, job):
         (
             "--replicas-per-node 2 --nproc-per-node 4 --replica-id a",
             {"CUDA_VISIBLE_DEVICES": "0,1,2,3"},
-            ["a-0 - - 0,1 0 2", "a-0 - - 0,1 1 2", "a-1 - - 2,3 0 2", "a-1 - - 2,3 1 2"],
+            ["a-0 - 2 0,1 0 2", "a-0 - 2 0,1 1 2", "a-1 - 2 2,3 0 2", "a-1 - 2 2,3 1 2"],
         ),
         (
             "--replicas-per-node 2",
             {"JOB_COMPLETION_INDEX": "0", "CUDA_VISIBLE_DEVICES": ""},
-            ["trainer-0 0 - - 0 1", "trainer-1 1 - - 0 1"],
+            ["trainer-0 0 2 - 0 1", "trainer-1 1 2 - 0 1"],
         ),
         ("--max-restarts 3", {**TASK, "CUDA_VISIBLE_DEVICES": "2"}, ["trainer-6 6 12 2 - -"]),
     ],
