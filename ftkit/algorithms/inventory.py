@@ -63,6 +63,8 @@ class Inventory:
         self.sparse = dict.fromkeys(parameter for parameter in self.averaged if parameter in sparse)
         """The parameters whose gradients are expected to be sparse, as an ordered set."""
         self.is_sharded = any(self.groups.values())
+        self.has_ddp = any(type(m) is nn.parallel.DistributedDataParallel for m in self.modules.values())
+        """Whether torch's DDP averages gradients within the group, at the end of the backward pass."""
         self.num_shards = max((g.ranks for groups in self.groups.values() for g in groups), default=1)
         self._is_on_meta = any(parameter.is_meta for parameter in self.names)
         self._tables = [table for root in roots for table in member_tables(root)]

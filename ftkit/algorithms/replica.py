@@ -520,8 +520,9 @@ class Replica:
         self._make_ready()
         self._pass = running = _Pass(number, self._fsdp_averages(parameter), self._buckets)
         if running.averages:
-            # FSDP2 reduces its last gradients in such a callback too, so queue ours again from there.
-            end = partial(at_end_of_backward, self._finish) if self._model.is_sharded else self._finish
+            # FSDP2 and DDP reduce their last gradients in such a callback too, so queue ours from there.
+            is_second = self._model.is_sharded or self._model.has_ddp
+            end = partial(at_end_of_backward, self._finish) if is_second else self._finish
             at_end_of_backward(end)
         return running
 
@@ -543,6 +544,8 @@ class Replica:
         """
         at = len(running.sent)
         if at >= len(running.buckets) - 1 or running.buckets[at].copied_late or running.nested:
+            return False
+        if self._model.has_ddp:
             return False
         if len(self._driver.passes.replicas) > 1:  # replicas may use the models in any order (H4)
             return False
@@ -577,7 +580,7 @@ class Replica:
         missing, users = self._count_users() if self._finds_unused and self._names else ({}, None)
         notes_unused = self._model.is_sharded and not self._finds_unused
         unused = [p for p in self._names if p.grad is None] if notes_unused else ()
-        is_flagged = hand_out(self._manager, running.buckets, running.sent, copies=False)
+        is_flagged = hand_out(self._manager, running.buckets, running.sent, copies=self._model.has_ddp)
         for parameter in unused:
             self._driver.passes.note_unused(parameter, self._names[parameter])
         if running.buckets and running.buckets[-1].has_flag:
