@@ -23,6 +23,12 @@ from ftkit.runtime.feature import Feature, Numbers
 
 logger = logging.getLogger(__name__)
 
+_SAME_SAMPLES = (
+    "the ranks of this replica group have equal weights, and ALL TRAIN ON THE SAME SAMPLES of %r. Pass "
+    "replicated_ranks=True to the Manager to train as DDP does, or replicated_ranks=False to turn this "
+    "warning off (docs/sharding.md#several-ranks-and-an-unsharded-model)"
+)
+
 _TRIES = 3
 """How many times in a row a replica may draw a batch and not train on it. The batch is then skipped."""
 
@@ -481,6 +487,8 @@ class Cursor(Feature):
                 shards,
                 self._name,
             )
+        elif self._ranks == 1 and self._driver.ranks_look_alike:
+            logger.warning(_SAME_SAMPLES, self._name)
 
     # -- the replicated state --------------------------------------------------------------------------
 

@@ -69,3 +69,32 @@ def test_ranks_that_stay_equal_or_hold_different_parts_get_no_warning(train, fla
     codes, log = train(*flags.split())
     assert codes == [0, 0], log
     assert MESSAGE not in log
+
+
+NESTED = """
+import os
+import torch, torch.distributed as dist
+import ftkit
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+model, rows = torch.nn.Linear(4, 2), torch.randn(4, 4)
+expected = torch.autograd.grad(model(rows).square().mean(), model.weight)[0]
+inner = torch.optim.SGD(model.parameters(), lr=0.0)
+with ftkit.Manager(state={"model": model, "optimizer": inner}) as manager:
+    net = ftkit.DistributedDataParallel(manager, torch.nn.parallel.DistributedDataParallel(model))
+    optimizer = ftkit.Optimizer(manager, inner)
+    for _ in ftkit.DataLoader(manager, range(6), 1, epochs=1):
+        optimizer.zero_grad()
+        net(rows[2 * manager.participating_rank() + dist.get_rank()]).square().mean().backward()
+        torch.testing.assert_close(model.weight.grad, expected)
+        optimizer.step()
+"""
+
+
+def test_torchs_ddp_inside_the_wrapper_averages_first_and_equal_samples_are_named(cluster, etcd_url):
+    c = cluster(etcd_url, min_replicas=2)
+    c.train_with(NESTED)
+    ranks = [rank for name in ("trainer-0", "trainer-1") for rank in c.start_ranks(name)]
+    assert [rank.process.wait(90) for rank in ranks] == [0] * 4, ranks[0].stderr()
+    assert ranks[0].stderr().count("ALL TRAIN ON THE SAME SAMPLES") == 1

@@ -394,6 +394,11 @@ class StepDriver:
         return self._copies.number
 
     @property
+    def ranks_look_alike(self) -> bool:
+        """Whether this group's ranks started with equal weights, but do not count as copies."""
+        return self._copies.look_alike
+
+    @property
     def has_peers(self) -> bool:
         """Whether several copies of the model began the current step."""
         return len(self._step.begun_by) > 1 or self._quorums.connections.copies > 1

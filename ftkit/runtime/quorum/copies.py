@@ -45,6 +45,8 @@ class Copies:
         self._is_ddp = self._is_final = False
         self.differ = False
         """Whether the ranks hold copies that the script has initialized differently."""
+        self.look_alike = False
+        """Whether the ranks started with equal weights, but were not found to hold copies."""
 
     @property
     def number(self) -> int:
@@ -104,6 +106,7 @@ class Copies:
             raise ConfigError("replicated_ranks is set, but the ranks' parameters have different shapes")
         signs = same_weights + (not _is_connected()) + self._is_ddp
         self._found = same_shapes and signs >= 2 and not is_parallel
+        self.look_alike = self.number == 1 and bool(weights) and same_shapes and same_weights
         self.differ = self.number > 1 and not (same_weights and same_rest)
 
 
