@@ -405,7 +405,7 @@ class StateRegistry:
     def is_finite(self) -> bool:
         """Return whether this rank's trainable parameters and optimizer state lack NaN and infinity."""
         learned = (t for t in self.trained() if t.requires_grad or not isinstance(t, torch.nn.Parameter))
-        own = (t.detach().to_local() if isinstance(t, DTensor) else t.detach() for t in learned)
+        own = ((t.to_local() if isinstance(t, DTensor) else t).detach() for t in learned)
         dense = (t for t in own if type(t) is torch.Tensor and t.layout is torch.strided and t.itemsize > 1)
         return all(t.isfinite().all() for t in dense)
 
