@@ -273,7 +273,7 @@ class Settings(DeprecatedSettingsNames):
     )
     resume_from: str | None = _setting(
         "folder of a checkpoint, or another job's `checkpoint_dir`, to start from while `checkpoint_dir` has "
-        "no checkpoint; it is only read",
+        "no finite checkpoint; it is only read",
         values.read_location,
     )
     drain_stragglers: bool = _setting(
