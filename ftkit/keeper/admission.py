@@ -193,6 +193,8 @@ class Admission:
                     self._config = theirs
                     return Admitted(kv.mod_revision, self._token or theirs.token)
                 if differs is not None and self._others():
+                    if self._etcd.get(self._keys.config) != kv:  # That member has just replaced the config.
+                        continue
                     advice = (
                         f"All members must match the job's config (etcd key {self._keys.config}); "
                         "correct this replica's configuration, or choose another job name"
