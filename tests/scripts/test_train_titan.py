@@ -33,7 +33,7 @@ def train(log: Path, *words: object, steps: int, kill_at: str = "") -> str:
         if kill_at:
             wait_until(lambda: kill_at in log.read_text() or job.exit_code is not None, 240)
             assert job.exit_code is None, job.last_words(40)
-            for pid in children_of(job._process.pid):
+            for pid in children_of(job.process.pid):
                 variables = Path(f"/proc/{pid}/environ").read_text().split("\0")
                 if {"FTKIT_REPLICA_ID=trainer-1", "RANK=1"} <= set(variables):
                     os.kill(pid, signal.SIGKILL)
