@@ -12,6 +12,7 @@ from ftkit.core.rank import Rank
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     "seeds",
     [[*range(24), 938, 1286], pytest.param(range(24, 600), marks=pytest.mark.extended)],
