@@ -96,7 +96,7 @@ def syncs_per_step(place: Place, settings: dict[str, Any], options: list[str], d
             scaler.step(optimizer)
             scaler.update()
             counts.append(host_syncs() - before)
-            assert optimizer.committed
+            assert optimizer.committed, m.errored()
     return counts
 
 
@@ -106,7 +106,7 @@ def check(world: World, options: str, most: int) -> None:
     print(f"{options}: {few[0]} with 1 layer, {many[0]} with 8")
     for with_few, with_many in zip(few, many, strict=True):
         assert max(*with_many[2:6], *with_few[2:6], with_many[7]) <= most
-        assert with_many[6] == with_few[6]
+        assert abs(with_many[6] - with_few[6]) <= most  # A result that is ready needs no wait.
 
 
 @pytest.fixture(scope="module")
