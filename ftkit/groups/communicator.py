@@ -60,6 +60,12 @@ class Communicator:
         self._gpu = device.index if device.type == "cuda" else -1
         self._calling = threading.Lock()
         self._beginning = threading.Lock()
+        self.freeing = threading.Lock()
+        """Held during a work's `wait` or `synchronize`, which free its tensors under a mutex of torch's.
+
+        Freeing a tensor needs the GIL, and `synchronize` waits for that mutex without releasing the GIL. Two
+        such calls at once would therefore deadlock.
+        """
         self.launching_since: float | None = None
         """The monotonic time at which the current launch of an operation began, or None between launches."""
         self.abort_begun = False
@@ -111,7 +117,8 @@ class Communicator:
 
     def _confirm(self, work: Work) -> None:
         try:
-            work.wait()
+            with self.freeing:
+                work.wait()
         except RuntimeError:
             self.handle = None  # torch has aborted and freed the communicator.
             raise
@@ -206,7 +213,8 @@ class NcclWork(Work):
 
     def synchronize(self) -> None:
         """Make the current stream, not the CPU, wait for the operation."""
-        self._inner.synchronize()
+        with self._communicator.freeing:
+            self._inner.synchronize()
 
     def get_future(self) -> torch.futures.Future[Any]:
         """Return torch's future for the result of the operation."""
