@@ -162,7 +162,8 @@ def embedding_with_max_norm_trains_to_the_end(run):
 def buffers_stay_local_without_broadcast(run):
     model = mlp(nn.BatchNorm1d(6))
     result = Loop(run, model, broadcast_buffers=False).train()
-    return result if run.index == 0 else dict(model.named_parameters())  # A kill loses local buffers.
+    weights = {name: result[name] for name, _ in model.named_parameters()}
+    return result if run.index == 0 else weights  # A kill loses local buffers.
 
 
 @situation(kind="options")
