@@ -251,4 +251,4 @@ def test_close_returns_although_clients_are_connected(make_transport: Make) -> N
 def test_the_server_listens_only_on_its_bind_address(make_transport: Make) -> None:
     source = make_transport(bind="127.0.0.2")
     with pytest.raises(OSError, match="refused"):
-        socket.create_connection(("127.0.0.1", urlsplit(source.address).port), 10)
+        socket.create_connection(("127.0.0.3", urlsplit(source.address).port), 10)
