@@ -79,7 +79,8 @@ def distance(model: nn.Module, alone: nn.Module) -> float:
     apart, largest = 0.0, 0.0
     for ours, theirs in zip(model.parameters(), alone.parameters(), strict=True):
         right = torch.zeros_like(theirs) if theirs.grad is None else theirs.grad
-        apart = max(apart, (whole(ours.grad) - right).abs().max().item())
+        found = 0.0 if ours.grad is None else whole(ours.grad)  # A commit removes the zeros of unused ones.
+        apart = max(apart, (found - right).abs().max().item())
         largest = max(largest, right.abs().max().item())
     return apart / largest
 
@@ -402,7 +403,7 @@ def summed_in(place: Place, settings: dict[str, Any], reduce_dtype: torch.dtype 
     return whole(model.weight.grad).max().item()
 
 
-def forgotten_parameter(place: Place, settings: dict[str, Any]) -> list[float]:
+def forgotten_parameter(place: Place, settings: dict[str, Any]) -> bool:
     """Train and evaluate a pipeline with an unused parameter, and return that parameter's gradient."""
     mesh = init_device_mesh("cpu", (place.ranks, 1), mesh_dim_names=("pp", "dp"))
     module = Net()
@@ -415,10 +416,10 @@ def forgotten_parameter(place: Place, settings: dict[str, Any]) -> list[float]:
         schedule.step(batch(0), target=torch.zeros(6))
         steps.step()
         assert steps.committed
-        gradient, sent = whole(module.unused.grad).tolist(), count_buckets(m)
+        has_gradient, sent = module.unused.grad is not None, count_buckets(m)
         schedule.eval(batch(0), target=torch.zeros(6))
         assert not sent
-    return gradient
+    return has_gradient
 
 
 def refusal(

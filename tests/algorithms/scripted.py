@@ -24,6 +24,7 @@ class ScriptedManager:
 
     allocator = None
     copies = 1
+    ranks_look_alike = False
 
     def __init__(self, world: World) -> None:
         self._world = world

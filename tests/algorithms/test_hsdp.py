@@ -138,9 +138,9 @@ def test_fully_shard_shards_each_block_and_averages(world: World) -> None:
     assert [writes for _, writes in found] in ([True, True, False, False], [False, False, True, True])
 
 
-def test_a_parameter_that_a_pipeline_does_not_use_counts_as_zeros(world: World) -> None:
+def test_a_parameter_that_a_pipeline_does_not_use_is_not_updated(world: World) -> None:
     """Its gradient never arrives, and the other gradients must not wait for it."""
-    assert world.run(cases.forgotten_parameter) == [[0.0] * 3] * 4
+    assert world.run(cases.forgotten_parameter) == [False] * 4
 
 
 @pytest.mark.slow
