@@ -27,6 +27,7 @@ examples:
   ftkit bench recovery --nproc-per-group 2     the same with a sharded model
   ftkit bench recovery --sync-every 50         the same with local training (steps do not wait for peers)
   ftkit bench join                             cost of a join when 1 GiB of the model is frozen
+  ftkit bench join --trained-mib 1024          the same when 1 GiB of state changes in every step
   ftkit bench join --link 1000mbit             the same between simulated hosts
   ftkit bench local --quantize int8            cost of local training, with averages sent as 8-bit integers
   ftkit bench local --speeds 1,1,0.5,0.25      how much slow groups slow down a fast group
@@ -47,7 +48,7 @@ SYSTEMS = ("ftkit", "ftkit-cold", "torchft", "torchft-cold", "torchrun")
 _LEAST = {
     "groups": 2,
     **dict.fromkeys(("trials", "pairs", "reps", "layers", "nproc_per_group"), 1),
-    **dict.fromkeys(("rounds", "state_mib", "frozen_mib", "period_ms"), 0),
+    **dict.fromkeys(("rounds", "state_mib", "frozen_mib", "trained_mib", "period_ms", "compile_s"), 0),
 }
 """The lowest valid value of each numeric flag."""
 
@@ -107,17 +108,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--standby", action="store_true", help="restart the group at once, in a standby process"
     )
 
-    join = which.add_parser(
-        "join", help="what a join costs the other groups when most of the model is frozen"
-    )
+    join = which.add_parser("join", help="what a join costs the other groups")
     _numbers(
         join,
         groups=(3, "replica groups"),
-        frozen_mib=(1024, "MiB of frozen parameters"),
-        layers=(4, "layers, each with one frozen and two trained tensors"),
+        trained_mib=(0, "MiB of weights, Adam moments and EMA that change in every step"),
         period_ms=(90.0, "simulated compute time per step in ms"),
+        compile_s=(0.0, "seconds by which a joiner's first forward pass is slower"),
         trials=(3, "number of joins without the frozen parameters, and also with them"),
     )
+    frozen = "MiB of frozen parameters, with small adapters (default 1024, or 0 with --trained-mib)"
+    join.add_argument("--frozen-mib", type=int, metavar="N", help=frozen)
+    join.add_argument("--layers", type=int, metavar="N", help="layers (default 4, or 64 with --trained-mib)")
     between = "run each group on a simulated host with a link of this many Mbit/s; requires root"
     join.add_argument("--link", type=number, metavar="MBIT", help=between)
 

@@ -20,3 +20,15 @@ def test_only_the_trained_state_is_sent_while_the_others_wait():
     assert lacks["bytes_ahead"] == pytest.approx(32 * 2**20, rel=0.01)
     assert lacks["bytes_healed"] == has["bytes_healed"]
     assert 0.9 < has["moved_over_trained"] < 1.1
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_the_whole_trained_state_changes_and_the_joiner_compiles():
+    """A state that stayed equal would not be sent, and would make a join look cheap."""
+    words = "bench join --groups 2 --trained-mib 32 --layers 4 --compile-s 2 --trials 1 --json"
+    found = json.loads(subprocess.check_output([sys.executable, "-m", "ftkit.cli.main", *words.split()]))
+    (row,) = found["rows"]
+    assert row["bytes_ahead"] + row["bytes_healed"] >= 32 * 2**20
+    assert row["rejoin_s"] > 2
+    assert row["step_before_ms"] > found["period_ms"]

@@ -6,6 +6,7 @@ import itertools
 import json
 import multiprocessing
 import os
+import re
 import socket
 import statistics
 import struct
@@ -108,6 +109,12 @@ def as_text(result: Row) -> str:
         else:
             lines.append(f"{name:26} {value}")
     return "\n".join(lines)
+
+
+def memory(field: str, pid: int | str = "self") -> int:
+    """Return a memory field of a process's status, such as VmRSS, in bytes."""
+    found = re.search(rf"^{field}:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text(), re.MULTILINE)
+    return int(found[1]) << 10 if found is not None else 0
 
 
 def etcd_requests(url: str) -> Counter[str]:

@@ -1,20 +1,23 @@
 """`ftkit bench join`: measure how much a joining replica slows down the other replicas.
 
-The model has large frozen tensors and small trainable adapters, as in LoRA. Each trial kills a replica group
-and lets it rejoin, in two variants. In the first variant, the restarted group must copy the frozen tensors
-from its peers. In the second, it already has them.
+Each trial kills the last replica group of one job, and lets it rejoin. If the model has frozen tensors, there
+are two variants: the restarted group must copy them from its peers, or it already has them.
 
-The benchmark measures the step times of the other groups. The measurement begins when the new process starts.
-It ends when that process has committed a few steps.
+The benchmark measures the step times and the memory of the other groups. The measurement begins when the new
+process starts. It ends when that process has contributed its gradients to two steps.
 """
 
 from __future__ import annotations
 
+import signal
+import time
 from argparse import Namespace
+from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 
 from ftkit.errors import ConfigError
-from ftkit.lab.bench.figures import Progress, Row, chosen, median
+from ftkit.lab.bench.figures import Progress, Row, chosen, median, memory
 from ftkit.lab.bench.harness import worker_job
 from ftkit.lab.bench.trials import commits, wait_commits, wait_restart
 from ftkit.lab.chaos.job import ChaosJob
@@ -22,79 +25,95 @@ from ftkit.lab.faults.netns import missing
 from ftkit.lab.job import PATIENCE_S
 from ftkit.lab.oracle.survivors import pauses
 
-STEPS = 10
-"""The number of steps that all groups train together before and after each join."""
+FLAGS = ("groups", "frozen_mib", "trained_mib", "layers", "period_ms", "compile_s")
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
-    """Run the benchmark and return its results, including the medians over the trials.
-
-    A group is killed and rejoins `2 * args.trials` times. In half of these restarts it already has the frozen
-    tensors, and in the other half it must copy them.
-    """
+    """Let a group rejoin `args.trials` times per variant. Return each trial, and the medians per variant."""
     if args.link and (why_not := missing()):
         raise ConfigError(f"--link needs network namespaces: {why_not}")
+    if args.frozen_mib is None:
+        args.frozen_mib = 0 if args.trained_mib else 1024
+    args.layers = args.layers or (64 if args.trained_mib else 4)
     link = {"bytes_per_s": args.link * 1e6 / 8} if args.link else {}
-    limit_s = PATIENCE_S + 4 * args.frozen_mib * 2**20 / link.get("bytes_per_s", 1e8)
+    transfer_s = (args.frozen_mib + 10 * args.trained_mib) * 2**20 / link.get("bytes_per_s", 1e8)
+    limit_s = PATIENCE_S + args.compile_s + 4 * transfer_s
+    steps = 10 if args.period_ms < 200 else 3  # The usual step is the median of this many.
+    variants = (False, True) if args.frozen_mib else (False,)
     each: list[Row] = []
     with worker_job(
         partial(ChaosJob, machines=bool(link), **link),
         "join_worker.py",
-        chosen(args, "frozen_mib", "layers", "period_ms"),
+        chosen(args, *FLAGS),
         takes_orders=False,
         groups=args.groups,
         lease_ttl=10,
         look_s=0.1,
-        restart_delay_s=2.0,
+        restart_delay_s=0.0,
+        settings={"timeout": None, "expected_replicas": args.groups},
     ) as job:
-        lacks = job.journal.with_name("lacks")
         job.start()
-        wait_commits(job, job.names, STEPS, 0.0, args.groups)
-        for number in range(2 * args.trials):
-            has_frozen = bool(number % 2)
-            lacks.unlink() if has_frozen else lacks.touch()
-            result = _trial(job, job.names[number % args.groups], limit_s)
-            each.append({"joiner_has_frozen": has_frozen, **result})
-            progress(f"join {number + 1} of {2 * args.trials}: {each[-1]}")
+        wait_commits(job, job.names, 2, 0.0, args.groups, limit_s)
+        pids = [job.victim(name).pid for name in job.names[:-1]]
+        _reset_peaks(pids)
+        wait_commits(job, job.names, 2, time.monotonic(), args.groups)
+        usual_peaks = {pid: memory("VmHWM", pid) for pid in pids}
+        for number, has_frozen in enumerate(variants * args.trials, 1):
+            job.journal.with_name("joiner").write_text("has" if has_frozen else "lacks")
+            each.append({"joiner_has_frozen": has_frozen, **_trial(job, steps, usual_peaks, limit_s)})
+            progress(f"join {number} of {len(variants) * args.trials}: {each[-1]}")
     rows = [
-        {
-            key: trials[0][key] if key == "joiner_has_frozen" else median([t[key] for t in trials])
-            for key in each[0]
-        }
-        for trials in (each[::2], each[1::2])
+        {key: median([t[key] for t in each[n :: len(variants)]]) for key in each[0]}
+        | {"joiner_has_frozen": has_frozen}
+        for n, has_frozen in enumerate(variants)
     ]
-    settings = chosen(args, "groups", "frozen_mib", "layers", "period_ms", "trials")
-    return {**settings, "link_mbit": args.link, "rows": rows, "each": each}
+    return {**chosen(args, *FLAGS, "trials"), "link_mbit": args.link, "rows": rows, "each": each}
 
 
-def _trial(job: ChaosJob, victim: str, limit_s: float) -> Row:
-    """Kill the replica group `victim`, wait until it trains again, and return the measurements.
+def _reset_peaks(pids: Sequence[int]) -> None:
+    """Make the kernel forget the peak memory of these processes."""
+    for pid in pids:
+        Path(f"/proc/{pid}/clear_refs").write_text("5")
 
-    They include the longest step of the other groups, the bytes copied, and the time to rejoin.
+
+def _trial(job: ChaosJob, steps: int, usual_peaks: dict[int, int], limit_s: float) -> Row:
+    """Kill the last replica group, wait until it trains again, and return the measurements.
+
+    `usual_peaks` maps the pid of each other group to the peak memory of its steps without a join.
     """
-    history, groups = job.history, len(job.names)
-    old = history.newest_life(victim)
-    job.victim(victim).strike("kill")
+    history, groups, (*survivors, victim) = job.history, len(job.names), job.names
+    old, launcher = history.newest_life(victim), job.launches[victim].process
+    launcher.send_signal(signal.SIGSTOP)  # The survivors first train without the victim.
+    try:
+        job.victim(victim).strike("kill")
+        killed = time.monotonic()
+        wait_commits(job, survivors, steps + 1, killed, groups - 1)
+        _reset_peaks([*usual_peaks])
+    finally:
+        launcher.send_signal(signal.SIGCONT)
     life = wait_restart(job, victim, old)
-    job.wait_for(lambda: bool(life.commits), f"{victim} to rejoin", limit_s)
-    joined = life.commits[min(3, len(life.commits) - 1)].monotonic
-    wait_commits(job, job.names, STEPS + 3, joined, groups)
-    settled = commits(job, victim, joined, groups)[2]
-    others = [pause for pause in pauses(history) if pause.replica != victim and pause.until > life.since]
-    # A step is compared with the usual step of all groups, which the join leads to.
-    usual_s = median([pause.seconds for pause in others if pause.since > settled])
-    longest_s = max(pause.seconds for pause in others if pause.since < settled)
-    events = [line for line in history.lines(victim, "event") if line.monotonic > life.since]
-    ahead, healed, trained = (
-        sum(line.bytes for line in events if line.kind == kind)
-        for kind in ("copied_ahead", "healed", "trained")
+    wait_commits(job, job.names, steps + 2, life.since, groups, limit_s)
+    extra = max(memory("VmHWM", pid) - usual for pid, usual in usual_peaks.items())
+    alone = max(commits(job, name, killed, groups - 1)[0] for name in survivors)
+    settled = max(commits(job, name, life.since, groups)[1] for name in survivors)
+    others = [pause for pause in pauses(history) if pause.replica != victim and pause.since >= alone]
+    before_s = median([pause.seconds for pause in others if pause.until <= life.since])
+    longest_s = max(pause.seconds for pause in others if life.since < pause.until <= settled)
+    # One more member makes the all-reduce slower, so the usual step is the one that the join leads to.
+    usual_s = median([pause.seconds for pause in others if pause.until > settled])
+    ahead, healed, (trained,), (state,) = (
+        [line.bytes for line in life.lines if line.kind == kind]
+        for kind in ("copied_ahead", "healed", "trained", "state")
     )
     return {
+        "step_before_ms": round(1e3 * before_s, 1),
         "usual_step_ms": round(1e3 * usual_s, 1),
         "longest_step_ms": round(1e3 * longest_s, 1),
         "longest_over_usual": round(longest_s / usual_s, 3),
-        "bytes_ahead": ahead,
-        "bytes_healed": healed,
-        "moved_over_trained": round((ahead + healed) / trained, 3),
-        "rejoin_s": round(life.commits[0].monotonic - life.since, 2),
+        "longest_over_before": round(longest_s / before_s, 3),
+        "extra_memory_percent": round(100 * max(0, extra) / state, 1),
+        "bytes_ahead": sum(ahead),
+        "bytes_healed": sum(healed[-1:]),
+        "moved_over_trained": round(sum(ahead + healed) / trained, 3),
+        "rejoin_s": round(commits(job, victim, life.since, groups)[0] - life.since, 2),
     }

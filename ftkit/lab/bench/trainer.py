@@ -162,24 +162,13 @@ def ftkit_stepper(args: Any, device: torch.device) -> Callable[[], None]:
 
     manager.register_state_dict_fn("model", load, lambda: {"model": model.state_dict(), "extra": extra})
     log = open_journal(args.journal, manager) if rank == 0 else lambda *_, **__: None
-    return logged_stepper(manager, optimizer, lambda: net(model.input).mean(), log, args)
-
-
-def logged_stepper(
-    manager: ftkit.Manager,
-    optimizer: ftkit.Optimizer,
-    forward: Callable[[], Any],
-    log: Callable[..., None],
-    args: Any,
-) -> Callable[[], None]:
-    """Return a function that trains one step on the loss of `forward`, and logs the step and any transfer."""
-    kinds = ("copied_ahead", "healed", "checkpoint")
+    kinds = ("healed", "checkpoint")
     manager.on_event(lambda e: log("event", kind=e.kind, **e.detail) if e.kind in kinds else None)
 
     def step() -> None:
         before = manager.current_step()
         optimizer.zero_grad()
-        loss = forward()
+        loss = net(model.input).mean()
         time.sleep(args.period_ms / 1e3)  # Simulate additional computation.
         loss.backward()
         optimizer.step()

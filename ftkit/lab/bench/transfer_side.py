@@ -8,7 +8,6 @@ from __future__ import annotations
 import ctypes
 import functools
 import gc
-import re
 import time
 from contextlib import ExitStack
 from multiprocessing.managers import BaseManager
@@ -18,7 +17,7 @@ from typing import Any, Final, NamedTuple
 import torch
 import xxhash
 
-from ftkit.lab.bench.figures import exit_with_parent
+from ftkit.lab.bench.figures import exit_with_parent, memory
 from ftkit.lab.bench.transfer_ways import WAYS, Way, memories
 
 NUM_TENSORS: Final = 64
@@ -34,12 +33,6 @@ class Spent(NamedTuple):
 
     The value is None if the system does not allow this measurement.
     """
-
-
-def memory(field: str) -> int:
-    """Return a memory field of /proc/self/status, in bytes."""
-    found = re.search(rf"^{field}:\s+(\d+) kB", Path("/proc/self/status").read_text(), re.MULTILINE)
-    return int(found[1]) << 10 if found is not None else 0
 
 
 class Stopwatch:

@@ -9,7 +9,7 @@ from ftkit.lab.bench.figures import Row
 from ftkit.lab.faults.orders import Order
 from ftkit.lab.faults.plan import Fault
 from ftkit.lab.history import Life
-from ftkit.lab.job import LocalJob
+from ftkit.lab.job import PATIENCE_S, LocalJob
 from ftkit.lab.oracle.survivors import pauses
 
 FAULTS = {
@@ -66,13 +66,15 @@ def wait_restart(job: LocalJob, name: str, old: Life | None) -> Life:
     return life
 
 
-def wait_commits(job: LocalJob, names: Sequence[str], num: int, since: float, members: int) -> None:
+def wait_commits(
+    job: LocalJob, names: Sequence[str], num: int, since: float, members: int, limit_s: float = PATIENCE_S
+) -> None:
     """Wait until each group in `names` has committed `num` steps after the time `since`.
 
     A step counts only if exactly `members` groups took part.
     """
     what = f"{', '.join(names)} to train in a quorum of {members}"
-    job.wait_for(lambda: all(len(commits(job, name, since, members)) >= num for name in names), what)
+    job.wait_for(lambda: all(len(commits(job, name, since, members)) >= num for name in names), what, limit_s)
 
 
 def commits(job: LocalJob, name: str, since: float, members: int) -> list[float]:
