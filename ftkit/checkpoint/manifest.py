@@ -4,6 +4,28 @@ A checkpoint is a folder with safetensors files (shards) and a JSON table of con
 tensor is divided into rectangular slices, called chunks. The manifest gives each chunk's file, position and
 checksum. A chunk that has not changed is not written again: the manifest points to the earlier checkpoint's
 file.
+
+    run-7/
+      owner.json
+      step-000004200-7215d8f94fe803c1/
+        rank0-writer0-0.safetensors
+        rank0-writer1-0.safetensors
+        manifest.json
+        committed
+
+A tensor in a shard is named by its path in the state, such as `user/model/0.weight`. A part of a tensor also
+has its bounds in the name, as in `user/model/0.weight[0:512,0:1024]`. A chunk has at most 4 MiB, and its
+checksum is XXH3-128. Nothing is pickled.
+
+The manifest is written last, and a checkpoint exists only once its manifest is complete. `manifest.json` has
+the fields of `Manifest`, followed by `checksum`, which covers all other fields. Its `number` is the quorum
+id. Its `info` holds the job's name and directory, the names, shapes and dtypes of the parameters, any PEFT
+adapters, the reason for the checkpoint, and its `lineage`. It also says whether the checkpoint is
+`provisional` (writing it deleted no older one), and whether the loop was certain to run another step.
+
+Damage to a reused shard affects all checkpoints that refer to it. A writer therefore reads back the data that
+it reuses, and writes it again from memory if it is damaged. Each rank stops after about 256 MiB or five
+seconds, and continues at the next checkpoint. The final checkpoint reads everything.
 """
 
 from __future__ import annotations
