@@ -17,48 +17,55 @@ docs/first-hour
 docs/first-script
 ```
 ```{toctree}
-:caption: Guides
+:caption: Scripts
 :hidden:
 docs/porting
 docs/data
 docs/checkpoints
 docs/loops
 docs/changing-models
+docs/sharding
+docs/local-training
+```
+```{toctree}
+:caption: Frameworks
+:hidden:
 docs/lightning
 docs/transformers
 docs/torchft
 docs/nvidia-resiliency
-docs/sharding
-docs/gpus
-docs/local-training
-docs/joining
-docs/transport
+```
+```{toctree}
+:caption: Running jobs
+:hidden:
 docs/operations
-docs/network
-docs/monitoring
 docs/schedulers
-docs/compose
 docs/preemptible
+docs/compose
+docs/network
+docs/gpus
+docs/monitoring
 docs/chaos
-docs/upgrading
+docs/transport
 ```
 ```{toctree}
 :caption: Concepts
 :hidden:
 docs/concepts
-docs/compared
+docs/joining
+docs/benchmarks
+docs/glossary
 ARCHITECTURE
 ```
 ```{toctree}
 :caption: Reference
 :hidden:
 docs/settings
-docs/options
 docs/cli
+docs/options
 docs/errors
 docs/api
-docs/glossary
-docs/benchmarks
+docs/upgrading
 CHANGELOG
 CONTRIBUTING
 ```
