@@ -27,7 +27,7 @@ from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.unchanged import survey as surveys
 from ftkit.runtime.state.unchanged import writes
 from ftkit.runtime.state.unchanged.checksums import Checksums
-from ftkit.runtime.state.unchanged.region import Region
+from ftkit.runtime.state.region import Region
 from transport import HTTPTransport, Progress
 from transport.state.manifest import checksum
 

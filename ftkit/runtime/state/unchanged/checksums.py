@@ -22,7 +22,7 @@ from functools import cached_property
 import numpy as np
 import torch
 
-from ftkit.runtime.state.unchanged.region import Region, new_buffer
+from ftkit.runtime.state.region import Region, new_buffer
 from ftkit.runtime.state.unchanged.writes import WriteWatch, inner_pages, shared_mappings
 from transport.state.manifest import DEFAULT_CHUNK, checksum
 

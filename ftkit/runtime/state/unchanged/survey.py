@@ -22,7 +22,7 @@ import torch
 from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.unchanged.checksums import Checksums
-from ftkit.runtime.state.unchanged.region import Region
+from ftkit.runtime.state.region import Region
 from transport import HTTPTransport
 from transport.state.tree import flatten
 from transport.threadpool import Task, ThreadPool
