@@ -10,17 +10,20 @@ import ssl
 import threading
 import zlib
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import cast
+from urllib.parse import quote
 
 import torch
 
 from transport.api import Progress
 from transport.closing import Closing
 from transport.compat import DeprecatedHTTPNames
-from transport.errors import TransportAborted, TransportError
+from transport.errors import SourceError, TransportAborted, TransportError
+from transport.joiner.ask import TROUBLE, ask, checked_body
 from transport.joiner.context import Settings
 from transport.joiner.fetch import Fetch
 from transport.joiner.link import Link
@@ -29,7 +32,7 @@ from transport.joiner.sharded import ShardedFetch
 from transport.near import NearLink
 from transport.source.connection import Limits, Service
 from transport.source.memory import Memory, copy_of
-from transport.source.offer import Offered, publication_of
+from transport.source.offer import OFFER, Offered, publication_of
 from transport.source.publication import Board, Publication, Sender
 from transport.source.server import Server
 from transport.state.encoded import Encoded, encode
@@ -41,6 +44,7 @@ from transport.state.staging import wait_for_device
 from transport.threadpool import ThreadPool
 
 _WILDCARDS = ("", "0.0.0.0", "::")
+_MAX_ANSWER = 1 << 30
 _READY_THREADS = 4
 """The number of threads to start in advance when `offer` or `fetch_offer` is called.
 
@@ -107,6 +111,9 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         self._same_host = same_host
         self._board = Board()
         self.offer({})
+        self.answer: Callable[[str], bytes] = lambda question: b""
+        """The function that answers a peer's `ask`. It runs on a server thread, and must return promptly."""
+        self._board.answer = lambda question: self.answer(question)
         self.known: Known | None = None
         """An optional function that looks up cached checksums of tensors.
 
@@ -304,6 +311,9 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         progress: Callable[[Progress], None] | None = None,
         before_write: Callable[[], None] = lambda: None,
         unless: str = "",
+        verify: bool = True,
+        pieces: Mapping[str, range] | None = None,
+        paced: bool = True,
     ) -> tuple[str, list[str]]:
         """Download the tensors that a source has passed to `offer`, while the source keeps using them.
 
@@ -315,11 +325,27 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
 
         Return the id of the source's offer, and the names of the tensors that now match. To skip an offer
         that was already copied, pass its id as `unless`.
+
+        With `verify=False`, a tensor that changes during the download is accepted as it was read. `pieces`
+        gives for each name the numbers of the `chunk_bytes` pieces to download without any comparison.
+        `paced` leaves room on the network for other traffic.
         """
         self._pool.reserve(_READY_THREADS)
         settings = replace(self._settings(deadline_s, progress, False), stream=None, to_device=False)
-        fetch = OfferFetch(source, into, settings, before_write=before_write, unless=unless)
+        settings = replace(settings, verifies=verify, paced=paced, min_rate=0.0 if pieces else self._min_rate)
+        fetch = OfferFetch(source, into, settings, before_write=before_write, unless=unless, pieces=pieces)
         return cast("tuple[str, list[str]]", self._run(fetch))
+
+    def ask(self, source: str, question: str) -> bytes:
+        """Return the result of the function `answer` of the transport at the address `source`.
+
+        Raise `SourceError` if the source cannot be reached, or is silent for `stall_s` seconds.
+        """
+        try:
+            with closing(self._make_link("", source, self._check_open)) as link:
+                return checked_body(link, ask(link, OFFER, f"answer?to={quote(question)}"), _MAX_ANSWER)
+        except TROUBLE as error:
+            raise SourceError(f"{source} did not answer: {error!r}", {source: repr(error)}) from error
 
     def _settings(
         self, deadline_s: float, progress: Callable[[Progress], None] | None, reuse: bool
@@ -356,7 +382,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         With `version`, abort only a fetch of that version, even if it starts after this call.
         """
         with self._lock:
-            self._unwanted = version
+            self._unwanted = self._unwanted if version == OFFER else version
             fetches = [fetch for fetch in self._fetches if version in ("", fetch.version)]
         for fetch in fetches:
             fetch.abort(_aborted(fetch.version))

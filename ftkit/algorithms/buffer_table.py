@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from ftkit.algorithms.torch_inside import copy_all, keeps_running_statistics, versions
-from ftkit.runtime.state.digest import KnownSum, checksums
+from ftkit.runtime.state.digest import checksums
 from ftkit.runtime.state.torch_inside import buffers_of
 
 _SMALL_BYTES = 4096
@@ -58,12 +58,9 @@ class Mark(NamedTuple):
         return tensor is self.tensor and _stamp(tensor) == self.stamp
 
 
-def marks_of(tensors: Sequence[torch.Tensor], known: KnownSum) -> list[Mark]:
-    """Return a fingerprint of each buffer, for detecting later changes.
-
-    `known` supplies cached checksums. A buffer without a cached checksum is read in full.
-    """
-    found = zip(tensors, checksums(tensors, known), strict=True)
+def marks_of(tensors: Sequence[torch.Tensor]) -> list[Mark]:
+    """Return a fingerprint of each buffer, for detecting later changes."""
+    found = zip(tensors, checksums(tensors), strict=True)
     return [Mark(tensor, tensor.shape, _stamp(tensor), checksum) for tensor, checksum in found]
 
 

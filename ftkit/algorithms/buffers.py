@@ -311,10 +311,10 @@ class Buffers(Feature):
         )
 
     def _mark(self, tensor: torch.Tensor) -> Mark:
-        return marks_of([tensor], self._driver.state.checksums.total)[0]
+        return marks_of([tensor])[0]
 
     def _marks(self, slots: Mapping[str, Slot]) -> dict[str, Mark]:
-        marks = marks_of([slot.tensor for slot in slots.values()], self._driver.state.checksums.total)
+        marks = marks_of([slot.tensor for slot in slots.values()])
         return dict(zip(slots, marks, strict=True))
 
     def _make_backup(self) -> Backup:

@@ -8,7 +8,7 @@ Writes are detected by comparing each parameter's version counter before and aft
 through `.data` does not change the counter, so checksums are compared too. Because checksums are expensive,
 they are computed only in these cases:
 
-- in the first steps after the model is wrapped, but not for large frozen tensors in a joiner's first step;
+- in the first steps after the model is wrapped, but not for frozen parameters in a joiner's first step;
 - in steps in which the replicas compare their states;
 - for parameters that have differed between replicas before.
 """
@@ -85,8 +85,8 @@ class ForwardWrites:
                 summed = set(self._watched)
             # All members wait for the first step of a joiner. In a step that compares states, however, the
             # joiner must find the same writes as its peers, or it would count as diverged.
-            if self._num_steps == 1 and not compares:
-                summed = {p for p in summed if not self._was_copied_ahead(p)}
+            if self._num_steps == 1 and self._driver.current_step() > 0 and not compares:
+                summed = {p for p in summed if p.requires_grad}
             if self._written:
                 self._backups = {p: p.detach().clone() for p in self._written - self._idempotent}
         if summed:
@@ -110,13 +110,8 @@ class ForwardWrites:
             self.add(p for p, now in self._hash(list(earlier)).items() if now != earlier[p])
         return True
 
-    def _was_copied_ahead(self, parameter: torch.Tensor) -> bool:
-        """Return whether the parameter is a frozen tensor whose checksums were cached during the join."""
-        is_plain = type(parameter) is nn.Parameter and parameter.layout is torch.strided
-        return is_plain and self._driver.state.checksums.tracks(parameter)
-
     def _hash(self, parameters: list[torch.Tensor]) -> dict[torch.Tensor, int]:
-        return dict(zip(parameters, checksums(parameters, self._driver.state.checksums.total), strict=True))
+        return dict(zip(parameters, checksums(parameters), strict=True))
 
     def roll_back(self) -> None:
         """After a failed step, restore the parameters that the forward pass is known to modify."""

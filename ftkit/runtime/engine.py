@@ -55,6 +55,7 @@ from ftkit.runtime.features.rank_check import RankCheck
 from ftkit.runtime.features.unused_gradients import UnusedGradients
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.quorum.copies import Copies
+from ftkit.runtime.quorum.copy_source import CopySource
 from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.quorum.quorums import Quorums
@@ -148,6 +149,7 @@ class Engine:
             mailbox=self.mailbox,
             connections=self.connections,
             healer=self._healer,
+            state=self.state,
             timeline=self.timeline,
         )
         opened.callback(quorums.progress.close)
@@ -184,6 +186,10 @@ class Engine:
             driver.add_feature(FinalCheck(step.quorums, self.state))
         self._streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
         driver.add_feature(self._streams)
+        if (live := self._healer.live) is not None:
+            driver.add_feature(
+                CopySource(live, self.state, step.rank, step.quorums.members, num_ranks=num_ranks)
+            )
         if self.checkpoints is not None:
             self.checkpoints.contents.own = self._streams
             driver.add_feature(self.checkpoints)

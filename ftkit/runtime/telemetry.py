@@ -27,7 +27,7 @@ class TimelineEvent(msgspec.Struct, frozen=True, kw_only=True):
     * `epoch`: a new quorum includes this replica.
     * `configured`: this replica has connected to the quorum's members.
     * `drifted`: the replicas in `members` diverged from the majority, `kept`, and recover from it.
-    * `copied_ahead`: this replica has copied tensors that do not change, while the others were training.
+    * `copied_ahead`: this replica has copied a peer's state, while the others were training.
     * `healing` and `healed`: a state transfer to this replica has started or finished. Like `copied_ahead`,
       `healed` has the received `bytes`, and the `bytes_kept` that were already present.
     * `salvaged`: the surviving replicas redo the step's all-reduce.

@@ -16,7 +16,6 @@ import ftkit
 from ftkit.algorithms import buffer_table
 from ftkit.errors import StateDiffers
 from ftkit.manager import driver_of
-from ftkit.runtime.state.unchanged import survey
 
 PATIENT = {"lease_ttl": 30}
 
@@ -259,11 +258,8 @@ def test_a_module_that_writes_its_weights_trains_to_the_end(replicas, caplog, st
     [(0, False, 1), (3, False, 1), (3, True, 1), (3, False, 50)],
     ids=["from the start", "after a warm-up", "same update on all replicas", "rare comparisons"],
 )
-def test_a_joiner_notices_that_forward_writes_a_large_frozen_weight(
-    replicas, monkeypatch, start, is_shared, digest_every
-):
+def test_a_joiner_notices_that_forward_writes_a_large_frozen_weight(replicas, start, is_shared, digest_every):
     """A replica that trains alone does not notice a late write, so it cannot tell the joiner about it."""
-    monkeypatch.setattr(survey, "MIN_TOTAL", 0)
     has_trained = threading.Event()
 
     class Codebook(Reviving):

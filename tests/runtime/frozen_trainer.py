@@ -15,8 +15,9 @@ import xxhash
 from torch import nn
 
 import ftkit
+from ftkit.manager import driver_of
 from ftkit.runtime.quorum import copy_ahead
-from ftkit.runtime.state.unchanged import survey, writes
+from ftkit.runtime.state import live
 from transport import HTTPTransport, Progress, SourceError
 
 SIZE = 1 << 18
@@ -43,13 +44,13 @@ def main():
     parser.add_argument("--until", type=Path)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--change-late", action="store_true", help="change tensors just before a heal")
-    parser.add_argument("--unwatched", action="store_true", help="act as if the kernel were old")
+    parser.add_argument("--exact", action="store_true", help="copy a snapshot, and report the result")
     parser.add_argument("--fail-ahead", action="store_true", help="let copying ahead fail halfway")
     parser.add_argument("--slow-ahead", action="store_true", help="let copying ahead never finish")
     args = parser.parse_args()
-    survey.MIN_TOTAL, survey.SURVEY_S, copy_ahead.REFRESH_S = SIZE, 0.3, 0.1
-    if args.unwatched:
-        writes._USERFAULTFD.clear()
+    copy_ahead.REFRESH_S, copy_ahead.REST = 0.1, 1
+    if not args.exact:
+        live.SMALL_STATE = copy_ahead.SMALL_STATE = SIZE
     if args.slow_ahead:
         HTTPTransport.fetch_offer = stay_halfway
     if args.fail_ahead:
@@ -67,6 +68,10 @@ def main():
     optimizer = ftkit.Optimizer(manager, torch.optim.SGD(model.head.parameters(), lr=0.01))
     manager.on_event(lambda event: say(event=event.kind, **event.detail))
     quorums = manager._engine.step.quorums
+    if args.exact:
+        driver_of(manager).join_job()
+        copy = quorums.copy_ahead.copy()
+        say(event="copy", result=copy and copy._asdict(), version=manager.version, state=digest(model, loose))
     hold = args.until.with_name("hold")
     while not args.until.exists():
         while hold.exists() and manager.current_step() >= int(hold.read_text()):  # see `Cluster.hold_at`
@@ -84,15 +89,18 @@ def main():
             if (args.change_late and is_last) or is_asked:
                 tensors[1].data[12_345] += 1
                 table[54_321] += 1
-            state = xxhash.xxh3_64(b"".join(t.numpy().tobytes() for t in (*tensors, *loose.values())))
             version = f"{manager.version}/{os.environ.get('RANK', 0)}"
-            row = {"version": version, "step": manager.current_step(), "hash": state.hexdigest()}
-            is_offering = bool(quorums.healer.survey._offered)
-            say(t=time.monotonic(), ok=True, n=len(manager.members()), offers=is_offering, **row)
+            row = {"version": version, "step": manager.current_step(), "hash": digest(model, loose)}
+            say(t=time.monotonic(), ok=True, n=len(manager.members()), **row)
         else:
             say(t=time.monotonic(), ok=False)
     say(done=True)
     manager.shutdown()
+
+
+def digest(model, loose):
+    tensors = [getattr(t, "to_local", lambda t=t: t)() for t in model.state_dict().values()]
+    return xxhash.xxh3_64_hexdigest(b"".join(t.numpy().tobytes() for t in (*tensors, *loose.values())))
 
 
 def asked_step(path):
@@ -104,8 +112,7 @@ def stay_halfway(self, source, into, *, progress, **options):
     threading.Event().wait()
 
 
-def fail_halfway(self, source, into, *, before_write, **options):
-    before_write()
+def fail_halfway(self, source, into, **options):
     for memory in into.values():
         memory[: len(memory) // 2] = 0
     raise SourceError("the source has gone", {})

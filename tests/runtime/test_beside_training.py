@@ -17,8 +17,7 @@ from torch.distributed.device_mesh import init_device_mesh
 import ftkit
 from ftkit.checkpoint.share import Share
 from ftkit.runtime.checkpoints.staging import Staging
-from ftkit.runtime.state.registry import StateRegistry
-from ftkit.runtime.state.unchanged.survey import Survey
+from ftkit.runtime.state.live import LiveState
 from tests.algorithms.hsdp_cases import whole
 from tests.algorithms.hsdp_world import Place, World, manager
 from tests.emulator.control import busy, emulated, host_syncs
@@ -141,21 +140,14 @@ def test_a_checkpoint_is_written_although_no_memory_can_be_pinned(monkeypatch: p
 @pytest.fixture
 def copy_frozen() -> Iterator[Callable[[], None]]:
     """Offer frozen tensors on the GPU, and provide a function that copies them as a joining replica does."""
-    frozen, state = tensors(2, 2**21), StateRegistry()
-    state.register("frozen", lambda _: None, lambda: frozen)
+    frozen = tensors(2, 2**21)
     expected = content(frozen)
-    with (
-        HTTPTransport(token="secret") as source,
-        HTTPTransport(token="secret") as joiner,
-        closing(Survey(state, source)) as survey,
-    ):
-        survey.begin()
-        for _ in range(2):
-            survey.step_ended()
-            survey.wait()
+    with HTTPTransport(token="secret") as source, HTTPTransport(token="secret") as joiner:
+        live = LiveState(source)
+        live.note(frozen)
 
         def copy() -> None:
-            into = {name: torch.zeros(2**23, dtype=torch.uint8) for name in survey.regions}
+            into = {name: torch.zeros(2**23, dtype=torch.uint8) for name in live.regions}
             joiner.fetch_offer(source.address, into, deadline_s=PATIENCE_S)
             assert content(into) == expected
 
@@ -167,18 +159,6 @@ def test_frozen_weights_are_served_while_training_occupies_the_gpu(copy_frozen: 
     """Each small request would otherwise wait for all kernels that training has queued."""
     with busy(torch.cuda.current_stream()):
         copy_frozen()
-
-
-@emulated
-def test_the_search_for_frozen_tensors_waits_for_the_gpu_at_most_once() -> None:
-    many, state = tensors(16), StateRegistry()
-    state.register("many", lambda _: None, lambda: many)
-    with HTTPTransport(token="secret") as source, closing(Survey(state, source)) as survey:
-        survey.begin()
-        before = host_syncs()
-        survey.step_ended()
-        assert len(survey.regions) == 16
-        assert host_syncs() - before <= 1
 
 
 @pytest.mark.parametrize("reader", ["checkpoint", "joiner"])

@@ -122,6 +122,8 @@ class Settings:
     """An optional function that looks up cached checksums of the local tensors, so they need no hashing."""
     paced: bool = False
     """Whether to download from other hosts on one connection and in short bursts; see `paced.py`."""
+    verifies: bool = True
+    """Whether to compare each chunk with the source's checksum, which a changing tensor would not match."""
     fault_level: int = logging.WARNING
     """The log level for a wrong checksum and for a source that is dropped."""
     slow_s: float = 0.5
@@ -396,7 +398,7 @@ class FetchContext:
         happens when they arrive.
         """
         _, ledger, destination = self.work
-        digest = checksum(destination.views(*ledger.bounds(chunk)))
+        digest = checksum(destination.views(*ledger.bounds(chunk))) if self.settings.verifies else b""
         with self.changed:
             source.num_lost = source.num_stalls = 0
             right = ledger.hashed(chunk, source.address, digest)

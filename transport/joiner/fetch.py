@@ -188,11 +188,12 @@ class Fetch:
         if selection is None:
             self._meet_joiners(manifest, destination)
         with context.changed:
-            context.ledger = _new_ledger(manifest, 0 if context.swarm is None else context.swarm.first)
+            first, verifies = 0 if context.swarm is None else context.swarm.first, context.settings.verifies
+            context.ledger = _new_ledger(manifest, first, verifies=verifies)
             if selection is not None:
                 context.ledger.max_run = 1  # One chunk has as many parts as one request can list.
         if not self._receive_whole():
-            if manifest.hashes is None:
+            if manifest.hashes is None and verifies:
                 context.start_thread(Auditor(context).run)
             if context.bytes_done:
                 arrived, context.bytes_done, context.bytes_over_group = context.bytes_done, 0, 0
@@ -361,7 +362,7 @@ class Fetch:
 
     def _report(self, *, whole: bool = False) -> None:
         """Report progress to the caller's callback, and log a summary when the fetch is complete."""
-        should_log = whole and logger.isEnabledFor(logging.INFO)
+        should_log = whole and self._context.settings.verifies and logger.isEnabledFor(logging.INFO)
         if self._progress is None and not should_log:
             return
         with self._context.changed:
@@ -372,10 +373,10 @@ class Fetch:
             self._progress(report)
 
 
-def _new_ledger(manifest: Manifest, first: int) -> Ledger:
+def _new_ledger(manifest: Manifest, first: int, *, verifies: bool) -> Ledger:
     ledger = Ledger(manifest.size, manifest.chunk, first=first)
-    if manifest.hashes is not None:
-        table = bytes.fromhex(manifest.hashes)
+    if manifest.hashes is not None or not verifies:
+        table = bytes.fromhex(manifest.hashes or "") if verifies else b""
         for number in range(manifest.num_chunks):
             ledger.expect(number, table[HASH_BYTES * number : HASH_BYTES * (number + 1)])
     return ledger

@@ -32,12 +32,13 @@ class OfferFetch(Fetch):
         *,
         before_write: Callable[[], None],
         unless: str,
+        pieces: Mapping[str, range] | None,
     ) -> None:
-        # The peer keeps training. Its gradients use the same link, and it may write to an offered tensor, so
-        # a wrong checksum is no sign of a fault.
-        settings = replace(settings, paced=True, fault_level=logging.INFO)
+        # The peer may write to an offered tensor, so a wrong checksum is no sign of a fault.
+        settings = replace(settings, fault_level=logging.INFO if pieces is None else logging.DEBUG)
         super().__init__([source], OFFER, None, settings)
         self._into, self._before_write, self._unless = into, before_write, unless
+        self._chosen = pieces
 
     def run(self) -> tuple[str, list[str]]:
         """Download the parts of the offered tensors that differ from the local tensors.
@@ -56,11 +57,19 @@ class OfferFetch(Fetch):
                     names.append(entry.name)
             if names:
                 pieces = pieces_of(manifest)
-                present = self._compare(pieces, memories)
-                wanted = [
-                    memories[piece.block] is not None and not is_present
-                    for piece, is_present in zip(pieces, present, strict=True)
-                ]
+                if self._chosen is None:
+                    present = self._compare(pieces, memories)
+                    wanted = [
+                        memories[p.block] is not None and not has
+                        for p, has in zip(pieces, present, strict=True)
+                    ]
+                else:
+                    chosen = {entry.block: self._chosen.get(entry.name, ()) for entry in manifest.tensors}
+                    present = [False] * len(pieces)
+                    wanted = [
+                        memories[p.block] is not None and p.low // manifest.chunk in chosen[p.block]
+                        for p in pieces
+                    ]
                 if any(wanted):
                     self._before_write()
                 self._receive_part(Part(manifest, pieces, wanted), pieces, present, memories)

@@ -185,7 +185,8 @@ class Worker:
         query = f"wait={wait_s:.3f}"
         source.last = "was asked for the manifest"
         if context.manifest is None:
-            reply = ask(link, context.version, f"manifest?hashes=auto&{query}", wait_s=wait_s)
+            hashes = "auto" if context.settings.verifies else "0"
+            reply = ask(link, context.version, f"manifest?hashes={hashes}&{query}", wait_s=wait_s)
             manifest = self._parse(checked_body(link, reply, MAX_MANIFEST))
             with context.changed:
                 if context.manifest is None:

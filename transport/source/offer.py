@@ -62,4 +62,5 @@ def publication_of(tensors: Mapping[str, Offered], chunk: int) -> Publication:
         msgspec.structs.replace(manifest, etag=secrets.token_hex(16)),
         Memory(views, on_cpu=False),  # each view is a temporary copy, like that of a GPU tensor
         known=lambda block: offered[block].checksums(chunk),
+        is_live=True,
     )

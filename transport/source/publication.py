@@ -91,14 +91,16 @@ class Publication:
         whole: bool = True,
         sender: Sender | None = None,
         known: Callable[[int], Sequence[bytes] | None] = lambda block: None,
+        is_live: bool = False,
     ) -> None:
         """Prepare to serve `memory`.
 
         `known` looks up the cached checksums of one block, which is usually one tensor. It returns None if
-        there are none.
+        there are none. `is_live` means that the memory may change while it is served.
         """
         self.manifest, self.version = manifest, manifest.version
         self.memory, self.sender = memory, sender
+        self._is_live = is_live
         self.whole = whole
         """True if this is a complete state with a manifest.
 
@@ -165,7 +167,7 @@ class Publication:
         return b"".join(result)
 
     def _piece_hash(self, piece: Piece, memory: Memory) -> bytes:
-        if piece not in self._piece_hashes:
+        if self._is_live or piece not in self._piece_hashes:
             offset = self.manifest.blocks[piece.block].offset
             if memory.leaving or not self.has(offset + piece.low, offset + piece.high):
                 raise Withdrawn
@@ -350,6 +352,8 @@ class Board:
         self._closed = False
         self.offer: Publication | None = None
         """The tensors that peers may copy while this process keeps using them; see `offer.py`."""
+        self.answer: Callable[[str], bytes] = lambda question: b""
+        """The function that answers a peer's question about the offer."""
 
     def put(self, publication: Publication) -> None:
         """Make a publication available to clients."""

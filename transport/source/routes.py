@@ -13,6 +13,7 @@ range of the published tensors. All routes are under `/v1/<version>/`, where the
     pieces?of=c&first=a      the checksums of the chosen pieces from piece a on; see `state/pieces.py`
     probes?of=c&first=a      the same, but each checksum covers only a few bytes of its piece
     have?known=n             a bitmap of the available chunks, once there are more than n
+    answer?to=q              the application's answer to the question q; see `HTTPTransport.ask`
 
 A process that is still fetching the state serves only two routes: `have`, and `data` for its verified chunks.
 With `?part=c`, the routes `data`, `hashes` and `sent` serve only the chosen pieces, concatenated. On any
@@ -157,6 +158,8 @@ def respond(request: Request, token: str, board: Board) -> Response:
     if len(parts) != 4 or parts[:2] != ["", "v1"]:
         return error(404, "no such path; try /v1/<version>/manifest")
     version, what = unquote(parts[2]), parts[3]
+    if what == "answer":
+        return _checked(board.answer(request.query.get("to", "")))
     if what not in _ROUTES:
         return error(404, "no such path; try /v1/<version>/manifest")
     fetch = request.headers.get(FETCH, "")

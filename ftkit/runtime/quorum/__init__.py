@@ -22,6 +22,6 @@ NCCL, the training thread waits and launches nothing. A source only sends and a 
 messages cannot wait for each other in a cycle. If the transfer fails, both sides abort the communicator, and
 the joiner fetches the rest over HTTP. The next all-reduce then fails, so the members form a new quorum.
 
-The state machines take no part in the copy of frozen tensors (`copy_ahead.py`). They only see the replica's
+The state machines take no part in a joiner's early copy (`copy_ahead.py`). They only see the replica's
 version change to `BROKEN`, which marks an incomplete state (invariant I5).
 """

@@ -1,11 +1,10 @@
-"""Let a new replica download the tensors that do not change, before it asks to join the job.
+"""Let a new replica copy a peer's state before it asks to join the job.
 
-The other replicas keep training during the download. When the new replica then joins, it receives the current
-state from a peer. That transfer compares checksums, and sends only what is missing or has changed. A download
-that fails or is out of date therefore costs only time.
+The other replicas keep training during the copy, so its large tensors may be outdated or torn. When the new
+replica then joins, a heal compares checksums, and sends only what differs. A copy that fails or is out of
+date therefore costs only time (invariant I14). `copy_source.py` has the peer's side.
 
-A spare replica may wait for a long time before it joins. It updates its copy whenever the peer offers other
-tensors or other content.
+A spare replica may wait for a long time before it joins. It refreshes the tensors that are not trained.
 """
 
 from __future__ import annotations
@@ -13,49 +12,76 @@ from __future__ import annotations
 import gc
 import logging
 import math
-import threading
 import time
+import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
 
 from ftkit.config import Settings
-from ftkit.core.model import BROKEN, FRESH
+from ftkit.core.model import BROKEN, FRESH, Version
 from ftkit.core.rank import Rank
+from ftkit.errors import GroupError
 from ftkit.keeper import messages as msg
 from ftkit.keeper.client import KeeperClient
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.progress import ProgressReporter
-from ftkit.runtime.quorum.connections import first_line
+from ftkit.runtime.quorum.connections import Connections, first_line
+from ftkit.runtime.quorum.copy_source import AGAIN, LATER, NEXT, Answer
+from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.quorum.transfer_report import TransferReport
-from ftkit.runtime.state.unchanged.survey import Survey
-from transport import TransportError
-from transport.source.offer import OFFER
+from ftkit.runtime.state.digest import plain_tensors
+from ftkit.runtime.state.live import SMALL_STATE, LiveState
+from ftkit.runtime.state.registry import StateRegistry
+from transport import Progress, StateMismatch, TransportAborted, TransportError
+from transport.state.match import Examples
 
 logger = logging.getLogger(__name__)
 
 ATTEMPTS = 3
-"""How many times a new replica tries to download the unchanged tensors before it joins without them."""
+"""How many times a new replica tries to copy the state before it joins without a copy."""
 
 ANSWER_S = 2.0
 """How many seconds to wait for the sidecar process (the keeper) to list the replicas that are training."""
 
 REFRESH_S = 2.0
-"""The seconds between two checks of whether the copied tensors are out of date.
+"""The seconds between two checks, by a waiting spare replica, of whether a peer still holds the state."""
 
-The checks run while this replica waits to join.
-"""
+REST = 50
+"""The ratio of a spare's waiting time to its time for refreshing, for which the peer hashes its tensors."""
+
+
+class Copy(NamedTuple):
+    """A copy that a new replica has loaded. All ranks of the replica group have the same values."""
+
+    version: Version
+    """The version of the peer's state when the copy began."""
+    members: tuple[str, ...]
+    """The ids of the replicas that were training."""
+    nbytes: int
+    """The size of the largest rank's state."""
+    changing_bytes: int
+    """The same size without the frozen parameters."""
+    seconds: float
+    """The duration of the transfer."""
+    step_s: float
+    """The usual duration of the peer's steps, or 0 if it is unknown."""
+    is_exact: bool
+    """Whether the copy is a consistent snapshot of `version`."""
 
 
 class CopyAhead:
-    """Downloads frozen tensors for one rank of a new replica, before that replica joins the job.
-
-    Less data then remains to be sent when the replica joins and the other replicas have to wait.
-    """
+    """Copies a peer's state to one rank of a new replica, before that replica joins the job."""
 
     def __init__(
         self,
-        survey: Survey | None,
+        healer: Healer,
+        state: StateRegistry,
+        connections: Connections,
         settings: Settings,
         rank: Rank,
         *,
@@ -64,16 +90,17 @@ class CopyAhead:
         progress: ProgressReporter,
         record: Callable[..., None],
     ) -> None:
-        self._survey, self._settings, self._rank = survey, settings, rank
+        self._healer, self._state, self._settings, self._rank = healer, state, settings, rank
         self._keeper, self._mailbox, self._progress, self.record = keeper, mailbox, progress, record
-        self._stopping = self._is_prepared = False
-        self._source = self._copied = ""
-        """`_source` is the id of the replica that was last chosen to copy from.
-
-        `_copied` identifies the set of tensors (the offer) that was last copied completely. The same offer is
-        not copied twice.
-        """
+        self._connections = connections
+        limit_s = settings.heal_timeout + settings.quorum_timeout
+        self._agree = partial(connections.agree, timeout_s=limit_s)
+        self._has_tried = self._stopping = False
         self._failures = 0
+        self._trained: set[int] = set()
+        """The addresses of the trained parameters and of their optimizer state."""
+        self.result: Copy | None = None
+        """The copy that this rank has loaded."""
         self.has_checkpoint: Callable[[], bool] = lambda: False
         """A callback that returns whether the job has a checkpoint from which this replica can resume."""
         self.needs_checkpoint = False
@@ -86,129 +113,230 @@ class CopyAhead:
         self.source_seen_at = -math.inf
         """The monotonic time at which a replica with the current state last answered."""
 
+    def copy(self, *, only_large: bool = False) -> Copy | None:
+        """Copy and load the state of a training replica, or return None if no replica can serve one.
+
+        All ranks must call this method on the training thread. Only the first call copies, and only before
+        the first quorum, because the job may need the state of a member.
+        """
+        has_tried, self._has_tried, live = self._has_tried, True, self._healer.live
+        if has_tried or live is None or self._state.beside_training:
+            return self.result
+        self._progress.mark(StepPhase.HEALING)
+        with suppress(GroupError):  # The group's next exchange reports that a rank has exited.
+            for _ in range(ATTEMPTS):
+                if self._attempt(live, only_large=only_large):
+                    break
+                self._failures += 1
+        self._progress.return_to_script()
+        if self.result is not None and not self.result.is_exact:
+            gc.collect(1)  # Otherwise the startup's young objects are collected while the others wait.
+        return self.result
+
+    def _attempt(self, live: LiveState, *, only_large: bool) -> bool:
+        """Try to copy the state. Return False if the transfer has failed and should be retried."""
+        try:
+            own: object = self._state.save()
+            live.note(own)
+        except Exception as error:  # A heal reports the error if it persists.
+            logger.debug("could not collect the training state, so this replica copies nothing: %r", error)
+            own = None
+        failed, own_bytes = self._agree([own is None, live.nbytes])
+        if failed or (only_large and own_bytes <= SMALL_STATE):
+            return True
+        source = self._choose_source()
+        name = zlib.crc32(source.replica_id.encode()) if source and source.shards_alike else -1
+        highest, lowest = self._agree([name, -name])
+        if source is None or lowest > 0 or highest != -lowest:
+            return lowest > 0
+        # The first rank decides on the step, so that all ranks get their outlines from one step boundary.
+        is_first = self._settings.group_rank == 0
+        downloads = is_first or not self._state.is_equal_on_ranks
+        answer = self._ask(live, source, NEXT) if is_first else None
+        (step,) = self._agree([-1 if answer is None else answer.version.step])
+        if step < 0:
+            return True
+        if downloads and not is_first:
+            answer = self._ask(live, source, str(step))
+        if self._agree([downloads and (answer is None or answer.version.step != step)])[0]:
+            return False
+        began, received, moved, kept = time.monotonic(), None, 0, 0
+        if answer is not None:
+            try:
+                received, moved, kept = self._receive(live, source, answer, own)
+            except TransportError as error:
+                text = "could not copy the state of %s before joining: %s"
+                logger.info(text, source.replica_id, first_line(error))
+        failed, is_written = self._agree([downloads and received is None, self._rank.version == BROKEN])
+        if is_written:
+            self._rank.begin_heal()
+        if failed:
+            return False
+        seconds = time.monotonic() - began
+        if self._state.is_equal_on_ranks:
+            received = self._healer.pass_on(0, received, into=own)
+        if self._load(live, received, own):
+            self._conclude(answer, moved + kept, seconds)
+        if downloads:
+            self.record(
+                "copied_ahead", source=source.replica_id, bytes=moved, bytes_kept=kept, seconds=seconds
+            )
+            text = "copied %.1f MB from %s in %.3f s before joining; %.1f MB were already present"
+            logger.info(text, moved / 1e6, source.replica_id, seconds, kept / 1e6)
+        return True
+
+    def _ask(self, live: LiveState, source: msg.Source, question: str) -> Answer | None:
+        """Wait for a peer's outline, or return None if the peer does not send one."""
+        with suppress(TransportError, msgspec.MsgspecError):
+            while (raw := live.transport.ask(source.address, question)) == LATER and not self._must_stop():
+                question = AGAIN if question == NEXT else question
+            answer = msgspec.msgpack.decode(raw, type=Answer)
+            self.source_seen_at = time.monotonic()
+            return answer
+        return None
+
+    def _must_stop(self) -> bool:
+        return self._stopping or bool(self._mailbox.fatal or self._rank.leaving)
+
+    @contextmanager
+    def _reporting(self, source: msg.Source) -> Iterator[tuple[TransferReport, Callable[[Progress], None]]]:
+        """Yield a report, and a progress callback that feeds it and ends a transfer that must stop."""
+
+        def update(progress: Progress) -> None:
+            report.update(progress)
+            if self._must_stop():
+                raise TransportAborted("this replica no longer needs the copy")
+
+        with TransferReport(f"copying the state of {source.replica_id}", self._progress.transfer) as report:
+            yield report, update
+
+    def _receive(
+        self, live: LiveState, source: msg.Source, answer: Answer, own: object
+    ) -> tuple[object, int, int]:
+        """Return the peer's state, and the numbers of bytes that were sent and that were already present."""
+        with self._reporting(source) as (report, update):
+            receive = partial(
+                live.receive,
+                source.address,
+                answer.outline,
+                deadline_s=self._settings.heal_timeout,
+                progress=update,
+                before_write=self._rank.begin_heal,  # I5: the state becomes a mixture of two.
+            )
+            try:
+                received = receive(own)
+            except StateMismatch:
+                received = receive(Examples(self._state.trained()))
+        done, kept = (0, 0) if report.last is None else (report.last.bytes_done, report.last.bytes_kept)
+        return received, sum(map(len, answer.outline.blocks.values())) + done - kept, kept
+
+    def _load(self, live: LiveState, received: object, own: object) -> bool:
+        """Load the copy, and return whether all ranks have succeeded."""
+        is_rebuild = failed = False
+        with suppress(Exception):  # `load` raises the same error.
+            is_rebuild = self._state.is_rebuild(received, own)
+        is_rebuild = bool(self._agree([is_rebuild])[0])
+        try:
+            self._state.load(received, is_rebuild=is_rebuild)
+        except Exception as error:  # A heal reports the error if it persists.
+            logger.info("could not load the copied state before joining: %r", error)
+            failed = True
+        if self._agree([failed])[0]:
+            return False
+        live.note(self._state.save())  # Loading may have replaced tensors.
+        return True
+
+    def _conclude(self, answer: Answer | None, nbytes: int, seconds: float) -> None:
+        """Agree on the result with the other ranks."""
+        changing = nbytes - (answer.frozen_bytes if answer else 0)
+        is_torn: int = answer is not None and not answer.outline.is_whole
+        nbytes, changing, micros, is_torn = self._agree(
+            [nbytes, max(changing, 0), int(seconds * 1e6), is_torn]
+        )
+        told = msgspec.msgpack.encode(answer and (answer.version, answer.members, answer.step_s))
+        if (group := self._connections.group_votes) is not None:
+            told = group.all_gather(told)[0]
+        version, members, step_s = msgspec.msgpack.decode(told, type=tuple[Version, tuple[str, ...], float])
+        self.result = Copy(version, members, nbytes, changing, micros / 1e6, step_s, not is_torn)
+        if not is_torn:  # As after loading a checkpoint, the replica still heals from any that has trained.
+            self._rank.version = version
+
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Copy the tensors that do not change, and then enter the `with` block.
-
-        While the block runs, a background thread keeps the copies up to date.
-
-        A replica that has already been a member of the job copies nothing. The copy would overwrite its
-        tensors, and the job may still need their values.
-        """
-        survey, rank, mailbox = self._survey, self._rank, self._mailbox
-        if survey is not None:
-            survey.begin()
-        # Members that have just resumed from a checkpoint count as new, but must not overwrite each other.
-        is_needed = rank.trains_since is not None or (rank.plan is not None and rank.version > FRESH)
-        if survey is None or is_needed or not (survey.regions or survey.frozen):
+        """Copy a large state unless that was tried before, and refresh the copy while the block runs."""
+        self.copy(only_large=True)
+        live, rank = self._healer.live, self._rank
+        if live is None or rank.version != BROKEN or rank.plan is not None:
             yield
             return
-        if survey.state.is_equal_on_ranks and self._settings.group_rank:  # The heal copies from rank 0.
-            yield
-            return
-        self._stopping = self._is_prepared = False
-        self._progress.mark(StepPhase.HEALING)
-        thread = threading.Thread(target=self._run, args=[survey], name="ftkit-copy-ahead", daemon=True)
-        thread.start()
+        self._stopping, self._trained = False, {t.data_ptr() for t in plain_tensors(self._state.learned())}
+        task = self._connections.pool.start(partial(self._keep_fresh, live), "ftkit-copy-ahead")
         try:
-            mailbox.wait(lambda: self._is_prepared or mailbox.fatal or rank.leaving)
-            gc.collect(1)  # otherwise the startup's young objects are collected while the others wait
             yield
         finally:
             self._stopping = True
-            mailbox.wake()
-            survey.transport.abort(OFFER)
-            thread.join()
-            survey.transport.abort()  # this allows later copies again
+            self._mailbox.wake()
+            live.abort()
+            task.wait()
 
-    def _run(self, survey: Survey) -> None:
-        try:
-            for _ in range(ATTEMPTS):
-                if self._stopping or self._copy(survey):
-                    break
-            while not self._stopping:
-                self._prepared()
-                pause_s = REFRESH_S * 2 ** min(self._failures, 4)
-                self._mailbox.wait(lambda: self._stopping, pause_s)
-                if not self._stopping:
-                    self._copy(survey)
-        except Exception:
-            logger.exception(
-                "could not prefetch the tensors that training does not modify, such as frozen weights; this "
-                "replica will receive them when it joins the job"
-            )
-        finally:
-            self._prepared()
-
-    def _prepared(self) -> None:
-        self._is_prepared = True
-        self._mailbox.wake()
-
-    def _copy(self, survey: Survey) -> bool:
-        """Make one attempt to copy the unchanged tensors from a training replica.
-
-        Return False only if the transfer has failed and should be retried. Having no replica to copy from is
-        not a failure.
-        """
-        source = self._choose_source()
-        if source is None:
-            if self._rank.version == BROKEN and self._rank.plan is None and self.has_checkpoint():
+    def _keep_fresh(self, live: LiveState) -> None:
+        """Watch the peers while this replica waits with an incomplete state, and refresh that state."""
+        due_at = 0.0
+        while not self._stopping:
+            self._mailbox.wait(lambda: self._stopping, REFRESH_S)
+            source = None if self._stopping else self._choose_source()
+            if source is not None and not self._stopping:
+                began = time.monotonic()
+                try:
+                    live.transport.fetch_offer(source.address, {}, deadline_s=ANSWER_S)
+                    self.source_seen_at = time.monotonic()
+                    if began >= due_at:
+                        self._refresh(live, source)
+                        due_at = began + (time.monotonic() - began) * REST
+                except TransportError as error:
+                    logger.debug("could not refresh the copy from %s: %s", source.replica_id, error)
+                    self._failures += 1
+            elif not self._stopping and self._rank.version == BROKEN and self.has_checkpoint():
                 # Untrained members resume from the checkpoint, which replaces the mixed state (C3).
                 self.needs_checkpoint = True
                 self._rank.resume(FRESH)
                 self._mailbox.wake()
-            return True
-        name, address = source.replica_id, source.address
-        regions = survey.regions if source.shards_alike else {}
-        into = {key: memory for key, region in regions.items() if (memory := region.memory()) is not None}
-        try:
-            with TransferReport(f"copying unchanged tensors from {name}", self._progress.transfer) as report:
-                offer, copied = survey.transport.fetch_offer(
-                    address,
-                    into,
-                    deadline_s=self._settings.quorum_timeout,
-                    progress=report.update,
-                    before_write=self._rank.begin_heal,  # I5: the state becomes a mixture of two
-                    unless=self._copied,
-                )
-        except TransportError as error:
-            if not self._stopping:
-                logger.info(
-                    "could not download the unchanged tensors from %s before joining: %s",
-                    name,
-                    first_line(error),
-                )
-                self._failures, self._source = self._failures + 1, ""
-            return False
-        self._failures, self.source_seen_at = 0, time.monotonic()
-        if offer != self._copied:
-            self._copied, survey.skips_step = offer, True
-            # The heal and the first vote need these checksums, while the other replicas wait.
-            unchanged = [*survey.frozen, *(regions[key] for key in copied)]
-            survey.checksums.learn(unchanged, stop=lambda: self._stopping)
-        if copied and report.last is not None:
+
+    def _refresh(self, live: LiveState, source: msg.Source) -> None:
+        """Download what has changed in the tensors that are not trained. The others change in every step."""
+        into = {
+            name: memory for name, memory in live.memories().items() if memory.data_ptr() not in self._trained
+        }
+        if (
+            not into
+            or not source.shards_alike
+            or (self._state.is_equal_on_ranks and self._settings.group_rank)
+        ):
+            return
+        with self._reporting(source) as (report, update):
+            fetch = partial(
+                live.transport.fetch_offer,
+                deadline_s=self._settings.heal_timeout,
+                progress=update,
+                before_write=self._rank.begin_heal,
+                verify=False,
+            )
+            if not fetch(source.address, into)[1]:  # This peer has offered nothing yet.
+                live.transport.ask(source.address, NEXT)
+        if report.last is not None and (moved := report.last.bytes_done - report.last.bytes_kept):
             kept, seconds = report.last.bytes_kept, report.last.elapsed_s
-            received = report.last.bytes_done - kept
-            self.record("copied_ahead", source=name, bytes=received, bytes_kept=kept, seconds=seconds)
-            text = "copied %.1f MB of unchanged tensors from %s in %.3f s; %.1f MB were already present"
-            logger.info(text, received / 1e6, name, seconds, kept / 1e6)
-        return True
+            self.record(
+                "copied_ahead", source=source.replica_id, bytes=moved, bytes_kept=kept, seconds=seconds
+            )
 
     def _choose_source(self) -> msg.Source | None:
-        """Choose the replica to copy from, or return None if no replica is suitable.
-
-        The keeper process lists the replicas that are training. The previous choice is kept while it is on
-        that list, unless a copy from it fails.
-        """
+        """Ask the keeper for a training replica to copy from. After a failure, choose another one."""
         mailbox = self._mailbox
         mailbox.sources = None
         self._keeper.send(msg.AskSources())
-        mailbox.wait(lambda: mailbox.sources or self._stopping, ANSWER_S)
+        mailbox.wait(lambda: mailbox.sources or self._must_stop(), ANSWER_S)
         found: msg.Sources | None = mailbox.sources
         # A checkpoint from a later quorum is newer than the state of the others, and must stay intact.
         if found is None or not found.sources or self._rank.version.epoch > found.quorum_id:
             return None
-        other = found.sources[self._failures % len(found.sources)]
-        source = next((s for s in found.sources if s.replica_id == self._source), other)
-        self._source = source.replica_id
-        return source
+        return found.sources[self._failures % len(found.sources)]

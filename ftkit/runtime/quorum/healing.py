@@ -30,8 +30,8 @@ from ftkit.runtime.quorum.transfer_report import TransferReport
 from ftkit.runtime.state.digest import WRAP
 from ftkit.runtime.state.divergence import first_few
 from ftkit.runtime.state.hyperparameters import differences
+from ftkit.runtime.state.live import LiveState
 from ftkit.runtime.state.registry import Save, StateRegistry
-from ftkit.runtime.state.unchanged.survey import Survey
 from transport import (
     DistributedTransport,
     HTTPTransport,
@@ -79,13 +79,10 @@ class Healer:
         """The time limit for a whole state transfer. It applies to both receivers and senders."""
         self._group_timeout_s = settings.heal_timeout + settings.quorum_timeout
         """How long a rank waits for the transfer of another rank of its group."""
-        self.survey = None
-        """Tracks the large tensors that training does not change, which a joining replica can copy early.
-
-        The value is None if the transport does not support such a copy.
-        """
-        if isinstance(transport, HTTPTransport) and not settings.alone:
-            self.survey = Survey(state, transport)
+        self.live = (
+            LiveState(transport) if isinstance(transport, HTTPTransport) and not settings.alone else None
+        )
+        """The tensors that can be copied during training, or None if the transport cannot do that."""
         self.show_progress: Callable[[int, int], None] = lambda done, total: None
         """A callback that receives the finished and the total bytes of a long transfer."""
         self._hyperparameters = ""
@@ -209,9 +206,9 @@ class Healer:
         """
         state = self._state.save()
         # The source loads too, because the callbacks may use collectives (H5).
-        self._state.load(self._pass_on(source, state, into=state))
+        self._state.load(self.pass_on(source, state, into=state))
 
-    def _pass_on(
+    def pass_on(
         self, source: int, state: object, *, into: object, progress: Callable[[Progress], None] | None = None
     ) -> object:
         """Return the `state` of this group's rank `source`, which the other ranks receive into `into`."""
@@ -319,8 +316,6 @@ class Healer:
                 self._use_group(plan.quorum_id)  # the other members may need this rank to form the group
             if plan.version.step == 0:
                 flatten(state)  # every member, not only the source, must find what cannot be sent
-            if self.survey is not None:
-                self.survey.saved(state)
             self._begin(plan.quorum_id, name)
             if not plan.heals:
                 changes = self._others_failed and self._state.beside_training and self.can_lend
@@ -341,7 +336,7 @@ class Healer:
         if self._state.is_equal_on_ranks:
             rank.begin_heal()
             with report, self._connections.script_waits():
-                received = self._pass_on(
+                received = self.pass_on(
                     0, received, into=state, progress=None if self._downloads else report.update
                 )
         try:
@@ -386,16 +381,6 @@ class Healer:
             self._transport.withdraw()
         if isinstance(self._transport, DistributedTransport):
             self._transport.configure(None)
-
-    def step_ended(self) -> None:
-        """After a committed step, run the periodic search for tensors that training does not change."""
-        if self.survey is not None:
-            self.survey.step_ended()
-
-    def close(self) -> None:
-        """Stop the background work on unchanged tensors."""
-        if self.survey is not None:
-            self.survey.close()
 
     def abort(self, quorum_id: int) -> None:
         """Cancel the state download that belongs to the quorum `quorum_id`, because that quorum has ended.
@@ -460,7 +445,7 @@ class Healer:
         finally:
             self.end()
             if self._state.is_equal_on_ranks:
-                found = self._pass_on(0, found, into=None)
+                found = self.pass_on(0, found, into=None)
         assert isinstance(found, dict), "as published"
         return found
 
@@ -548,8 +533,7 @@ class Healer:
             joiners=joiners,
         )
         try:
-            with self._state.checksums.scanned_ahead():
-                return fetch(into, reuse=True)
+            return fetch(into, reuse=True)
         except StateMismatch as error:
             logger.info(
                 "the peer's state does not match this replica's tensors, so it is received into new "

@@ -42,6 +42,7 @@ from ftkit.runtime.quorum.copy_ahead import CopyAhead
 from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.quorum.locked_rank import LockedRank
 from ftkit.runtime.quorum.mailbox import Mailbox
+from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.telemetry import Timeline
 
 logger = logging.getLogger(__name__)
@@ -94,6 +95,7 @@ class Quorums:
         mailbox: Mailbox,
         connections: Connections,
         healer: Healer,
+        state: StateRegistry,
         timeline: Timeline,
     ) -> None:
         self.settings = settings
@@ -158,7 +160,9 @@ class Quorums:
         mailbox.on_offer = self._offered
         healer.show_progress = self.progress.transfer
         self.copy_ahead = CopyAhead(
-            healer.survey,
+            healer,
+            state,
+            connections,
             settings,
             self.rank,
             keeper=keeper,

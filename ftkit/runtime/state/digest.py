@@ -30,12 +30,6 @@ _HALVES = {**_INTEGERS, 8: torch.int32}
 An 8-byte element is read as two 32-bit halves. Otherwise its top bits would be lost in the sum modulo `WRAP`.
 """
 
-KnownSum = Callable[[torch.Tensor], int | None]
-"""A function that looks up the cached sum of a tensor's memory, or returns None if there is none.
-
-The cache only saves time. The hash is the same with or without it.
-"""
-
 WRAP = 1 << 62
 """The modulus of the numbers that `total` returns."""
 
@@ -44,7 +38,6 @@ def digest(
     parameters: Iterable[torch.Tensor],
     optimizers: Iterable[torch.optim.Optimizer],
     exempt: Container[torch.Tensor] = frozenset(),
-    known: KnownSum = lambda tensor: None,
 ) -> int:
     """Return a hash of the parameters and their optimizer state.
 
@@ -60,8 +53,6 @@ def digest(
                 if tensor.nbytes < _SMALL:
                     kind = tensor.device, tensor.dtype, whole is parameter
                     small[kind].append(tensor.reshape(-1))
-                elif (found := known(tensor)) is not None:
-                    sums[tensor.device].append(torch.tensor(found, device=tensor.device))
                 else:
                     sums[tensor.device].append(_sum(tensor))
         for (device, dtype, _), tensors in small.items():
@@ -71,29 +62,27 @@ def digest(
         return digest_of(n for parts in sums.values() for n in torch.stack(parts).tolist() if n)
 
 
-def checksum(tensors: Iterable[torch.Tensor], known: KnownSum = lambda tensor: None) -> int:
+def checksum(tensors: Iterable[torch.Tensor]) -> int:
     """Return one hash for a sequence of tensors.
 
     The memory of each tensor is summed, and the sums are hashed in order. Tensors of zeros do not affect the
     result.
     """
-    sums = (int(_sum(t)) if (found := known(t)) is None else found for t in plain_tensors(tensors))
+    sums = (int(_sum(tensor)) for tensor in plain_tensors(tensors))
     return digest_of(number for number in sums if number)
 
 
-def checksums(tensors: Iterable[torch.Tensor], known: KnownSum = lambda tensor: None) -> list[int]:
+def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Return the `checksum` of each tensor by itself. The CPU waits once for each device."""
     pending: dict[torch.device, list[torch.Tensor]] = defaultdict(list)
-    sums: list[list[int | torch.device]] = []  # A device stands for the next of its pending sums.
+    devices: list[list[torch.device]] = []  # A device stands for the next of its pending sums.
     for whole in tensors:
-        sums.append([])
+        devices.append([])
         for tensor in plain_tensors([whole]):
-            if (found := known(tensor)) is None:
-                pending[tensor.device].append(_sum(tensor))
-            sums[-1].append(tensor.device if found is None else found)
+            pending[tensor.device].append(_sum(tensor))
+            devices[-1].append(tensor.device)
     read = {device: iter(torch.stack(parts).tolist()) for device, parts in pending.items()}
-    numbers = [[part if isinstance(part, int) else next(read[part]) for part in parts] for parts in sums]
-    return [digest_of(number for number in parts if number) for parts in numbers]
+    return [digest_of(filter(None, [next(read[device]) for device in parts])) for parts in devices]
 
 
 def total(
@@ -101,7 +90,6 @@ def total(
     optimizers: Iterable[torch.optim.Optimizer],
     counts: Callable[[torch.Tensor, torch.Tensor], bool],
     exempt: Container[torch.Tensor] = frozenset(),
-    remember: Callable[[torch.Tensor, Callable[[torch.Tensor], int]], int] = lambda tensor, add: add(tensor),
 ) -> int:
     """Return this rank's part of a hash that is the same for every sharding layout.
 
@@ -109,14 +97,13 @@ def total(
     times as long as `digest`.
 
     `counts(parameter, tensor)` returns True if this rank should hash `tensor`. That tensor is the parameter
-    itself or a part of its optimizer state. `remember(tensor, function)` returns `function(tensor)`, and may
-    use a cached result if the tensor has not changed.
+    itself or a part of its optimizer state.
     """
     found = 0
     with torch.no_grad():
         for parameter, tensor in _replicated(parameters, optimizers, exempt):
             for part in plain_tensors([tensor]) if counts(parameter, tensor) else ():
-                found += remember(part, _sum_elements)
+                found += _sum_elements(part)
     return found % WRAP
 
 

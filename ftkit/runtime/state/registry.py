@@ -30,7 +30,6 @@ from ftkit.runtime.state.structure.restore import Restoration
 from ftkit.runtime.state.structure.specs import is_plain
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, steps_in_backward
 from ftkit.runtime.state.tree import map_tensors, walk
-from ftkit.runtime.state.unchanged.checksums import Checksums
 from transport.errors import UnsupportedState
 from transport.state.boxes import Box
 from transport.state.tree import flatten
@@ -105,8 +104,6 @@ class StateRegistry:
         """The offset and shape of this rank's shard of each parameter, in the order of `_numbers`."""
         self.divergence = Divergence()
         self.hyperparameters = Hyperparameters()
-        self.checksums = Checksums()
-        """The remembered checksums of large tensors that do not change."""
         self._has_looked = False
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
         self.before_save: list[Callable[[], None]] = []
@@ -355,7 +352,7 @@ class StateRegistry:
 
     def digest(self) -> int:
         """Return a hash of all declared state that must be equal on all replicas."""
-        return digest(self._parameters(), self._optimizers, self.divergence.exempt, self.checksums.total)
+        return digest(self._parameters(), self._optimizers, self.divergence.exempt)
 
     def hash_hyperparameters(self, *, may_wait: bool) -> int:
         """Return a hash of the optimizers' hyperparameters; see `Hyperparameters.hash`."""
@@ -363,7 +360,6 @@ class StateRegistry:
 
     def examine(self, highest: Highest, *, is_up_to_date: bool) -> None:
         """Find out which tensors differ between the replicas. All replicas must call this together."""
-        self.checksums.forget()  # the heal that follows must compare the memory itself
         self.divergence.examine(self._models, self._optimizers, highest, is_up_to_date=is_up_to_date)
 
     def _parameters(self) -> list[torch.Tensor]:
@@ -402,10 +398,13 @@ class StateRegistry:
         values = (value for state in states if isinstance(state, Mapping) for value in state.values())
         return [*self._parameters(), *(value for value in values if isinstance(value, torch.Tensor))]
 
+    def learned(self) -> list[torch.Tensor]:
+        """Return the trainable parameters and the optimizer state."""
+        return [t for t in self.trained() if t.requires_grad or not isinstance(t, torch.nn.Parameter)]
+
     def is_finite(self) -> bool:
         """Return whether this rank's trainable parameters and optimizer state lack NaN and infinity."""
-        learned = (t for t in self.trained() if t.requires_grad or not isinstance(t, torch.nn.Parameter))
-        own = ((t.to_local() if isinstance(t, DTensor) else t).detach() for t in learned)
+        own = ((t.to_local() if isinstance(t, DTensor) else t).detach() for t in self.learned())
         dense = (t for t in own if type(t) is torch.Tensor and t.layout is torch.strided and t.itemsize > 1)
         return all(t.isfinite().all() for t in dense)
 
@@ -445,8 +444,7 @@ class StateRegistry:
                 shard_table.represents(self._numbers[parameter]) if divided else shard_table.plane.represents
             )
 
-        exempt, remember = self.divergence.exempt, self.checksums.remember
-        return total(self._parameters(), self._optimizers, counts, exempt, remember)
+        return total(self._parameters(), self._optimizers, counts, self.divergence.exempt)
 
     def gpu(self) -> torch.device | None:
         """Return the GPU that holds all trainable parameters, or None if some are not on a GPU.

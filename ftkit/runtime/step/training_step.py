@@ -522,7 +522,6 @@ class TrainingStep:
         if self.quorums.settled():
             self.quorums.record("commit")
         self._progress.committed(self.rank.version)
-        self.quorums.healer.step_ended()
 
     def resume(self, version: Version, batches_committed: int) -> None:
         """Continue from the counters of the script's own checkpoint. Call this before the first quorum."""
@@ -540,10 +539,9 @@ class TrainingStep:
     # -- shutdown -----------------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """Stop the background threads that redo all-reduces and hash tensors. A second call is harmless."""
+        """Stop the background thread that redoes all-reduces. A second call is harmless."""
         self._computing = False
         self._salvager.close()
-        self.quorums.healer.close()
 
     def close(self, wait_s: float = 0.0) -> None:
         """Stop stepping, and wait until the peers know whether the last step was committed.

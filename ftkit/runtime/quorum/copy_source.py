@@ -1,0 +1,137 @@
+"""Let a new replica copy this replica's state while this replica keeps training.
+
+The joiner asks through the transport. At the next step boundary, all ranks of this group collect their state
+(invariant H5), and answer with its outline. The joiner then reads the large tensors from their live memory.
+`copy_ahead.py` has the joiner's side.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import statistics
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+
+import msgspec
+
+from ftkit.core.model import FRESH, Version
+from ftkit.core.rank import Phase, Rank
+from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.state.digest import plain_tensors
+from ftkit.runtime.state.live import LiveState, Outline
+from ftkit.runtime.state.registry import StateRegistry
+
+logger = logging.getLogger(__name__)
+
+NEXT, AGAIN = "next", "again"
+"""The question for an outline of the next step boundary, and its repetition, which accepts a recent outline.
+
+Any other question is the number of a step.
+"""
+LATER = b"later"
+"""The answer that tells a joiner to ask again. An empty answer tells it to join without a copy."""
+POLL_S = 0.5
+KEEP_S = 5.0
+"""How many seconds an outline is kept, so that all ranks of a joiner can download it."""
+LATE_S, LATE_STEPS = 1.0, 3
+"""A source refuses if its last step boundary is this many seconds plus this many usual steps ago."""
+
+
+class Answer(msgspec.Struct, frozen=True):
+    """What a rank tells a joiner about its state at one step boundary."""
+
+    version: Version
+    members: tuple[str, ...]
+    step_s: float
+    frozen_bytes: int
+    outline: Outline
+
+
+class CopySource(Feature):
+    """Collects the state at a step boundary when a joiner has asked for it."""
+
+    def __init__(
+        self,
+        live: LiveState,
+        state: StateRegistry,
+        rank: Rank,
+        members: Callable[[], tuple[str, ...]],
+        *,
+        num_ranks: int,
+    ) -> None:
+        self._live, self._state, self._rank, self._members = live, state, rank, members
+        self._has_one_rank = num_ranks == 1
+        self._changed = threading.Condition()
+        self._is_asked = self._is_due = False
+        self._answer, self._step, self._answered_at = b"", -1, -math.inf
+        self._boundary_at = self._committed_at = -math.inf
+        self._steps_s: deque[float] = deque(maxlen=9)
+        live.transport.answer = self._answer_to
+
+    def may_serve(self) -> bool:
+        """Return whether this replica trains with a complete state (invariant I5)."""
+        rank = self._rank
+        return rank.quorum is not None and rank.version >= FRESH and not self._state.beside_training
+
+    def _step_s(self) -> float:
+        return statistics.median_low(self._steps_s.copy() or [0.0])
+
+    def _answer_to(self, question: str) -> bytes:
+        """Wait briefly for the outline that a joiner asks for. This runs on a thread of the server."""
+        now = time.monotonic()
+        left_s = self._boundary_at + LATE_S + LATE_STEPS * self._step_s() - now
+
+        def has_it() -> bool:
+            if question.isdecimal():
+                return self._step >= int(question)
+            return self._answered_at > now - (0.0 if question == NEXT else POLL_S)
+
+        with self._changed:
+            if not has_it() and self.may_serve() and left_s > 0:
+                self._is_asked |= not question.isdecimal()
+                if not self._changed.wait_for(has_it, min(POLL_S, left_s)):
+                    return LATER
+            return self._answer if has_it() else b""
+
+    def ballot(self) -> Numbers | None:
+        """Tell the other ranks of this group whether a joiner waits."""
+        return None if self._has_one_rank else Numbers(group=[int(self._is_asked)])
+
+    def committed(self, reduced: Numbers) -> None:
+        """Learn whether a joiner waits for any rank of this group."""
+        self._is_due |= bool(reduced.group[0])
+
+    def on_commit(self) -> None:
+        """Measure the usual duration of a step."""
+        before, self._committed_at = self._committed_at, time.monotonic()
+        if before > -math.inf:
+            self._steps_s.append(self._committed_at - before)
+
+    def before_step(self) -> None:
+        """Answer the joiners that wait, or free an outline that none of them needs any more."""
+        self._boundary_at, rank = time.monotonic(), self._rank
+        if not (self._is_asked if self._has_one_rank else self._is_due):
+            if self._answer and self._boundary_at > self._answered_at + KEEP_S:
+                self._answer = b""
+        elif rank.phase is Phase.READY and not rank.loop.place:
+            answer = self._collect() if rank.version >= FRESH else b""
+            with self._changed:
+                self._is_asked = self._is_due = False
+                self._answer, self._step, self._answered_at = answer, rank.version.step, time.monotonic()
+                self._changed.notify_all()
+
+    def _collect(self) -> bytes:
+        try:
+            outline = self._live.outline(self._state.save())
+        except Exception as error:  # A heal reports the error if it persists.
+            logger.info("could not collect the training state for a joining replica: %r", error)
+            return b""
+        self._live.forget_temporaries()
+        frozen = plain_tensors(p for p in self._state.declared_parameters() if not p.requires_grad)
+        offered = {region.address: region.nbytes for region in self._live.regions.values()}
+        frozen_bytes = sum(offered.pop(tensor.data_ptr(), 0) for tensor in frozen)
+        answer = Answer(self._rank.version, self._members(), self._step_s(), frozen_bytes, outline)
+        return msgspec.msgpack.encode(answer)

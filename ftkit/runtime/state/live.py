@@ -1,0 +1,148 @@
+"""Copy the training state between two ranks while the sending rank keeps training.
+
+A copy has two parts. The `Outline` is taken at a step boundary, and has the state's structure, numbers and
+small tensors. The large tensors are read from the sender's live memory afterwards, so they may be outdated or
+torn. Nothing verifies them, because a heal later compares every byte (invariant I14).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+
+import msgspec
+import torch
+
+from ftkit.runtime.state.region import MIN_BYTES, Region
+from transport import HTTPTransport, Progress, TransportAborted, TransportError
+from transport.source.offer import OFFER
+from transport.state.destination import Destination
+from transport.state.encoded import encode
+from transport.state.manifest import Manifest, TensorEntry, dump, parse
+from transport.state.tensors import memory_view
+
+SMALL_STATE = 16 << 20
+"""The size in bytes up to which a state is copied as a consistent snapshot."""
+
+
+class Outline(msgspec.Struct, frozen=True):
+    """A state without the content of its large tensors."""
+
+    manifest: bytes
+    blocks: dict[int, bytes]
+    """The content of the other tensors, by the number of their block in the manifest."""
+    is_whole: bool
+    """Whether `blocks` has all tensors."""
+
+
+class LiveState:
+    """One rank's large tensors, which it offers to its peers and can fill from theirs."""
+
+    def __init__(self, transport: HTTPTransport) -> None:
+        self.transport = transport
+        self.piece_bytes = transport.chunk_bytes
+        """The size of the pieces that `fetch` can choose. The last piece of a tensor may be shorter."""
+        self.regions: dict[str, Region] = {}
+        """The memory of each large tensor by its name. Tensors that share their memory count once."""
+        self.nbytes = 0
+        """The size of the whole state."""
+
+    def note(self, saved: object) -> None:
+        """Find the large tensors in a result of `StateRegistry.save`, and offer them to the peers."""
+        encoded = encode(saved)
+        self._offer(encoded.manifest, encoded.memories)
+
+    def _offer(self, manifest: Manifest, memories: Sequence[torch.Tensor]) -> None:
+        named = ((entry.name, memories[block]) for block, entry in _first_entries(manifest).items())
+        self.regions = {name: Region.of(memory) for name, memory in named if len(memory) >= MIN_BYTES}
+        self.nbytes = manifest.size
+        self.transport.offer(self.regions)
+
+    def outline(self, saved: object) -> Outline:
+        """Do what `note` does, and return the outline of the state."""
+        encoded = encode(saved, chunk_bytes=self.piece_bytes)
+        manifest, blocks, room = encoded.manifest, {}, SMALL_STATE
+        self._offer(manifest, encoded.memories)
+        for block, entry in sorted(_first_entries(manifest).items(), key=lambda item: item[1].nbytes_spanned):
+            memory = encoded.memories[block]
+            # Integers are often indices or serialized objects, which a script cannot load if they are torn.
+            is_wanted = manifest.size <= SMALL_STATE or "float" not in entry.dtype
+            if len(memory) < MIN_BYTES or (is_wanted and len(memory) <= room):
+                blocks[block], room = bytes(memory_view(memory.cpu())), room - len(memory)
+        return Outline(dump(manifest), blocks, len(blocks) == len(manifest.blocks))
+
+    def forget_temporaries(self) -> None:
+        """Stop offering the tensors that `state_dict` has created. Call this after releasing its result."""
+        self.regions = {name: region for name, region in self.regions.items() if region.exists}
+        self.transport.offer(self.regions)
+
+    def receive(
+        self,
+        address: str,
+        outline: Outline,
+        into: object,
+        *,
+        deadline_s: float,
+        progress: Callable[[Progress], None],
+        before_write: Callable[[], None],
+    ) -> object:
+        """Fill the tensors of `into` from an outline and from the peer that sent it, and return the state."""
+        manifest = parse(outline.manifest)
+        with closing(Destination(manifest, into)) as destination:
+            present, memories = destination.memories(new=False), destination.memories(new=True)
+            large = {}
+            before_write()
+            for block, entry in _first_entries(manifest).items():
+                memory, data = memories[block], outline.blocks.get(block)
+                assert memory is not None, "every block has a place"
+                if data is None:
+                    large[entry.name] = memory.zero_() if present[block] is None else memory
+                elif data:
+                    memory.copy_(torch.frombuffer(bytearray(data), dtype=torch.uint8))
+            if large:
+                self.transport.fetch_offer(
+                    address, large, deadline_s=deadline_s, progress=progress, verify=False
+                )
+            destination.accept_all()
+            return destination.result()
+
+    def memories(self) -> dict[str, torch.Tensor]:
+        """Return the memory of each large tensor that still exists."""
+        return {name: found for name, one in self.regions.items() if (found := one.memory()) is not None}
+
+    def fetch(
+        self,
+        address: str,
+        pieces: Mapping[str, range],
+        *,
+        deadline_s: float,
+        paced: bool = False,
+        stop: Callable[[], bool] = bool,
+    ) -> bool:
+        """Overwrite the chosen pieces of the named tensors with a peer's, and return whether all arrived.
+
+        Any thread may call this method. It gives up when `stop` returns True, or when `abort` is called.
+        """
+
+        def check(_: Progress) -> None:
+            if stop():
+                raise TransportAborted("the pieces are no longer needed")
+
+        regions = ((name, self.regions[name]) for name in pieces if name in self.regions)
+        into = {name: memory for name, region in regions if (memory := region.memory()) is not None}
+        try:
+            _, names = self.transport.fetch_offer(
+                address, into, deadline_s=deadline_s, progress=check, verify=False, pieces=pieces, paced=paced
+            )
+        except TransportError:
+            return False
+        return len(names) == len(pieces)
+
+    def abort(self) -> None:
+        """End a running download of a peer's live tensors. Any thread may call this method."""
+        self.transport.abort(OFFER)
+
+
+def _first_entries(manifest: Manifest) -> dict[int, TensorEntry]:
+    """Return for each block the tensor whose name sorts first, which gives the block its name."""
+    return {entry.block: entry for entry in sorted(manifest.tensors, key=lambda e: e.name, reverse=True)}
