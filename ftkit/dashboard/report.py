@@ -518,7 +518,7 @@ def remark(member: Member) -> str:
     heals = f"heals from {', '.join(member.heals_from[:8])}" if member.heals_from else ""
     if member.transfer is not None:
         done, total = member.transfer
-        heals = f"{heals or 'copies unchanged tensors'}: {100 * done // total} % of {total / 1e6:.0f} MB"
+        heals = f"{heals or 'copies the state'}: {100 * done // total} % of {total / 1e6:.0f} MB"
     section = f"in section {member.section!r}" if member.section else ""
     slow = "" if member.straggler is None else f"straggler: {member.straggler}"
     return "; ".join(filter(None, (heals, slow, section, member.behind, member.note)))

@@ -236,9 +236,9 @@ class CheckpointReport(msgspec.Struct, frozen=True, kw_only=True, tag="checkpoin
 
 
 class AskSources(msgspec.Struct, frozen=True, tag="ask_sources"):
-    """A new rank's request for a list of replicas from which it can download frozen tensors.
+    """A new rank's request for a list of replicas from which it can copy the state.
 
-    The rank downloads these tensors before it joins the training.
+    The rank downloads the copy before it joins the training.
     """
 
 

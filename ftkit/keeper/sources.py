@@ -1,6 +1,6 @@
 """Choose the running replicas from which a new replica downloads tensors before it joins the job.
 
-Tensors that training does not change, such as frozen weights, can be copied while the others keep training.
+The others keep training during that copy.
 """
 
 from __future__ import annotations

@@ -106,7 +106,7 @@ def test_a_long_copy_shows_its_progress_and_is_not_taken_for_a_hang(site, etcd_u
 
     def is_shown():
         main(["status", "--etcd", etcd_url, "--job", job])
-        return ": 25 % of 4000 MB" in capsys.readouterr().out
+        return "copies the state: 25 % of 4000 MB" in capsys.readouterr().out
 
     site.wait(is_shown, "the status", [joiner])
     steps = len(source.commits())
