@@ -15,6 +15,8 @@ and its memory can be read directly (`near.py`).
 An NCCL group sends from device to device (`nccl.py`). NCCL does not report that a peer has died or aborted.
 Both sides therefore keep the HTTP connection of the request open, and abort when it closes too early.
 
+Checksums would almost double the CPU time of a transfer over gloo.
+
 The caller owns the process group. This module aborts the group when an operation fails or is abandoned,
 because the operation could otherwise still write into memory later.
 """

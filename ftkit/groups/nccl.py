@@ -6,6 +6,9 @@ confirms that the collective succeeded. ftkit therefore waits with a timeout bef
 torch's own watchdog terminates the process when a collective fails or times out. Here, a thread per
 communicator aborts the communicator instead, and the process is terminated only if the abort hangs.
 
+`ncclCommSplit`, `ncclCommShrink` and `ncclCommGrow` would not shorten the pause for a new communicator. They
+set up their transports with the same code, and they require that no collective runs on the parent.
+
 The module is tested with torch's classes on an emulated device (`tests/emulator`), and not yet on a GPU.
 """
 
