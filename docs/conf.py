@@ -45,6 +45,7 @@ docs/compose
 docs/network
 docs/gpus
 docs/monitoring
+docs/troubleshooting
 docs/chaos
 docs/transport
 ```

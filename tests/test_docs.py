@@ -19,7 +19,7 @@ import pytest
 import yaml
 
 from ftkit.cli import main as cli
-from ftkit.config import FIELDS, Settings
+from ftkit.config import FIELDS, Field, Settings
 from transport import cli as transport_cli
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -49,58 +49,48 @@ def split_generated(page: Path) -> tuple[str, str, str]:
     return parts[1], parts[2].strip() + "\n", parts[3]
 
 
-def settings_table() -> str:
-    """Return the table of docs/settings.md, in markdown."""
-    lines = ["| setting | variable | default | meaning |", "| --- | --- | --- | --- |"]
-    for field in FIELDS:
+COMMON_SETTINGS = (
+    *("etcd", "job", "checkpoint_dir", "checkpoint_interval"),
+    *("min_replicas", "expected_replicas", "timeout", "bind"),
+)
+"""The settings that most jobs need, which docs/settings.md lists first."""
+
+
+def settings_table(title: str, fields: list[Field]) -> str:
+    """Return one section of docs/settings.md, in markdown."""
+    lines = [f"## {title}", "", "| setting | variable | default | meaning |", "| --- | --- | --- | --- |"]
+    for field in fields:
         variables = ", ".join(f"`{name}`" for name in field.variables)
         lines.append(f"| `{field.name}` | {variables} | {field.default_text} | {field.help} |")
     return "\n".join(lines) + "\n"
 
 
-def command_sections(parser: argparse.ArgumentParser, summary: str = "") -> Iterator[str]:
-    """Yield a section of docs/cli.md for the command, or for each of its subcommands."""
+def settings_reference() -> str:
+    """Return the generated part of docs/settings.md."""
+    others = {field.name: field for field in FIELDS}
+    common = settings_table("Common settings", [others.pop(name) for name in COMMON_SETTINGS])
+    return common + "\n" + settings_table("Other settings", list(others.values()))
+
+
+def command_rows(parser: argparse.ArgumentParser, summary: str = "") -> Iterator[str]:
+    """Yield a table row of docs/cli.md for the command, or for each of its subcommands."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for choice in action._choices_actions:
-                yield from command_sections(action.choices[choice.dest], choice.help)
+                yield from command_rows(action.choices[choice.dest], choice.help)
             return
-    setting_flags = {"--" + field.name.replace("_", "-") for field in FIELDS}
-    rows, settings = [], []
-    for action in parser._actions:
-        if action.dest == "help" or action.help == argparse.SUPPRESS:
-            continue
-        if parser.prog.startswith("ftkit") and is_setting(action, setting_flags):
-            settings.append(f"`{action.option_strings[0]}`")
-            continue
-        value = action.metavar or ("|".join(map(str, action.choices or ())) or action.dest.upper())
-        usage = f"{', '.join(action.option_strings)} {value if action.nargs != 0 else ''}".strip()
-        cells = (f"`{usage}`", " ".join(((action.help or "") % vars(action)).split()))
-        rows.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |\n")
-    text = f"## {parser.prog}\n\n{summary[0].upper()}{summary[1:]}.\n"
-    if rows:
-        text += "\n| argument | meaning |\n| --- | --- |\n" + "".join(rows)
-    if settings:
-        text += f"\nThe command accepts these [settings](settings.md): {', '.join(settings)}.\n"
-    yield text
-
-
-def is_setting(action: argparse.Action, flags: set[str]) -> bool:
-    """Return whether a flag is a setting, and not a command's own flag with the same name."""
-    return bool(flags & set(action.option_strings)) and any(
-        f"[{field.variables[0]}" in (action.help or "") for field in FIELDS if field.variables
-    )
+    yield f"| `{parser.prog}` | {summary[0].upper()}{summary[1:]}. |"
 
 
 def command_reference() -> str:
     """Return the generated part of docs/cli.md."""
-    sections = []
+    rows = ["| command | purpose |", "| --- | --- |"]
     for name, summary in cli.COMMANDS.items():
-        sections += command_sections(subcommand(name), summary)
-    return "\n".join([*sections, *command_sections(transport_cli.build_parser())])
+        rows += command_rows(subcommand(name), summary)
+    return "\n".join([*rows, *command_rows(transport_cli.build_parser())]) + "\n"
 
 
-GENERATED = {SETTINGS: settings_table, ROOT / "docs/cli.md": command_reference}
+GENERATED = {SETTINGS: settings_reference, ROOT / "docs/cli.md": command_reference}
 
 
 def write_generated() -> None:
@@ -151,8 +141,8 @@ def test_the_readme_links_to_each_page(path):
 
 def test_the_table_has_a_line_for_every_setting():
     """The page is compared with the attributes of `Settings`, not with the list that generates it."""
-    lines = split_generated(SETTINGS)[1].splitlines()
-    documented = [line.split("|")[1].strip(" `") for line in lines[2:]]
+    lines = [line for line in split_generated(SETTINGS)[1].splitlines() if line.startswith("| `")]
+    documented = [line.split("|")[1].strip(" `") for line in lines]
     attributes = {name for base in Settings.__mro__ for name in inspect.get_annotations(base)}
     attributes.remove("address_rule")  # It records how `bind` and `advertise` were chosen.
     assert sorted(documented) == sorted(name for name in attributes if not name.startswith("_"))
@@ -333,11 +323,25 @@ def test_yaml_snippets_are_yaml(path):
         assert isinstance(yaml.safe_load(snippet), dict)
 
 
-def test_the_documented_reasons_for_waiting_match_the_messages():
+def texts_in(sources: list[Path]) -> str:
+    """Return the string literals of some modules, without their docstrings."""
+    nodes = [node for path in sources for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))]
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    return "\n".join(str(n.value) for n in nodes if isinstance(n, ast.Constant) and n not in docstrings)
+
+
+@pytest.mark.parametrize(
+    ("heading", "sources"),
+    [
+        ("When nobody trains", ["core/quorum.py", "dashboard/report.py"]),
+        ("A replica exits or restarts", ["keeper/*.py", "etcd/lease.py", "runtime/quorum/*.py"]),
+    ],
+)
+def test_the_messages_in_the_troubleshooting_page_match_the_code(heading, sources):
     """Users search the page for the message that they saw."""
-    sources = ("ftkit/core/quorum.py", "ftkit/dashboard/report.py")
-    given = "".join((ROOT / source).read_text(encoding="utf-8") for source in sources)
-    section = (ROOT / "docs/operations.md").read_text(encoding="utf-8").partition("## When nobody trains")[2]
+    given = texts_in([path for source in sources for path in (ROOT / "ftkit").glob(source)])
+    page = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
+    section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     quoted = re.findall(r"^\| `([^`]+)` \|", section, flags=re.M)
     assert len(quoted) >= 5
     names = r"\b(?:trainer-\d+|\d+)\b"

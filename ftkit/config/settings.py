@@ -200,12 +200,12 @@ class Settings(DeprecatedSettingsNames):
         "time after which a member's lease expires without a keep-alive", values.whole_seconds(2), 5
     )
     suspect_grace: float = _setting(
-        "a member whose lease has expired is evicted when a collective makes no progress for this long",
+        "a member whose lease has expired is excluded when a collective makes no progress for this long",
         values.seconds(),
         shown="0.3",
     )
     freeze_grace: float = _setting(
-        "a trainer whose process is suspended (SIGSTOP, debugger) is evicted after this long",
+        "a trainer whose process is suspended (SIGSTOP, debugger) is excluded after this long",
         values.seconds(),
         shown="`lease_ttl`",
     )
@@ -414,7 +414,7 @@ class Settings(DeprecatedSettingsNames):
 FIELDS: tuple[Field, ...] = tuple(
     Field(name=f.name, **f.metadata) for f in dataclasses.fields(Settings) if f.metadata
 )
-"""All settings, in the order of the table in docs/settings.md."""
+"""All settings, in the order of their definition. docs/settings.md is generated from them."""
 
 
 def add_arguments(

@@ -88,7 +88,8 @@ def test_a_job_whose_newest_checkpoint_is_not_finite_is_not_healthy():
 
 def test_the_documentation_lists_exactly_the_metrics_and_the_examples_use_only_those():
     names = {key[0] for key in series(every_metric("t0", "t1"))}
-    assert set(re.findall(r"^\| `(ftkit_\w+)`", (ROOT / "docs/monitoring.md").read_text(), re.M)) == names
+    cells = re.findall(r"^\| (`ftkit_.*?) \|", (ROOT / "docs/monitoring.md").read_text(), re.M)
+    assert set(re.findall(r"ftkit_\w+", " ".join(cells))) == names
     for file in ("alerts.yml", "grafana.json"):
         used = re.findall(r"ftkit_\w+", (ROOT / "examples/deploy/monitoring" / file).read_text())
         assert {"ftkit_job"} < set(used) <= names | {"ftkit_job"}
