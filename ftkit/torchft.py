@@ -25,6 +25,7 @@ from ftkit.errors import ConfigError
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.nccl import ProcessGroupNCCL
+from ftkit.groups.parameter_server import ParameterServer
 from ftkit.groups.quantized import Quantize
 from ftkit.local.diloco import DiLoCo
 from ftkit.local.local_sgd import LocalSGD
@@ -41,10 +42,13 @@ __all__ = [
     "Optimizer",
     "OptimizerWrapper",
     "PGTransport",
+    "ParameterServer",
+    "ProcessGroup",
     "ProcessGroupBabyGloo",
     "ProcessGroupBabyNCCL",
     "ProcessGroupGloo",
     "ProcessGroupNCCL",
+    "PureDistributedDataParallel",
     "WorldSizeMode",
 ]
 
@@ -113,12 +117,15 @@ _MISSING = {
     "ManagedDeviceMesh": _MESH,
     "ManagedProcessGroup": _MESH,
     "ManagedWork": "`Manager.allreduce` returns an object with `wait()` and `get_future()`",
-    "ParameterServer": "there is no parameter server; to train with little bandwidth, use `DiLoCo`",
+    "ManagerClient": _LIGHTHOUSE,
+    "ManagerServer": _LIGHTHOUSE,
+    "ProcessGroupBaby": "ftkit aborts a process group without a subprocess; derive from `ProcessGroup`",
     "ProcessGroupBabyXCCL": "XPUs are not supported",
     "ProcessGroupDummy": "for single-process tests, use `Manager(alone=True)`",
     "ProcessGroupWrapper": _WRAPPERS,
     "ProcessGroupXCCL": "XPUs are not supported",
-    "PureDistributedDataParallel": "use DistributedDataParallel, or `ftkit.replicate`",
+    "Quorum": _LIGHTHOUSE,
+    "QuorumMember": _LIGHTHOUSE,
     "ft_init_device_mesh": _MESH,
 }
 """The torchft names that ftkit does not implement, each with the advice for its error message."""
@@ -232,6 +239,9 @@ class DistributedDataParallel(ddp.DistributedDataParallel):
     def __init__(self, manager: ours.Manager, module: torch.nn.Module, **options: Any) -> None:
         """Wrap a module."""
         super().__init__(manager, module, **{"find_unused_parameters": True} | options)
+
+
+PureDistributedDataParallel = DistributedDataParallel
 
 
 class DistributedSampler(TorchSampler[Any]):

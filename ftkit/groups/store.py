@@ -23,6 +23,7 @@ import secrets
 import socket
 import threading
 import time
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -102,13 +103,15 @@ class RendezvousStore(Closing):
     only the job's members may know it.
     """
 
-    def __init__(self, bind: str = "127.0.0.1", advertise: str | None = None) -> None:
+    def __init__(self, bind: str = "127.0.0.1", advertise: str | None = None, port: int = 0) -> None:
         token = secrets.token_hex(_TOKEN_BYTES)
         self._rooms: dict[str, _Room] = {}
         self._members: dict[Peer, _Member] = {}
         self._testers: set[Peer] = set()
         try:
-            self._server = Server(token.encode(), bind, joined=self._join, heard=self._hear, left=self._part)
+            self._server = Server(
+                token.encode(), bind, port, joined=self._join, heard=self._hear, left=self._part
+            )
         except OSError as error:
             raise ConfigError(f"the rendezvous store cannot listen on {bind!r}: {error}") from error
         host = advertise or (socket.gethostname() if bind in _WILDCARDS else bind)
@@ -118,6 +121,12 @@ class RendezvousStore(Closing):
     def close(self) -> None:
         """Stop serving. Members that are in the middle of a rendezvous at this store get an error."""
         self._server.close()
+
+    def keep_only(self, prefixes: Container[str]) -> None:
+        """Disconnect the members of every other rendezvous. A frozen member would stay connected forever."""
+        for peer, member in self._members.copy().items():
+            if member.room.prefix not in prefixes:
+                peer.close()
 
     def num_keys(self) -> int:
         """Return how many values the store holds."""
