@@ -60,6 +60,8 @@ def main():
                 if step == 3 and rank and "drops" in flags:
                     flags.remove("drops")
                     continue
+                if step == 3 and rank and "skips" in flags:  # until the rank has no samples left
+                    continue
                 if step == 3 and not rank and "flips" in flags:
                     flags.remove("flips")
                     flip(model[0].weight)
@@ -71,11 +73,14 @@ def main():
                     if "gather" in flags:
                         y, x = (ftkit.all_gather(manager, rows).rows for rows in (y, x))
                     loss = loss_of(y, x) * (loader.loss_scale if size else 1)
-                    if "assigns" in flags:
-                        for p in model.parameters():
-                            (p.grad,) = torch.autograd.grad(loss, p, retain_graph=True)
-                    else:
-                        loss.backward()
+                    way = local.local_step % 3 if "mixes" in flags else 1
+                    if way > 0:
+                        loss.backward(retain_graph=way == 2)
+                    for p in model.parameters() if way != 1 else ():
+                        (grad,) = torch.autograd.grad(loss, p, retain_graph=True)
+                        p.grad = grad if p.grad is None else p.grad.add_(grad)
+                if step == 3 and rank and "omits" in flags:
+                    continue
                 if not is_local:
                     ftkit.clip_grad_norm_(manager, model.parameters(), 1.0)
                 optimizer.step()

@@ -119,9 +119,9 @@ def test_the_job_survives_the_loss_of_a_rank_and_of_all_ranks_and_stores_the_sta
     assert sum(shard.size for shard in newest.manifest.shards.values()) < 2.1 * 4 * 2**22
 
 
-@pytest.mark.parametrize("gradients", ["backward", "assigns"])
-def test_the_ranks_of_a_group_stay_equal_between_the_rounds_of_local_training(job, plain, gradients):
-    c, flags = job(), ("local", "unseeded", "norm", gradients)
+def test_the_ranks_of_a_group_stay_equal_between_the_rounds_of_local_training(job, plain):
+    """The steps take turns to assign the gradients, to run backward, and to do both."""
+    c, flags = job(), ("local", "unseeded", "norm", "mixes")
     groups = [c.start_ranks(f"trainer-{i}", *flags) for i in range(2)]
     ranks = [rank for group in groups for rank in group]
     results = c.wait_end(ranks)
@@ -132,6 +132,16 @@ def test_the_ranks_of_a_group_stay_equal_between_the_rounds_of_local_training(jo
         assert [row["weights"] for row in steps_of(first)] == [row["weights"] for row in steps_of(second)]
     for name in ("0.weight", "1.running_mean"):
         assert all(result["state"][name] == results[0]["state"][name] for result in results)
+
+
+@pytest.mark.parametrize(
+    ("flag", "message"), [("skips", "has skipped a batch alone"), ("omits", "must make the same calls")]
+)
+def test_a_rank_that_skips_work_alone_in_local_training_is_reported(job, flag, message):
+    """Its group would otherwise wait for an hour in silence."""
+    c = job(expected_replicas=1, timeout=3)
+    ranks = c.start_ranks("trainer-0", "local", flag)
+    c.wait(lambda: message in f"{ranks[0].stderr()} {ranks[0].rows()[-1:]}", "the message")
 
 
 @pytest.mark.extended

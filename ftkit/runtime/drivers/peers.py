@@ -40,6 +40,9 @@ _HOURS_S = 1e6
 A dead rank is still detected immediately.
 """
 
+_ALONE_S = 10.0
+"""After how many seconds a rank first warns that the other ranks of its group do not join its inner step."""
+
 
 class Peers(Feature):
     """The communication interface of LocalSGD and DiLoCo.
@@ -88,6 +91,7 @@ class Peers(Feature):
         self._attempted = BROKEN
         """The version that the parameters will have if the latest synchronization is committed."""
         self._awaits = self._stopped = self._has_left = False
+        self._summing_since, self._warns_after_s = math.inf, min(settings.timeout, _ALONE_S)
         self.has_ended = False
         """Whether the background thread has stopped."""
         # These methods are delegated unchanged.
@@ -222,7 +226,11 @@ class Peers(Feature):
 
     def sum_in_group(self, tensors: Sequence[torch.Tensor]) -> None:
         """All-reduce tensors within this group, on the training thread. Raise the errors of `in_group`."""
-        self._step.in_group(lambda: self._connections.sum_in_group(tensors))
+        self._summing_since = time.monotonic()
+        try:
+            self._step.in_group(lambda: self._connections.sum_in_group(tensors))
+        finally:
+            self._summing_since = math.inf
 
     # -- leaving -------------------------------------------------------------------------------------
 
@@ -263,7 +271,18 @@ class Peers(Feature):
 
         A finished replica leaves only when another replica keeps training, or when the quorum ends. If it
         left earlier, a restarting replica could find the job empty and train again from the beginning.
+
+        Also warn if this rank waits for its own group. The next warning needs a wait that is twice as long.
         """
+        if (waited_s := time.monotonic() - self._summing_since) > self._warns_after_s:
+            self._warns_after_s = 2 * waited_s
+            logger.warning(
+                "this rank has waited %.0f s to average gradients with the other ranks of %s. Unless they "
+                "are just busy, one of them has skipped a batch alone, and the group is stuck; all ranks of "
+                "a group must skip the same batches",
+                waited_s,
+                self.name,
+            )
         if (
             self.has_ended
             and not self._has_left
