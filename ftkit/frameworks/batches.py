@@ -32,7 +32,7 @@ from ftkit.frameworks.streamed import StreamedEpoch, StreamedSource
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.feature import Numbers
-from ftkit.runtime.features.library_check import refuse_split_by_node
+from ftkit.runtime.features.library_check import check_split_by_node
 
 logger = logging.getLogger(__name__)
 
@@ -180,8 +180,6 @@ class Batches(LoaderProxy):
         if samplers and length_of(samplers[0]) is not None and length_of(samplers[0]) == length_of(inner):
             self._source = IndexedSource(loader)
         else:
-            if split is None and self._manager.planned_replicas() > 1:
-                refuse_split_by_node(inner)
             self._source = StreamedSource(loader, split, planned if split else 1)
         self._is_planned = self._source.is_shared and self._source.world_size == planned
         """Whether the loader is sharded for the job's planned world size.
@@ -468,6 +466,10 @@ class Batches(LoaderProxy):
             self._move_to(_Place(epoch))
         if highest(int(self._num_failed >= _TRIES)):
             self._skip_disputed()
+        if not self._source.is_shared and len(self._driver.step_members()) > 1:
+            check_split_by_node(
+                inner_loader(self._loader), highest, is_start=not self._manager.current_step()
+            )
 
     def _skip_disputed(self) -> None:
         """Move past the batches of a step that fails on every retry.

@@ -49,6 +49,9 @@ def write_archives(folder: Path) -> None:
                     archive.addfile(entry, io.BytesIO(content))
 
 
+LOADERS = ("split", "WebLoader", "by hand", "resampled", "ported")
+
+
 def readers(folder: Path, place: tuple[int, int] | None) -> dict[str, Any]:
     """Return each library's source of sample numbers. Without a `place`, they ask `torch.distributed`."""
     urls, numbers = [str(folder / f"part-{number}.tar") for number in range(ARCHIVES)], range(SAMPLES)
@@ -156,23 +159,24 @@ def with_ftkit(place: Place, settings: dict[str, Any], folder: Path, is_ported: 
     return {"rank": rank, "named": named, "gradients": gradients, "samples": is_ported and read(sources)}
 
 
-def refused_loaders(place: Place, settings: dict[str, Any]) -> list[str]:
-    """Return the names of the loaders that Lightning's and Fabric's adapters refuse to train on."""
-    split = {"nodesplitter": wds.split_by_node, "shardshuffle": False}
-    loaders = {
-        "split": DataLoader(wds.WebDataset(["unread.tar"], **split).shuffle(4)),
-        "WebLoader": wds.WebLoader(wds.WebDataset(["unread.tar"], **split)).shuffle(4),
-        "resampled": DataLoader(wds.WebDataset(["unread.tar"], resampled=True, **split)),
-        "ported": DataLoader(wds.WebDataset(["unread.tar"], nodesplitter=None, shardshuffle=False)),
-    }
-    refused = []
-    with manager(settings) as m:
-        for name, loader in loaders.items():
-            try:
-                Batches(m, loader, lambda _: None, name=name)
-            except ConfigError:
-                refused.append(name)
-    return refused
+def judge_loader(place: Place, settings: dict[str, Any], kind: str) -> str:
+    """Return whether Lightning's and Fabric's adapters refuse a training loader, warn, or accept it."""
+    log = logging.handlers.BufferingHandler(100)
+    logging.getLogger("ftkit.runtime.features.library_check").handlers[:] = [log]
+    gc.collect()  # The pipelines of earlier cases must be gone.
+    urls = [f"unread-{place.group if kind == 'by hand' else 0}.tar"]
+    splitter = None if kind == "ported" else wds.split_by_node
+    dataset = wds.WebDataset(urls, resampled=kind == "resampled", nodesplitter=splitter, shardshuffle=False)
+    loader = wds.WebLoader(dataset).shuffle(4) if kind == "WebLoader" else DataLoader(dataset.shuffle(4))
+    try:
+        with manager(settings) as m:
+            Batches(m, loader, lambda _: None, name="data")
+            m.start_step()
+            assert m.should_commit()
+            m.finish_step()
+    except ConfigError:
+        return "refused"
+    return "warned" if log.buffer else "accepted"
 
 
 def main(etcd: str, folder: Path) -> None:
@@ -184,6 +188,6 @@ def main(etcd: str, folder: Path) -> None:
             found = {"ddp": world.run(with_ddp, folder)}
         with closing(World(folder, etcd, groups=2, ranks=ranks)) as world:
             found["unchanged"] = world.run(with_ftkit, folder, False)
-            found["refused"] = world.run(refused_loaders)
+            found["refused"] = {kind: world.run(judge_loader, kind) for kind in LOADERS}
             found["ported"] = world.run(with_ftkit, folder, True)
         (folder / f"{ranks}.json").write_text(json.dumps(found))

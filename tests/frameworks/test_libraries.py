@@ -120,4 +120,7 @@ def test_each_library_is_named_until_it_is_ported_and_then_gives_the_result_of_d
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_a_framework_refuses_a_training_loader_that_splits_archives_by_node(folder: Path):
-    assert json.loads((folder / "1.json").read_text())["refused"] == [["split", "WebLoader"]] * 2
+    """A script that has divided the archives among the replicas may use it within each group."""
+    for ranks in (1, 2):
+        for kind, verdicts in json.loads((folder / f"{ranks}.json").read_text())["refused"].items():
+            assert set(verdicts) == {"refused" if kind in ("split", "WebLoader") else "accepted"}, kind

@@ -12,6 +12,8 @@ import inspect
 import logging
 import re
 import sys
+import weakref
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
@@ -31,6 +33,9 @@ _WARNING = (
     "so all replicas read the same data, or a loss gets no negatives from the other replicas. If you train "
     "with these objects, see 'Data and loss libraries' in docs/porting.md"
 )
+
+_divided: weakref.WeakSet[Any] = weakref.WeakSet()
+"""WebDataset's lists of archives that were found to differ between the replicas."""
 
 
 class LibraryCheck(Feature):
@@ -56,7 +61,10 @@ class LibraryCheck(Feature):
 
 
 _RULES: dict[str, Callable[[Any, LibraryCheck], object]] = {
-    r"webdataset.* DataPipeline": lambda it, job: _splits_archives(it, {"split_by_node", "single_node_only"}),
+    r"webdataset.* DataPipeline": lambda it, job: (
+        _splits_archives(it, {"split_by_node", "single_node_only"})
+        and not any(s in _divided for s in _stages(it))
+    ),
     r"(webdataset|open_clip).* ResampledShards2?": lambda it, job: it.deterministic,
     r"datasets.* IterableDataset": lambda it, job: it._distributed.world_size <= job.ranks,
     r"torchdata.* MultiNodeWeightedSampler": lambda it, job: it.world_size <= job.ranks,
@@ -88,25 +96,40 @@ def _ruled_classes(kind: type, inherited: str | None) -> Iterator[tuple[type, st
         yield from _ruled_classes(child, rule)
 
 
-def refuse_split_by_node(loader: Any) -> None:
-    """Raise a `ConfigError` if a training loader relies on WebDataset to divide the job's data."""
-    if _splits_archives(loader, {"split_by_node"}):
-        raise ConfigError(
-            "WebDataset's split_by_node divides the archives only within one replica group, so all replicas "
-            "would train on the same samples. Pass urls[global_rank::world_size] and nodesplitter=None; see "
-            "'Data and loss libraries' in docs/porting.md"
-        )
+def check_split_by_node(loader: Any, highest: Callable[[int], int], *, is_start: bool) -> None:
+    """Compare the replicas' archives if a training loader uses WebDataset's `split_by_node`.
+
+    That function divides the archives only within a group, which is right if the script has already divided
+    them among the replicas. All replicas must call this function together; `highest` all-reduces with MAX.
+
+    Raises:
+        ConfigError: the job starts, and all replicas have the same archives. Later, `LibraryCheck` only
+            warns, because a new replica may have taken the rank from which a peer has chosen its archives.
+    """
+    sources = [stage for stage in _stages(loader) if type(stage).__name__ == "SimpleShardList"]
+    if sources and _splits_archives(loader, {"split_by_node"}):
+        own = 1 + zlib.crc32(ascii(sorted(map(str, sources[0].urls))).encode())
+        _divided.discard(sources[0])
+        if (highest(own), highest(-own)) != (own, -own):
+            _divided.add(sources[0])
+        elif is_start:
+            raise ConfigError(
+                "all replicas have the same archives, and WebDataset's split_by_node divides them only "
+                "within one replica group, so all replicas would train on the same samples. Pass "
+                "urls[global_rank::world_size] and nodesplitter=None; see 'Data and loss libraries' in "
+                "docs/porting.md"
+            )
 
 
 def _splits_archives(dataset: Any, splitters: set[str]) -> bool:
     """Return whether a WebDataset pipeline depends on its rank. Randomly drawn archives need no rank."""
-    names = set(_stages(dataset))
+    names = {s.__name__ if inspect.isfunction(s) else type(s).__name__ for s in _stages(dataset)}
     return bool(names & splitters) and "ResampledShards" not in names
 
 
-def _stages(source: Any) -> Iterator[str]:
-    """Yield the names of the stages of a pipeline. A `WebLoader` is a pipeline around a `DataLoader`."""
-    yield source.__name__ if inspect.isfunction(source) else type(source).__name__
+def _stages(source: Any) -> Iterator[Any]:
+    """Yield the stages of a pipeline. A `WebLoader` is a pipeline around a `DataLoader`."""
+    yield source
     if isinstance(source, DataLoader):
         yield from _stages(source.dataset)
     elif any(kind.__name__ == "DataPipeline" for kind in type(source).__mro__):
