@@ -9,6 +9,8 @@ import argparse
 import json
 import sys
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -68,9 +70,9 @@ def run(args: argparse.Namespace) -> int:
     if not found and args.action != "list":
         raise CheckpointError(nothing)
     if args.action == "export":
-        return _export(store, found, args)
+        return _use_best(store, found, partial(_export, store, args), "export")
     if args.action == "copy":
-        return _copy(store, found, CheckpointStore(args.target), as_json=args.json)
+        return _use_best(store, found, partial(_copy, store, CheckpointStore(args.target), args.json), "copy")
     is_verify = args.action == "verify"
     rows = [_row(one, _verify(store, one) if is_verify else one.problem) for one in found]
     if args.json:
@@ -88,28 +90,31 @@ def _all(store: CheckpointStore) -> list[Checkpoint]:
     return found
 
 
-def _copy(store: CheckpointStore, found: list[Checkpoint], target: CheckpointStore, *, as_json: bool) -> int:
+def _use_best(
+    store: CheckpointStore, found: list[Checkpoint], use: Callable[[Checkpoint], None], verb: str
+) -> int:
+    """Call `use` with the newest checkpoint that is intact, and prefer a finite one."""
+    from ftkit.checkpoint.finite import describe
+
     for checkpoint in sorted(found, key=lambda one: bool(one.non_finite)):
         try:
-            store.copy(checkpoint, target)
+            use(checkpoint)
         except CheckpointDamaged as error:
-            if len(found) == 1:
+            if verb == "copy" and len(found) == 1:
                 raise
             print(f"ftkit: skipping the damaged checkpoint {checkpoint.name}: {error}", file=sys.stderr)
             continue
-        _name_non_finite(found[0], checkpoint)
-        folder = f"{target.url.rstrip('/')}/{checkpoint.name}"
-        text = f"copied the checkpoint of step {checkpoint.step} to {folder}"
-        print(json.dumps({"folder": folder, "step": checkpoint.step}) if as_json else text)
+        if (spoiled := checkpoint if checkpoint.non_finite else found[0]).non_finite:
+            print(f"ftkit: the checkpoint {spoiled.name} has {describe(spoiled.non_finite)}", file=sys.stderr)
         return 0
-    raise CheckpointError(f"{store.url} contains no usable checkpoint to copy")
+    raise CheckpointError(f"{store.url} contains no usable checkpoint to {verb}")
 
 
-def _name_non_finite(newest: Checkpoint, chosen: Checkpoint) -> None:
-    from ftkit.checkpoint.finite import describe
-
-    if (spoiled := chosen if chosen.non_finite else newest).non_finite:
-        print(f"ftkit: the checkpoint {spoiled.name} has {describe(spoiled.non_finite)}", file=sys.stderr)
+def _copy(store: CheckpointStore, target: CheckpointStore, as_json: bool, checkpoint: Checkpoint) -> None:
+    store.copy(checkpoint, target)
+    folder = f"{target.url.rstrip('/')}/{checkpoint.name}"
+    text = f"copied the checkpoint of step {checkpoint.step} to {folder}"
+    print(json.dumps({"folder": folder, "step": checkpoint.step}) if as_json else text)
 
 
 def _verify(store: CheckpointStore, checkpoint: Checkpoint) -> str | None:
@@ -155,7 +160,7 @@ def _as_text(rows: list[dict[str, Any]], good: str) -> str:
     return "\n".join([*table(lines), *problems])
 
 
-def _export(store: CheckpointStore, found: list[Checkpoint], args: argparse.Namespace) -> int:
+def _export(store: CheckpointStore, args: argparse.Namespace, checkpoint: Checkpoint) -> None:
     from ftkit.checkpoint.adapters import export_adapter
     from ftkit.checkpoint.export import choose_model, export, find_models
     from transport.errors import TransportError
@@ -167,30 +172,23 @@ def _export(store: CheckpointStore, found: list[Checkpoint], args: argparse.Name
             "the output must be a file in an existing local folder, such as model.safetensors; with "
             "--adapter, it must be a folder"
         )
-    for checkpoint in sorted(found, key=lambda one: bool(one.non_finite)):
-        try:
-            reader = store.reader(checkpoint)
-            models = find_models(reader.manifest)
-            name = choose_model(models, args.model)
-            if args.adapter is None:
-                export(reader, models[name], output, keep_prefixes=args.keep_prefixes)
-                count, left_out = len(models[name].weights), sorted(models[name].others)
-            else:
-                count, left_out = export_adapter(reader, models[name], args.adapter, output), []
-        except CheckpointDamaged as error:
-            print(f"ftkit: skipping the damaged checkpoint {checkpoint.name}: {error}", file=sys.stderr)
-            continue
-        except TransportError as error:
-            raise CheckpointError(f"cannot export the checkpoint {checkpoint.name}: {error}") from error
-        _name_non_finite(found[0], checkpoint)
-        if left_out:
-            print(
-                f"ftkit: left out {', '.join(left_out)}, because safetensors holds only dense tensors; load "
-                "the file with strict=False",
-                file=sys.stderr,
-            )
-        result = {"file": str(output), "step": checkpoint.step, "model": name, "left_out": left_out}
-        text = f"wrote {count} tensors of {name} at step {checkpoint.step} to {output}"
-        print(json.dumps(result) if args.json else text)
-        return 0
-    raise CheckpointError(f"{store.url} contains no usable checkpoint to export")
+    try:
+        reader = store.reader(checkpoint)
+        models = find_models(reader.manifest)
+        name = choose_model(models, args.model)
+        if args.adapter is None:
+            export(reader, models[name], output, keep_prefixes=args.keep_prefixes)
+            count, left_out = len(models[name].weights), sorted(models[name].others)
+        else:
+            count, left_out = export_adapter(reader, models[name], args.adapter, output), []
+    except TransportError as error:
+        raise CheckpointError(f"cannot export the checkpoint {checkpoint.name}: {error}") from error
+    if left_out:
+        print(
+            f"ftkit: left out {', '.join(left_out)}, because safetensors holds only dense tensors; load "
+            "the file with strict=False",
+            file=sys.stderr,
+        )
+    result = {"file": str(output), "step": checkpoint.step, "model": name, "left_out": left_out}
+    text = f"wrote {count} tensors of {name} at step {checkpoint.step} to {output}"
+    print(json.dumps(result) if args.json else text)
