@@ -116,13 +116,14 @@ class Resumer:
         own = choose(self._store)
         if own is not None:
             self._contents.check_job(own, self._store)
-        store, chosen = self._pick(own)
+        has_been_used = own is not None or self._store.has_been_used()
+        store, chosen = self._pick(own, is_used=has_been_used)
         difference = None if chosen is None else self._contents.difference(chosen)
         # Only rank 0 can compare its model, because the other ranks may hold other stages of a pipeline.
         if self._agree(bool(difference) and self._settings.group_rank == 0) and chosen is not None:
             raise mismatch(chosen, store.url, difference or "the model of rank 0 differs")
         if is_start:
-            if own is None and not self._store.has_been_used():
+            if not has_been_used:
                 self._refuse_to_start_over(has_other_state=version.step > 0 or store is self._source)
             probe(self._store, lambda number: self._everyone(number, limit_s), leads=leads)
             claim.is_probed = True
@@ -177,9 +178,11 @@ class Resumer:
             "another job name"
         )
 
-    def _pick(self, own: Checkpoint | None) -> tuple[CheckpointStore, Checkpoint | None]:
-        """Return the store to load from and its best checkpoint. `own` is the best in `checkpoint_dir`."""
-        is_used = self._store.has_been_used()
+    def _pick(self, own: Checkpoint | None, *, is_used: bool) -> tuple[CheckpointStore, Checkpoint | None]:
+        """Return the store to load from and its best checkpoint. `own` is the best in `checkpoint_dir`.
+
+        `is_used` means that this directory has a checkpoint, or once had one.
+        """
         if not is_used:
             self._store.refuse_renamed()
         if self._source is not None and own is not None and own.non_finite:
@@ -187,12 +190,13 @@ class Resumer:
             return (self._source, start) if start is not None and start.is_good else (self._store, own)
         if self._source is None or is_used:
             return self._store, own
-        if not self._source.has_been_used():
+        start = choose(self._source)
+        if start is None and not self._source.has_been_used():
             self._source.refuse_renamed()
             raise NoUsableCheckpoint(
                 f"resume_from={redact(self._settings.resume_from or '')} has no checkpoint"
             )
-        return self._source, choose(self._source)
+        return self._source, start
 
     def _load_newest(self, store: CheckpointStore) -> Checkpoint | None:
         began, rank, until = time.monotonic(), self._quorums.rank, math.inf
