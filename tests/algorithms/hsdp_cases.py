@@ -404,7 +404,7 @@ def summed_in(place: Place, settings: dict[str, Any], reduce_dtype: torch.dtype 
 
 
 def forgotten_parameter(place: Place, settings: dict[str, Any]) -> bool:
-    """Train and evaluate a pipeline with an unused parameter, and return that parameter's gradient."""
+    """Train and evaluate a pipeline with an unused parameter, and return whether that has a gradient."""
     mesh = init_device_mesh("cpu", (place.ranks, 1), mesh_dim_names=("pp", "dp"))
     module = Net()
     torch_fully_shard(module, mesh=mesh["dp"])
