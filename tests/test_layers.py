@@ -53,6 +53,7 @@ LAYERS = {
     "ftkit.dashboard": 7,
     "ftkit.lab": 8,
     "ftkit.cli": 9,
+    "ftkit.__main__": 10,
 }
 """The layer of each unit. A unit may import itself and lower layers, but no other unit of its layer."""
 

@@ -37,7 +37,7 @@ class Running:
 
     def __init__(self, words: Sequence[str], cwd: Path, env: dict[str, str]) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "ftkit.cli.main", *words],
+            [sys.executable, "-m", "ftkit", *words],
             cwd=cwd,
             env=env,
             stdin=subprocess.DEVNULL,

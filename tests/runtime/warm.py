@@ -40,7 +40,7 @@ from pathlib import Path
 
 KEEPER = ("ftkit.keeper.keeper", "ftkit.etcd.embedded", "ftkit.etcd.settings")
 TORCH = ("numpy", "torch._dynamo", "ftkit.manager", *KEEPER)  # optimizers import torch._dynamo
-LAUNCHERS = ("ftkit.cli.main", "torch.distributed.run", "chaos.py", "lives.py")
+LAUNCHERS = ("ftkit", "ftkit.cli.main", "torch.distributed.run", "chaos.py", "lives.py")
 """Programs that start trainers. Each of these gets a server of its own."""
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
