@@ -58,6 +58,8 @@ signal n). A launched shell script should `exec` its last command, so that SIGTE
 
 STANDBY_DELAY_S = 0.05
 _OF_EACH_GROUP = ("replica_id", "group_rank", "group_world_size", "master_addr", "master_port")
+COMMON = ("etcd", "job", "min_replicas", "checkpoint_dir", "timeout")
+"""The settings that most jobs need. `--help` lists them before the others."""
 _FLAGS = (*CONNECTION, "min_replicas", "expected_replicas")
 _TRAINERS = tuple(
     field.name for field in FIELDS if field.name not in (*_FLAGS, *_OF_EACH_GROUP) and not field.secret
@@ -75,14 +77,16 @@ before anything starts. Arguments in the script, such as Manager(timeout=30), ta
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of `ftkit launch`."""
     parser.usage = "ftkit launch --groups N [options] -- train.py [arguments]"
+    add_program(parser)
     add = parser.add_argument
     number = argument(whole(1))
     add("--groups", type=number, required=True, metavar="N", help="number of replica groups")
     text = "ranks per group, which receive torchrun's variables (default: one process without them)"
     add("--nproc-per-group", type=number, metavar="M", help=text)
-    text = "drop a rank that fails twice in a row, as long as K ranks remain in the group (default: M)"
-    add("--min-nproc-per-group", type=number, metavar="K", help=text)
-    add_settings(parser, _FLAGS)
+    text = "give each group K GPUs of its own through CUDA_VISIBLE_DEVICES (default: unchanged)"
+    add("--devices-per-group", type=argument(whole(0)), default=0, metavar="K", help=text)
+    add("--log-dir", type=Path, metavar="DIR", help="also write each group's output to a file")
+    add_settings(parser, COMMON)
     ends = parser.add_argument_group("restarts and shutdown")
     most = LaunchSpec.max_restarts
     text = (
@@ -104,16 +108,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     ):
         text = f"{text} (default: {default:g} s)"
         ends.add_argument(flag, type=argument(seconds()), default=default, metavar="S", help=text)
-    add("--log-dir", type=Path, metavar="DIR", help="also write each group's output to a file")
+    text = "drop a rank that fails twice in a row, as long as K ranks remain in the group (default: M)"
+    ends.add_argument("--min-nproc-per-group", type=number, metavar="K", help=text)
+    add = parser.add_argument_group("names and output").add_argument
     text = "groups are PREFIX-0, PREFIX-1 ... (default: trainer)"
     add("--prefix", type=argument(read_name), default="trainer", help=text)
     text = "number of the first group (default: 0)"
     add("--first-index", type=argument(whole(0)), default=0, metavar="I", help=text)
-    text = "give each group K GPUs of its own through CUDA_VISIBLE_DEVICES (default: unchanged)"
-    add("--devices-per-group", type=argument(whole(0)), default=0, metavar="K", help=text)
     add("--no-color", action="store_true", help="no colours in a terminal")
-    add_program(parser)
-    add_settings(parser, _TRAINERS, title="settings of the trainers", about=_ABOUT_TRAINERS)
+    rest = [name for name in (*_FLAGS, *_TRAINERS) if name not in COMMON]
+    add_settings(parser, rest, title="other settings", about=_ABOUT_TRAINERS)
 
 
 def add_standby(group: argparse._ArgumentGroup) -> None:

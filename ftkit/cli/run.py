@@ -23,7 +23,7 @@ import zlib
 from collections.abc import Mapping
 from functools import partial
 
-from ftkit.cli.launch import STANDBY_DELAY_S, add_program, add_standby, program
+from ftkit.cli.launch import COMMON, STANDBY_DELAY_S, add_program, add_standby, program
 from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, child_environment, is_set
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
@@ -85,6 +85,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--nnodes", type=argument(whole(1)), metavar="N", help=text)
     text = "rank of this node in its group (default: from the scheduler)"
     add("--node-rank", type=argument(whole(0)), metavar="R", help=text)
+    add_settings(parser, COMMON)
     restarts = parser.add_argument_group(
         "restarts in place",
         "Each of these flags makes the command restart failed groups. They need --nnodes 1.",
@@ -101,7 +102,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add_settings(parser, _OF_THE_GROUP, title="settings of the group", about=about)
     about = "These settings are validated, and passed to every rank as environment variables."
-    add_settings(parser, _PASSED_ON, title="settings of the trainers", about=about)
+    add_settings(parser, [n for n in _PASSED_ON if n not in COMMON], title="other settings", about=about)
 
 
 def run(args: argparse.Namespace) -> int:
