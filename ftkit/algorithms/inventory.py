@@ -19,7 +19,7 @@ from ftkit.algorithms.torch_inside import (
 )
 from ftkit.errors import ConfigError
 from ftkit.runtime.state.registry import reshard
-from ftkit.runtime.state.torch_inside import steps_in_backward
+from ftkit.runtime.state.torch_inside import has_torch_ddp, steps_in_backward
 
 
 class Inventory:
@@ -63,7 +63,7 @@ class Inventory:
         self.sparse = dict.fromkeys(parameter for parameter in self.averaged if parameter in sparse)
         """The parameters whose gradients are expected to be sparse, as an ordered set."""
         self.is_sharded = any(self.groups.values())
-        self.has_ddp = any(type(m) is nn.parallel.DistributedDataParallel for m in self.modules.values())
+        self.has_ddp = has_torch_ddp(roots)
         """Whether torch's DDP averages gradients within the group, at the end of the backward pass."""
         self.num_shards = max((g.ranks for groups in self.groups.values() for g in groups), default=1)
         self._is_on_meta = any(parameter.is_meta for parameter in self.names)

@@ -160,7 +160,7 @@ class Contents:
 
     def learned(self) -> list[torch.Tensor]:
         """Return the tensors of `trained` without the frozen parameters."""
-        return [one for one in self.trained() if one.requires_grad or not isinstance(one, torch.nn.Parameter)]
+        return [] if self.local is not None else self._registry.learned()
 
     def has_diverged(self, replica_id: str) -> bool:
         """Return whether this rank has found that a replica's final state differs from the majority's."""

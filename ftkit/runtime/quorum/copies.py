@@ -28,6 +28,7 @@ from ftkit.errors import ConfigError
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.state.digest import checksum
 from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.torch_inside import has_torch_ddp
 
 logger = logging.getLogger(__name__)
 
@@ -95,12 +96,11 @@ class Copies:
         rest = _with_values([*frozen, *(b for model in models for b in model.buffers())] if weights else [])
         if self._declared and self._state.is_sharded():
             raise ConfigError("replicated_ranks is set, but the model is sharded with DTensors")
-        modules = (module for model in models for module in model.modules())
-        has_ddp = any(type(module) is torch.nn.parallel.DistributedDataParallel for module in modules)
         shapes = zlib.crc32(repr([tuple(weight.shape) for weight in weights]).encode())
         own = [shapes, checksum(weights), checksum(rest)]
+        is_parallel: int = has_torch_ddp(models) or not weights
         self._connect()
-        is_parallel, *found = self._connections.agree([has_ddp or not weights, *own, *(-n for n in own)])
+        is_parallel, *found = self._connections.agree([is_parallel, *own, *(-n for n in own)])
         same_shapes, same_weights, same_rest = (found[i] == -found[i + 3] for i in range(3))
         if self._declared and not same_shapes:
             raise ConfigError("replicated_ranks is set, but the ranks' parameters have different shapes")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import torch
@@ -55,6 +55,11 @@ def hook_table(module: nn.Module, kind: str) -> dict[int, Any]:
 def pruned_name(hook: Any) -> str:
     """Return the name of the tensor that a hook of `torch.nn.utils.prune` computes."""
     return str(hook._tensor_name)
+
+
+def has_torch_ddp(roots: Iterable[nn.Module]) -> bool:
+    """Return whether torch's DDP averages a part of these models. ftkit's subclass of it does not count."""
+    return any(type(m) is nn.parallel.DistributedDataParallel for root in roots for m in root.modules())
 
 
 def ignored_by_ddp(module: nn.Module) -> Collection[str]:
