@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from ftkit.algorithms.optimizer import Optimizer
     from ftkit.data.loader import DataLoader, DistributedSampler
     from ftkit.errors import FtkitError, Left
+    from ftkit.frameworks.plain import prepare
     from ftkit.groups.gloo import ProcessGroupGloo
     from ftkit.groups.nccl import ProcessGroupNCCL
     from ftkit.local.diloco import DiLoCo
@@ -43,6 +44,7 @@ _HOMES = {
     "average_gradients": "ftkit.algorithms.gradients",
     "clip_grad_norm_": "ftkit.algorithms.clip",
     "fully_shard": "ftkit.algorithms.hsdp",
+    "prepare": "ftkit.frameworks.plain",
     "replicate": "ftkit.algorithms.hsdp",
 }
 
@@ -63,6 +65,7 @@ __all__ = [
     "average_gradients",
     "clip_grad_norm_",
     "fully_shard",
+    "prepare",
     "replicate",
 ]
 

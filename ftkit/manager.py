@@ -1,8 +1,8 @@
 """Define the public API of one rank, which `ftkit.runtime.engine` implements.
 
-manager = Manager(state={"model": model, "optimizer": optimizer}, min_replicas=2)
-model = DistributedDataParallel(manager, model)
-optimizer = Optimizer(manager, optimizer)
+manager = Manager(min_replicas=2)
+model, optimizer, loader = prepare(manager, model, optimizer, loader)
+for epoch in manager.epochs(10): ...
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import random
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING
@@ -31,6 +31,7 @@ from ftkit.groups.base import ProcessGroup
 from ftkit.groups.quantized import Quantize, codec_of
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.hooks import Hook
+from ftkit.runtime.drivers.loops import Loops
 from ftkit.runtime.drivers.peers import Peers
 from ftkit.runtime.engine import Engine
 from ftkit.runtime.exit_code import install_exit_code
@@ -63,8 +64,8 @@ class Manager(DeprecatedManagerNames):
         state_dict: returns the live state without copying it, as nested dicts and lists of tensors and
             numbers.
         state: the objects that a joining replica receives from its peers, by name. Any object with
-            `state_dict` and `load_state_dict` is accepted. This argument replaces the two callbacks. See
-            `register_state`.
+            `state_dict` and `load_state_dict` is accepted, and so is a plain dict, which is updated in
+            place. This argument replaces the two callbacks. See `register_state`.
         min_replicas: the minimum number of replica groups for a step; `min_replica_size` is a synonym.
         transport: how state is sent to a joining replica: "http" (the default), "pg" (over the process
             group), or a custom `Transport`.
@@ -119,12 +120,39 @@ class Manager(DeprecatedManagerNames):
         """The name of this replica group."""
         own = None if isinstance(transport, str) else transport
         self._engine = Engine(self.settings, pg, own, dict(user_data or {}))
-        self._driver = self._engine.driver
+        self._driver, self._loops = self._engine.driver, self._engine.loops
         if state_dict is not None and load_state_dict is not None:
             self._driver.state.register("user", load_state_dict, state_dict)
         self._driver.state.add_objects(objects)
         if handle_sigterm:
             self._engine.handle_sigterm()
+
+    # -- the loops ---------------------------------------------------------------------------------
+
+    def epochs(self, number: int, *, start: int = 0) -> Iterator[int]:
+        """Join the job, and yield the epoch numbers below `number`, beginning with the job's current epoch.
+
+        The code at the end of an epoch runs once per epoch, also across restarts and resumes. `number` is the
+        job's total, so a second loop continues the count. `start` is the first epoch of a new job, for a
+        script that has loaded a checkpoint of its own.
+        """
+        if start > self._loops.epoch:
+            self._loops.load_state_dict({"epoch": start})
+        return self._loops.epochs(number)
+
+    def steps(self, number: int, *, start: int = 0) -> Iterator[int]:
+        """Join the job, and yield the number of each step until `number` steps are committed.
+
+        Each iteration begins a step, and must call `optimizer.step()`. If the step fails, the changes to the
+        schedulers and to the plain dicts in `state` are undone, and the same number is yielded again. `start`
+        is the first step of a new job, for a script that has loaded a checkpoint of its own.
+
+        Raises:
+            FtkitError: the loop's body keeps ending without `optimizer.step()`.
+        """
+        if start > self._driver.current_step():
+            self.load_state_dict({"step": start})
+        return self._loops.steps(number)
 
     # -- the step ----------------------------------------------------------------------------------
 
@@ -254,6 +282,7 @@ class Manager(DeprecatedManagerNames):
 
         With LocalSGD or DiLoCo, return the number of synchronizations that were applied to the model.
         """
+        self._loops.note_read()
         return self._driver.read_step()
 
     def batches_committed(self) -> int:
@@ -431,9 +460,12 @@ class Manager(DeprecatedManagerNames):
         background after the next committed step. The call always behaves like this within a step, in a hook,
         and with LocalSGD or DiLoCo.
 
+        After the data loop of an epoch of `epochs`, the checkpoint resumes with the next epoch.
+
         Raises:
             ConfigError: `checkpoint_dir` is not set.
         """
+        self._loops.note_save()
         return self._engine.save_checkpoint(wait=wait)
 
     def state_dict(self) -> dict[str, int]:
@@ -531,14 +563,14 @@ def driver_of(manager: Manager) -> StepDriver:
     return manager._driver
 
 
+def loops_of(manager: Manager) -> Loops:
+    """Return the position of a manager's script in its loops."""
+    return manager._loops
+
+
 def keep_group(manager: Manager) -> None:
     """Keep the manager's default gloo process group, even if the gradients are on a GPU."""
     manager._engine.keep_group()
-
-
-def save_final_checkpoint(manager: Manager) -> None:
-    """Write the final checkpoint now instead of at shutdown. Do nothing without `checkpoint_dir`."""
-    manager._engine.save_final_checkpoint()
 
 
 def train_locally(manager: Manager, allocator: object) -> Peers:

@@ -127,7 +127,8 @@ class Optimizer(torch.optim.Optimizer):
         self._name = name
         self._schedulers: list[Scheduler] = []
         """The schedulers that advance with each update."""
-        self._num_schedulers = 0
+        self.schedulers: list[Scheduler] = []
+        """All registered schedulers, including those that the script steps itself."""
         self.committed = False
         """Whether the last `step` was committed and applied."""
         self._averaged_in = 0
@@ -208,9 +209,9 @@ class Optimizer(torch.optim.Optimizer):
             )
 
         load, save = functools.partial(load_object, scheduler), functools.partial(save_object, scheduler)
-        name = f"{self._name}.scheduler{self._num_schedulers}"
+        name = f"{self._name}.scheduler{len(self.schedulers)}"
         self._manager.register_state_dict_fn(name, load, save)
-        self._num_schedulers += 1
+        self.schedulers.append(scheduler)
         if every_step:
             self._schedulers.append(scheduler)
 
@@ -221,9 +222,13 @@ class Optimizer(torch.optim.Optimizer):
         therefore differ between replicas.
 
         Several optimizers may share a step. If another optimizer has applied its update but this one has not,
-        the call does not begin a new step.
+        the call does not begin a new step. Neither does it with a prepared loader, `manager.epochs` or
+        `manager.steps`, which begin the steps themselves.
         """
         begins = not self._saves_or_loads()
+        if begins and self._driver.passes.has_loop:
+            self._driver.passes.drop()
+            begins = False
         if begins and self._updates.is_incomplete:
             begins = not self._updates.has_stepped(self.optimizer)
             if begins:

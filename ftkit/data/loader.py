@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from types import EllipsisType
 from typing import Any
 
 from torch.distributed.device_mesh import DeviceMesh
@@ -20,7 +21,7 @@ from ftkit.data.cursor import Cursor
 from ftkit.data.prefetch import MapDataset, Prefetcher
 from ftkit.data.stream import Draw, Part, Stream
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, driver_of, loops_of
 
 logger = logging.getLogger(__name__)
 
@@ -31,6 +32,14 @@ _PLACE = "the samples are assigned to the replicas that are alive in each step; 
 _SIZED_EARLY = (
     "len(loader) was read before it was known whether the ranks of this group hold copies of the model, and "
     "was wrong. Wrap the model first, or pass replicated_ranks to the Manager"
+)
+_ENDLESS = (
+    "a loop over this ftkit.DataLoader has begun a second pass over the data, and never ends by itself. Put "
+    "it inside `for epoch in manager.epochs(n)`, or pass epochs=n; epochs=None turns this warning off"
+)
+_READ_EARLY = (
+    "loader.epoch was read before this replica joined the job, so a restarted replica gets 0. Use `for epoch "
+    "in manager.epochs(n)`, or call manager.join() first"
 )
 
 _TORCH_OPTIONS: dict[str, tuple[object, str]] = {
@@ -113,8 +122,9 @@ class DataLoader:
     """A data loader that divides the samples of each step among the replicas that are alive.
 
     Each iteration begins a step and yields its batch. If the step fails, the same samples are yielded again,
-    split among the current replicas. The loop ends when all epochs have been trained on. Calling `iter()` in
-    the middle of a step puts that step's samples back, so they are yielded again.
+    split among the current replicas. The loop ends when all epochs have been trained on. Inside
+    `manager.epochs`, it ends with the step that completes the epoch. Calling `iter()` in the middle of a step
+    puts that step's samples back, so they are yielded again.
 
     **Several batches in a step.** With `accumulate` or `global_batch_size`, each iteration yields the
     `MicroBatches` of a whole step. The last step of the data may have fewer batches::
@@ -147,7 +157,8 @@ class DataLoader:
             `global_batch_size`, the largest number of samples in a batch.
         shuffle: use a new random order in each epoch.
         seed: the seed for shuffling; it must be the same on all replicas.
-        epochs: the number of passes over the dataset, or None for no limit.
+        epochs: the number of passes over the dataset, or None for no limit. Omitting it sets no limit
+            either, but a second pass outside of `manager.epochs` and `manager.steps` then logs a warning.
         num_workers: the number of prefetching processes; with 0, this process loads the batches.
         prefetch_factor: how many batches each worker prefetches.
         collate_fn: builds a batch from a list of samples.
@@ -183,7 +194,7 @@ class DataLoader:
         *,
         shuffle: bool = True,
         seed: int = 0,
-        epochs: int | None = None,
+        epochs: int | EllipsisType | None = ...,
         num_workers: int = 0,
         prefetch_factor: int = 2,
         collate_fn: Callable[[list[Any]], object] = default_collate,
@@ -211,7 +222,12 @@ class DataLoader:
         self._driver = driver_of(manager)
         self._part: Part | None = None
         """The micro-batch that the script received last."""
-        self._stream = Stream(len(dataset), shuffle=shuffle, seed=seed, epochs=epochs)
+        self._name = name
+        self._warnings = {_READ_EARLY, _ENDLESS} if epochs is ... else {_READ_EARLY}
+        """The warnings that may still be logged."""
+        self._stream = Stream(
+            len(dataset), shuffle=shuffle, seed=seed, epochs=None if epochs is ... else epochs
+        )
         if group_world_size is None and self._driver.allocator is not None:
             group_world_size = self._driver.copies
             group_rank += manager.settings.group_rank % group_world_size
@@ -261,7 +277,7 @@ class DataLoader:
 
         Unlike torch's DataLoader, this does not go back to the first sample.
         """
-        if self._gives_up and self._cursor.finished:
+        if self._gives_up and self._cursor.finished and not self._driver.passes.has_loop:
             logger.warning(
                 "this DataLoader has no samples left, because one loop covers all its `epochs`; remove any "
                 "outer loop over epochs"
@@ -275,6 +291,13 @@ class DataLoader:
         With `accumulate` or `global_batch_size`, the result is a `MicroBatches` object with all batches of
         the step.
         """
+        if not self._driver.passes.has_loop:
+            if self._cursor.place.position >= self._stream.length:
+                self._warn(_ENDLESS)
+        elif (loops := loops_of(self._manager)).is_in_epoch and not loops.begin_step(
+            self._name, lambda: self.epoch > loops.epoch
+        ):
+            raise StopIteration
         draw = self._cursor.draw()
         if draw is None:
             self.close()
@@ -285,6 +308,11 @@ class DataLoader:
         if isinstance(cursor, Cursor) and cursor.whole:
             return MicroBatches(draw, self._load, lambda: cursor.lost)
         return self._load(Part(draw, 0))
+
+    def _warn(self, message: str) -> None:
+        if message in self._warnings:
+            self._warnings.remove(message)
+            logger.warning(message)
 
     def _load(self, part: Part) -> Any:
         self._part = part
@@ -357,6 +385,8 @@ class DataLoader:
     @property
     def epoch(self) -> int:
         """The epoch that the job has reached in the data, counted from 0. Only committed steps advance it."""
+        if not (self._driver.joined or self._driver.is_local):
+            self._warn(_READ_EARLY)
         return self._cursor.place.position // self._stream.length
 
     @property

@@ -28,7 +28,7 @@ from ftkit.errors import FtkitError, JobMismatch
 from ftkit.frameworks import sharding
 from ftkit.frameworks.indexed import IndexedEpoch, IndexedSource, batch_size_of
 from ftkit.frameworks.proxy import LoaderProxy, inner_loader, length_of
-from ftkit.frameworks.streamed import StreamedEpoch, StreamedSource
+from ftkit.frameworks.streamed import StreamedEpoch, StreamedSource, iterate
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.feature import Numbers
@@ -47,7 +47,7 @@ the step fails. Without this limit, the step would be retried endlessly.
 """
 
 _OTHER_ORDER = (
-    "the replicas divide the stream %r among themselves, but their first batches differ. Unless it draws or "
+    "the replicas divide the loader %r among themselves, but their first batches differ. Unless it draws or "
     "augments samples at random, some are repeated and others lost; seed its shuffles (docs/porting.md)"
 )
 
@@ -89,6 +89,9 @@ class Batches(LoaderProxy):
         epoch_of: returns the framework's epoch number. When the number increases, a new data epoch begins.
         on_iter: called at the start of `iter()`.
         tensor_parallel: the number of consecutive ranks that read the same batches, and count as one rank.
+        is_plain: whether no framework has divided the loader. Its `DistributedSampler` is then run for the
+            planned ranks, and the batches of any other loader are dealt out in turn.
+        sets_epoch: returns whether to call the samplers' `set_epoch`, which the script may do itself.
     """
 
     def __init__(
@@ -103,10 +106,14 @@ class Batches(LoaderProxy):
         epoch_of: Callable[[], int] | None = None,
         on_iter: Callable[[], None] = lambda: None,
         tensor_parallel: int = 1,
+        is_plain: bool = False,
+        sets_epoch: Callable[[], bool] = lambda: True,
     ) -> None:
         self._manager, self._driver, self._follow = manager, driver_of(manager), follow
         self._name, self._splits, self._restarts, self._epoch_of = name, splits, restarts, epoch_of
-        self._on_iter = on_iter
+        self._on_iter, self._is_plain, self._sets_epoch = on_iter, is_plain, sets_epoch
+        if not is_plain:
+            self._driver.passes.note_framework()
         self._rank = manager.settings.group_rank // tensor_parallel
         self._num_ranks = manager.settings.group_world_size // tensor_parallel
         self._open: dict[int, IndexedEpoch | StreamedEpoch] = {}
@@ -178,10 +185,13 @@ class Batches(LoaderProxy):
         samplers = sharding.samplers_of(inner) if split is None and sharding.has_indices(inner) else []
         self._source: IndexedSource | StreamedSource
         if samplers and length_of(samplers[0]) is not None and length_of(samplers[0]) == length_of(inner):
-            self._source = IndexedSource(loader)
+            self._source = IndexedSource(loader, is_plain=self._is_plain)
+        elif self._is_plain:
+            self._source = StreamedSource(loader, lambda _: iterate(loader), planned)
         else:
             self._source = StreamedSource(loader, split, planned if split else 1)
-        self._is_planned = self._source.is_shared and self._source.world_size == planned
+        self._deals = self._is_plain and sharding.sharder_of(inner) is None
+        self._is_planned = self._is_plain or (self._source.is_shared and self._source.world_size == planned)
         """Whether the loader is sharded for the job's planned world size.
 
         This replica may learn of a different planned world size when it joins the job. If this flag is True,
@@ -202,6 +212,8 @@ class Batches(LoaderProxy):
 
     def __len__(self) -> int:
         """Return the number of steps of an epoch with the planned number of replicas."""
+        if self._deals:
+            return -(-len(self._loader) // self._world_size())
         return self._source.num_steps(self._world_size())
 
     def _world_size(self) -> int:
@@ -267,6 +279,8 @@ class Batches(LoaderProxy):
             start = self._after or self._place
             epoch = self._epoch(start)
             start = self._after or self._place
+            if self._deals and start == _Place(start.epoch):
+                epoch = self._agree_on_order(start)
             count = sum(self._takes().values()) if self._source.is_shared else 1
             total = epoch.length(start.within.position + count + 1)
             if self._loop is None and (total == 0 or not start.within.ended(total)):
@@ -277,9 +291,27 @@ class Batches(LoaderProxy):
 
     def _stop_at_end(self) -> None:
         if self.is_at_end:
-            for epoch in self._open.values():
-                epoch.close()
+            self.end_loop()
             raise StopIteration
+
+    def end_loop(self) -> None:
+        """Stop the workers of the script's current loop."""
+        for epoch in self._open.values():
+            epoch.close()
+
+    def skip_rest(self) -> None:
+        """Continue with the next epoch, because the script has left its loop early."""
+        if self._loop == self._place.epoch and self._after is None:
+            self._move_to(_Place(self._loop + 1))
+
+    def _agree_on_order(self, start: _Place) -> IndexedEpoch | StreamedEpoch:
+        """Return an epoch in the first rank's order. The ranks may have shuffled with different seeds."""
+        if isinstance(self._source, IndexedSource):
+            with self._driver.channel() as channel:
+                orders = channel.all_gather(self._source.order_of(start.epoch).encode())
+            if orders and self._source.adopt_order(start.epoch, orders[0].decode()):
+                self._open.pop(start.epoch).close()
+        return self._epoch(start)
 
     def _follow_framework(self) -> None:
         """Start a new pass over the data if the framework has started a new epoch.
@@ -321,7 +353,9 @@ class Batches(LoaderProxy):
             for _ in range(self._first_epoch if self._next_unseen is None else self._next_unseen, number):
                 self._source.skip_epoch()
         self._next_unseen = number + 1
-        sharding.set_epoch(self._loader, number if self._framework_epoch is None else self._framework_epoch)
+        if self._sets_epoch():
+            known = self._framework_epoch
+            sharding.set_epoch(self._loader, number if known is None else known)
         begun = self._begun if is_committed and self._place.within.position else {}
         world_size = begun.get("world_size") or self._agreed_world_size or self._world_size()
         with replaying() if begun else nullcontext():
@@ -379,9 +413,11 @@ class Batches(LoaderProxy):
         self._driver.passes.begin_batch(is_last=True, stands_in=self._stands_in)
         with self._driver.passes.timer.spend(Use.DATA):  # The loader need not be torch's.
             batch = epoch.get(positions[slot % len(positions)], count)
-        if positions[0] == 0 and self._source.is_shared and isinstance(epoch, StreamedEpoch):
+        is_stream = isinstance(epoch, StreamedEpoch)
+        if positions[0] == 0 and self._source.is_shared and (is_stream or self._is_plain):
+            first = epoch.indices(0) if isinstance(epoch, IndexedEpoch) else epoch.get(0, count)
             # The text covers strings too. Addresses, devices and the order of keys differ between processes.
-            words = re.findall(r"\w+", re.sub(r"0x\w+|cuda:\d+", "", repr(epoch.get(0, count))))
+            words = re.findall(r"\w+", re.sub(r"0x\w+|cuda:\d+", "", repr(first)))
             self._first_hash = 1 + zlib.crc32(ascii(sorted(words)).encode())
         left = within.left(total)
         self._follow(None if left is None else -(-left // count))

@@ -89,16 +89,17 @@ class IndexedEpoch:
 class IndexedSource:
     """Provides the batches of each epoch, in any order, from a DataLoader over a map-style dataset."""
 
-    def __init__(self, loader: Any) -> None:
-        self._loader = inner_loader(loader)
+    def __init__(self, loader: Any, *, is_plain: bool = False) -> None:
+        """`is_plain` has the same meaning as in `Batches`."""
+        self._loader, self._is_plain = inner_loader(loader), is_plain
         self._sharder = sharding.sharder_of(self._loader)
-        self.is_shared = self._sharder is not None
+        self.is_shared = is_plain or self._sharder is not None
         """Whether all replicas take their batches from one common sequence.
 
-        This is the case if the loader has a distributed sampler. If False, each replica trains on all batches
-        of its own loader.
+        This is the case if the loader has a distributed sampler or belongs to a plain script. If False, each
+        replica trains on all batches of its own loader.
         """
-        self.world_size = sharding.world_size_of(self._sharder) if self.is_shared else 1
+        self.world_size = sharding.world_size_of(self._sharder) if self._sharder is not None else 1
         self._requests = _Requests()
         self._running: Iterator[Any] | None = None
         self._persistent: Any = None
@@ -132,7 +133,7 @@ class IndexedSource:
     # -- the order of an epoch -------------------------------------------------------------------------
 
     def _randomness(self) -> Randomness:
-        return Randomness(sharding.samplers_of(self._loader))
+        return Randomness(sharding.samplers_of(self._loader), with_epoch=self._is_plain)
 
     def _shared_part(self, states: States) -> States:
         return {name: state for name, state in states.items() if name not in GLOBAL or name in self._used}
@@ -151,6 +152,15 @@ class IndexedSource:
             self._used |= changed(before, randomness.get())
             self._starts[epoch] = self._shared_part(before)
         return found
+
+    def order_of(self, epoch: int) -> str:
+        """Return the random states from which the order of an open epoch was generated."""
+        return encode(self._starts[epoch])
+
+    def adopt_order(self, epoch: int, order: str) -> bool:
+        """Use another rank's result of `order_of` in the next `open`, and return whether it differs."""
+        differs, self._starts[epoch] = order != self.order_of(epoch), decode(order)
+        return differs
 
     def _draw_worker_seed(self) -> None:
         """Draw one random number, as torch's DataLoader does whenever it creates an iterator.
@@ -295,7 +305,7 @@ class IndexedSource:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the RNG states used for shuffling, from a peer's state or from a checkpoint."""
         self._released = state.get("released")
-        self.is_shared = self._sharder is not None or self._released is not None
+        self.is_shared = self._is_plain or self._sharder is not None or self._released is not None
         if self.is_shared and "now" in state:
             now = decode(state["now"])
             self._starts = {int(number): decode(start) for number, start in state["starts"].items()}

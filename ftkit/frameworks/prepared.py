@@ -2,12 +2,11 @@
 
 Fabric and Accelerate wrap these objects for a fixed number of processes. This module prepares them for
 replicas that join and leave: a joining replica receives their state and the position in the loop. The module
-works with both frameworks.
+works with both frameworks, and `plain.py` uses it for scripts without a framework.
 """
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -29,10 +28,7 @@ from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.sharding import unsharded
 from ftkit.frameworks.streamed import iterate_whole
 from ftkit.frameworks.torch_inside import device_of
-from ftkit.manager import Manager, driver_of, save_final_checkpoint
-from ftkit.runtime.state.optimizer_state import ScheduleBefore
-
-logger = logging.getLogger(__name__)
+from ftkit.manager import Manager, driver_of, loops_of
 
 
 def is_sharded(module: nn.Module) -> bool:
@@ -101,50 +97,24 @@ def place_to_save(manager: Manager) -> int:
     return place_of(manager)[0] if manager.errored() is None else manager.settings.group_rank
 
 
-class _Optimizer(Optimizer):
-    """The optimizer wrapper for Fabric and Accelerate scripts.
-
-    In ftkit's usual wrapper, `zero_grad` begins a training step. Here it does not, so a script may call it
-    right after `step()`.
-    """
-
-    def zero_grad(self, set_to_none: bool = True) -> int:  # type: ignore[override]  # as in `Optimizer`
-        """Drop the gradients."""
-        driver_of(self._manager).passes.drop()
-        self.optimizer.zero_grad(set_to_none)
-        return driver_of(self._manager).current_step()
-
-
 class Prepared:
-    """Holds the `Manager` and the models, optimizers and loaders of a Fabric or Accelerate script.
+    """Holds the `Manager` and the models, optimizers and loaders of a script that has its own loop.
 
     Args:
+        manager: the manager of a plain script. For Fabric and Accelerate, one is created from `settings`.
         tensor_parallel: the number of consecutive ranks that read the same batches.
         settings: the arguments of `ftkit.Manager`, such as `min_replicas`, `job`, `etcd` and `replica_id`.
     """
 
-    def __init__(self, *, tensor_parallel: int = 1, **settings: Any) -> None:
-        self.manager, self.tensor_parallel = Manager(**settings), tensor_parallel
+    def __init__(self, manager: Manager | None = None, *, tensor_parallel: int = 1, **settings: Any) -> None:
+        self.manager, self.tensor_parallel = manager or Manager(**settings), tensor_parallel
+        self._loops = loops_of(self.manager)
+        if manager is None:
+            driver_of(self.manager).passes.note_framework()
+            driver_of(self.manager).passes.note_loop()
         self._replicas: dict[nn.Module, Replica] = {}
-        self._schedules: list[Any] = []
-        self._num_optimizers = 0
+        self._num_optimizers = self._num_schedules = 0
         self._loaders: list[PreparedLoader] = []
-        self._failed: list[ScheduleBefore] = []
-        """The state of the learning rate schedulers at the moment when a training step failed.
-
-        The script calls `scheduler.step()` even after a failed step. Restoring this state undoes that call.
-        """
-        self._epoch = 0
-        self._limit = 0
-        """The number of epochs that the script last passed to `epochs()`.
-
-        It is 0 until `epochs()` has joined the job for the first time.
-        """
-        self._finished = 0
-        """If the loaded state comes from a finished run: the number that this run passed to `epochs()`.
-
-        Otherwise it is 0.
-        """
         self._places: list[Any] = []
         """The data positions from a loaded checkpoint, one for each loader.
 
@@ -157,6 +127,7 @@ class Prepared:
         If one update is committed and another fails, these objects are restored before the batch is repeated.
         """
         self._round = Round(self.manager, lambda: self.parts)
+        self._loops.on_step.append(self._round.end)
         self.is_dealing = False
         """Whether the script's latest batch was for training.
 
@@ -169,28 +140,18 @@ class Prepared:
         """
         self._has_failed = self.needs_equal_ranks = False
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
-        self.manager.on_abort(self._keep_schedules)
-        self.manager.on_commit(self._failed.clear)
+        self.manager.on_abort(self._note_failure)
         # A peer may be healed before the next batch, for example while the script reduces its loss.
         driver_of(self.manager).state.before_save.append(self._take_back)
 
     def _save_epoch(self) -> dict[str, Any]:
-        ends = [loader.has_ended_epoch for loader in self._loaders if loader.is_in_epoch]
-        finished = self._limit if driver_of(self.manager).has_finished else 0
-        return {
-            "epoch": self._epoch,
-            "has_ended": bool(ends) and all(ends),
-            "finished": max(finished, self._finished),
-            "ranks": self.manager.settings.group_world_size,
-        }
+        return {"ranks": self.manager.settings.group_world_size}
 
     def _load_epoch(self, state: Any) -> None:
         if self.needs_equal_ranks:
             check_ranks(self.manager, state)
-        # A replica that is within `epochs` counts the end of the epoch itself.
-        self._epoch = int(state["epoch"]) + (state["has_ended"] and not self._limit)
-        self._finished = int(state["finished"])
-        self._failed.clear()
+        if "epoch" in state:  # Older releases kept the position in the loop here.
+            self._loops.load_state_dict({**state, "epoch": state["epoch"] + state["has_ended"]})
         self._round.note_heal()
 
     # -- called by the framework -----------------------------------------------------------------------
@@ -216,7 +177,7 @@ class Prepared:
         """
         name = f"optimizer{self._num_optimizers}"
         self._num_optimizers += 1
-        prepared = _Optimizer(self.manager, optimizer, name=name)
+        prepared = Optimizer(self.manager, optimizer, name=name)
         self.manager.register_state_dict_fn(name, cast(Any, prepared.load_state_dict), prepared.state_dict)
         self.parts.append(optimizer)
         return prepared
@@ -226,8 +187,9 @@ class Prepared:
 
         If a training step fails, any `scheduler.step()` that follows the failed step is undone.
         """
-        name = f"schedule{len(self._schedules)}"
-        self._schedules.append(schedule)
+        name = f"schedule{self._num_schedules}"
+        self._num_schedules += 1
+        self._loops.small.add(schedule)
         self.parts.append(schedule)
         self.manager.register_state_dict_fn(name, schedule.load_state_dict, schedule.state_dict)
 
@@ -242,7 +204,7 @@ class Prepared:
 
     def scaler(self, scaler: torch.amp.GradScaler) -> GradScaler:
         """Return a copy of a gradient scaler whose scale changes only with committed steps."""
-        found = GradScaler(self.manager, device_of(scaler))
+        found = GradScaler(self.manager, device_of(scaler), enabled=scaler.is_enabled())
         found.load_state_dict(scaler.state_dict())
         self.parts.append(found)
         return found
@@ -260,26 +222,7 @@ class Prepared:
             self.manager.__enter__().join()
         except Overtaken:  # the peers are in a later loop of the script
             return
-        self._limit = number
-        if number > self._finished:
-            self._finished = 0
-        elif self._epoch < number:
-            logger.warning(
-                "skipping the epochs() loop, because the loaded state is from a run that broke out of "
-                "the loop early and then finished. To continue training, pass a number above %d to epochs()",
-                self._finished,
-            )
-        while self._epoch < number and not self._finished:
-            yield self._epoch
-            self._epoch += 1
-            for loader in self._loaders:
-                loader.begin_epoch()
-            if self._epoch < number:  # the peers may have continued while this replica was suspended
-                self.manager.join()
-        # If the checkpoint writer has died since the last step, this elects another one.
-        self.manager.average_metrics({"ended": 1.0}, by_all_ranks=True)
-        # The rest of the script may fail or change the model. A job that resumes runs that part again.
-        save_final_checkpoint(self.manager)
+        yield from self._loops.epochs(number)
 
     def is_training(self) -> bool:
         """Return whether the script is training: gradients are enabled and a model is in training mode."""
@@ -289,8 +232,7 @@ class Prepared:
         """Return True if any prepared trainable model is in training mode, or if none is prepared yet."""
         return any(module.training for module in self._replicas or [nn.Identity()])
 
-    def _keep_schedules(self) -> None:
-        self._failed += [ScheduleBefore(schedule) for schedule in self._schedules]
+    def _note_failure(self) -> None:
         self._has_failed = True
 
     def _take_back(self) -> None:
@@ -299,27 +241,33 @@ class Prepared:
         The scheduler steps that followed the failure are undone. With several optimizers, the updates that
         were already committed for the same batch are undone too.
         """
-        for before in reversed(self._failed):
-            before.restore()
-        if self._round.is_partial:
+        if self._round.is_partial and self._round.can_undo:
             self._round.undo()
+            self._loops.keep()
+        self._loops.take_back()
 
-    def draw(self, batches: Iterator[Any]) -> Any:
-        """Return the next training batch.
+    def draw(self, name: str, batches: Batches) -> Any:
+        """Return the next training batch of the loader `name`, or raise StopIteration.
 
         If the previous step failed, its effects on the schedulers and optimizers are undone first.
         """
-        self.is_dealing = True
-        if driver_of(self.manager).in_step:
-            return next(batches)
-        self.manager.finish_step()
-        self._take_back()
-        self._failed.clear()
-        self._round.end()
-        self.on_batch(self._has_failed)
-        self._has_failed = False
-        batch = next(batches)
-        self._round.begin()
+        self.is_dealing, begins = True, not driver_of(self.manager).in_step
+        if begins:
+            self.manager.finish_step()
+            self._take_back()
+            self._round.end()
+            self.on_batch(self._has_failed)
+            self._has_failed = False
+        if not self._loops.begin_step(name, lambda: batches.is_at_end):
+            batches.end_loop()
+            raise StopIteration
+        try:
+            batch = next(batches)
+        except StopIteration:  # the loader is empty, or the peers have left the epoch
+            self._loops.end_data(name)
+            raise
+        if begins:
+            self._round.begin()
         return batch
 
     # -- a checkpoint ------------------------------------------------------------------------------------
@@ -327,15 +275,13 @@ class Prepared:
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step, the epoch, and the position of each data loader, for a checkpoint."""
         data = [loader.batches.state_dict() for loader in self._loaders]
-        # The data is in the next epoch as soon as the last step of this epoch is committed.
-        epoch = self._epoch + any(loader.has_ended_epoch for loader in self._loaders)
-        return {"manager": self.manager.state_dict(), "epoch": epoch, "data": data}
+        return {"manager": self.manager.state_dict(), "epoch": self._loops.num_ended, "data": data}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a checkpoint; call this before the first step."""
         self.manager.load_state_dict(state["manager"])
-        self._epoch = int(state["epoch"])
-        self._places = [{"epoch": self._epoch, **place} for place in state["data"]]  # old states lack it
+        self._loops.load_state_dict({"epoch": state["epoch"]})
+        self._places = [{"epoch": state["epoch"], **place} for place in state["data"]]  # old states lack it
         for loader, place in zip(self._loaders, self._places, strict=False):
             loader.batches.load_state_dict(place)
 
@@ -348,10 +294,12 @@ class PreparedLoader(LoaderProxy):
     """
 
     _splits: Any = None
+    _is_plain = False
 
     def __init__(self, prepared: Prepared, loader: Any, name: str, splits: Any = None) -> None:
         """Wrap a loader. `splits` has the same meaning as in `Batches`."""
-        self._prepared = prepared
+        self._prepared, self._name = prepared, name
+        loops = loops_of(prepared.manager)
         self._batches = Batches(
             prepared.manager,
             loader,
@@ -360,29 +308,29 @@ class PreparedLoader(LoaderProxy):
             splits=splits or self._splits,
             restarts=True,
             tensor_parallel=prepared.tensor_parallel,
+            is_plain=self._is_plain,
+            sets_epoch=lambda: not (self._is_plain and loops.is_in_epoch),
         )
         self._loader = real_loader(self._batches)
-        self._is_new_epoch = True
-        """Whether the script has begun a new epoch but has not trained on this loader since."""
+        self._is_open = self._was_left = False
+        """Whether a training loop over this loader is running, and whether the script has left it early."""
+        driver_of(prepared.manager).passes.note_loop()
+        prepared.manager.on_commit(self._note_commit)
+        loops.on_epoch.append(self._end_epoch)
 
     @property
     def batches(self) -> Batches:
         """The `Batches` object that yields this rank's training batches."""
         return self._batches
 
-    def begin_epoch(self) -> None:
-        """Record that the script has begun another epoch."""
-        self._is_new_epoch = True
+    def _note_commit(self) -> None:
+        if self._is_open and self._batches.has_committed_end:
+            loops_of(self._prepared.manager).note_last_batch(self._name)
 
-    @property
-    def is_in_epoch(self) -> bool:
-        """Whether the script has trained on this loader in its current epoch."""
-        return not self._is_new_epoch
-
-    @property
-    def has_ended_epoch(self) -> bool:
-        """Whether the last batch of the script's current epoch has been committed."""
-        return not self._is_new_epoch and self._batches.has_committed_end
+    def _end_epoch(self) -> None:
+        if self._was_left:
+            self._batches.skip_rest()
+        self._was_left = False
 
     @property
     def is_at_end(self) -> bool:
@@ -408,11 +356,16 @@ class PreparedLoader(LoaderProxy):
                 driver_of(self._prepared.manager).before_validation_batch()
                 yield batch
             return
-        self._is_new_epoch = False
-        batches = iter(self._batches)
-        while True:
-            try:
-                batch = self._prepared.draw(batches)
-            except StopIteration:
-                return
-            yield batch
+        iter(self._batches)
+        self._is_open, self._was_left = True, False
+        try:
+            while True:
+                yield self._prepared.draw(self._name, self._batches)
+        except StopIteration:
+            return
+        except GeneratorExit:
+            self._was_left = True
+            loops_of(self._prepared.manager).leave_data()
+            raise
+        finally:
+            self._is_open = False

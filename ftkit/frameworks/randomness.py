@@ -30,7 +30,9 @@ class Randomness:
     are attributes of `owners`, such as samplers.
     """
 
-    def __init__(self, owners: Iterable[object]) -> None:
+    def __init__(self, owners: Iterable[object], *, with_epoch: bool = False) -> None:
+        """With `with_epoch`, the value that an owner has got through `set_epoch` counts as a seed."""
+        seeds = ("seed", "initial_seed", *["epoch"] * with_epoch)
         self._sources: dict[str, Any] = {"torch": torch.default_generator, "python": random}
         if "numpy" in sys.modules:
             self._sources["numpy"] = sys.modules["numpy"].random
@@ -39,7 +41,7 @@ class Randomness:
             for name, value in getattr(owner, "__dict__", {}).items():
                 if isinstance(value, torch.Generator) and value is not torch.default_generator:
                     self._sources[f"{number}.{name}"] = value
-                elif name in ("seed", "initial_seed") and isinstance(value, int):
+                elif name in seeds and isinstance(value, int):
                     self._seeds[f"{number}.{name}"] = owner, name
 
     def get(self) -> States:

@@ -35,6 +35,7 @@ from ftkit.runtime.checkpoints.checkpointer import create_checkpointer
 from ftkit.runtime.checkpoints.contents import Reason
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.drivers.driver import StepDriver
+from ftkit.runtime.drivers.loops import Loops
 from ftkit.runtime.drivers.peers import Peers
 from ftkit.runtime.exit_code import (
     before_thread_pools_close,
@@ -161,6 +162,7 @@ class Engine:
         loop = LoopWatch() if self.checkpoints is None else self.checkpoints.contents.loop
         self._copies = Copies(settings, self.state, self.connections, self._connect_group)
         self.driver = StepDriver(self.step, self.state, self._copies, loop, self._enter_job, opened)
+        self.loops = Loops(self.driver, loop, self.save_final_checkpoint)
         self._add_features()
         opened.callback(Watchdog(self.step).close)
         opened.callback(self.step.stop)  # It runs first, while the watchdog can still unblock it.
@@ -180,6 +182,7 @@ class Engine:
             driver.add_feature(self._batch_check)
             driver.add_feature(LibraryCheck(step, driver.has_loader))
         driver.add_feature(self.meter)
+        driver.add_feature(self.loops)
         driver.add_feature(UnusedGradients(step.passes))
         if self.settings.digest_every:
             driver.add_feature(HyperparameterCheck(self.state, step.num_replicas))
@@ -346,6 +349,7 @@ class Engine:
             "wrappers": wrappers,
             "batch_hashes": self._batch_check.seen,
             "generators": self._streams.marks,
+            "loops": self.loops.state_dict(),
         }
 
     def _load_counters(self, state: object) -> None:
@@ -354,6 +358,8 @@ class Engine:
         self.step.passes.receive(state.get("wrappers", []))
         self._batch_check.load(state.get("batch_hashes", ()))
         self._streams.marks = dict(state.get("generators", self._streams.marks))
+        if "loops" in state:
+            self.loops.load_state_dict(state["loops"])
 
     def shutdown(self) -> None:
         """Leave the job gracefully, and record whether training has finished."""

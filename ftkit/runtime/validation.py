@@ -71,7 +71,8 @@ class ValidationSave(Feature):
         """Watch the received weights, and warn if they were saved in the middle of the script's own loop."""
         self._watched = []
         self.on_commit()
-        resumed, is_repeated = self._checkpoints.resumed, self._driver.reports_validation
+        resumed = self._checkpoints.resumed
+        is_repeated = self._driver.reports_validation or self._checkpoints.contents.loop.repeats_end
         if resumed and resumed.info.get("reason") == Reason.VALIDATION.value and not is_repeated:
             logger.warning(
                 "the checkpoint %s was written during a validation. Whatever the script does between that "

@@ -24,7 +24,8 @@ class ScriptedManager:
 
     allocator = None
     copies = 1
-    ranks_look_alike = False
+    ranks_look_alike = is_local = False
+    joined = True
 
     def __init__(self, world: World) -> None:
         self._world = world

@@ -9,6 +9,8 @@ import os
 import runpy
 import signal
 import sys
+import time
+from pathlib import Path
 
 import torch
 
@@ -23,6 +25,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--until")
     parser.add_argument("--die-at", type=int, default=-1)
+    parser.add_argument("--after", help="a pattern of files that must exist before the process dies")
     parser.add_argument("script")
     args = parser.parse_args()
     sys.argv, sys.stdout = [args.script], sys.stderr
@@ -34,7 +37,10 @@ def main() -> None:
         step = begin(manager)
         if manager not in managers:
             managers.append(manager)
+            say(first=step)
         if step == args.die_at:
+            while args.after and not any(Path().glob(args.after)):
+                time.sleep(0.05)
             os.kill(os.getpid(), signal.SIGKILL)
         return step
 
@@ -44,11 +50,13 @@ def main() -> None:
     trainer = found.get("trainer")
     counted = getattr(trainer, "state", None) if hasattr(trainer, "state") else None
     step = getattr(trainer, "global_step", getattr(counted, "global_step", None))
+    committed = managers[0].current_step() if managers else None
     say(
         done=True,
         weights=hashlib.sha256(weights.numpy().tobytes()).hexdigest(),
-        committed=managers[0].current_step(),
-        step=managers[0].current_step() if step is None else step,
+        best=found.get("best"),
+        committed=committed,
+        step=committed if step is None else step,
     )
 
 

@@ -205,7 +205,7 @@ class Contents:
         For example, the checkpoint may hold step 1000 of a script that trains for 1000 steps. The script may
         already have begun another step before the checkpoint was loaded.
         """
-        if self.local is not None:
+        if self.local is not None or self.loop.is_managed:
             return False
         is_final = checkpoint.info.get("reason") == Reason.FINAL.value
         return is_final or (self.loop.relies_on_old_step and not checkpoint.info.get("continues"))

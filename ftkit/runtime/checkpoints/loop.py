@@ -17,6 +17,10 @@ class LoopWatch:
     def __init__(self) -> None:
         self._has_read = self._reads_within_steps = self._has_begun = False
         self._commits = 0
+        self.is_managed = False
+        """Whether the loop is `manager.epochs` or `manager.steps`, which never run a step too many."""
+        self.repeats_end = False
+        """Whether the loaded state makes the script run the code at the end of its epoch again."""
 
     def read(self, *, is_within_step: bool) -> None:
         """Record that the script has read the step number."""

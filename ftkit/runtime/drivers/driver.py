@@ -73,6 +73,8 @@ class StepDriver:
         self.is_local = False
         """Whether LocalSGD or DiLoCo runs the steps, through `Peers`."""
         self.allocator: object = None  # In local training, it assigns samples to `DataLoader`.
+        self.is_stale = False
+        """Whether the script is finishing an epoch that the job has left; see `Loops`."""
         self.in_commit_hooks = False
         self.before_validation_batch: Callable[[], None] = lambda: None
         """An adapter calls this outside of any forward pass. A replica that wants to leave may then save."""
@@ -311,7 +313,7 @@ class StepDriver:
         if not self.quorum_id:
             self.join()
         before = self.quorum_id
-        yield Channel(self._step)
+        yield Channel(self._step, is_mute=self.is_stale)
         if self.quorum_id != before:  # The checkpoint writer may be among the lost replicas.
             self.saves = self.committed and self.participating_rank() == 0
 

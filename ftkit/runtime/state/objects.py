@@ -27,18 +27,48 @@ class Stateful(Protocol):
         """Load what `state_dict` returned."""
 
 
-StateObject: TypeAlias = Stateful | AnyGenerator
+StateObject: TypeAlias = Stateful | AnyGenerator | dict[Any, Any]
 """What a script may pass in `state`."""
+
+
+class PlainDict:
+    """Replicates a dict of the script's own values, such as its best loss."""
+
+    def __init__(self, values: dict[Any, Any]) -> None:
+        self._values = values
+
+    def state_dict(self) -> dict[Any, Any]:
+        """Return the values."""
+        return dict(self._values)
+
+    def load_state_dict(self, state: dict[Any, Any], /) -> None:
+        """Replace the contents of the script's dict."""
+        self._values.clear()
+        self._values.update(state)
+
+
+def _is_plain_dict(item: object) -> bool:
+    """Return whether `item` is a dict of values, and neither a state dict nor a dict of objects."""
+    if not isinstance(item, dict) or hasattr(item, "_metadata") or hasattr(item, "state_dict"):
+        return False
+    is_state = "param_groups" in item or "_last_lr" in item
+    return not (is_state or any(hasattr(value, "state_dict") for value in item.values()))
+
+
+def _stateful(item: Any) -> Any:
+    if is_generator(item):
+        return RandomGenerator(item)
+    return PlainDict(item) if _is_plain_dict(item) else item
 
 
 def check_objects(objects: object) -> dict[str, Stateful]:
     """Return a copy of `objects`, or raise a `ConfigError` if it does not map names to stateful objects.
 
-    A random number generator is wrapped in an object with the two methods.
+    A random number generator or a plain dict is wrapped in an object with the two methods.
     """
     if not isinstance(objects, Mapping):
         raise ConfigError(f"state must map names to objects, as in {_EXAMPLE}; got {type(objects).__name__}")
-    objects = {name: RandomGenerator(item) if is_generator(item) else item for name, item in objects.items()}
+    objects = {name: _stateful(item) for name, item in objects.items()}
     for name, item in objects.items():
         if not isinstance(name, str) or not name:
             raise ConfigError(f"the names in state must be non-empty strings; got {name!r}")
@@ -48,8 +78,8 @@ def check_objects(objects: object) -> dict[str, Stateful]:
         if missing:
             raise ConfigError(
                 f"state[{name!r}] is of type {type(item).__name__}, which has no {' and no '.join(missing)}. "
-                f"Pass the objects themselves, as in {_EXAMPLE}, and not their state dicts. Register plain "
-                "values with manager.register_state_dict_fn(name, load, save)"
+                f"Pass the objects themselves, as in {_EXAMPLE}, and not their state dicts. Put plain "
+                "values into a dict, and pass that dict"
             )
     return objects
 

@@ -108,6 +108,8 @@ class StateRegistry:
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
         self.before_save: list[Callable[[], None]] = []
         """The callbacks that run before the training state is saved, to make its parts consistent."""
+        self.after_load: list[Callable[[], None]] = []
+        """The callbacks that run when all parts of a received state are loaded."""
         self.replaying: Callable[[], AbstractContextManager[None]] = nullcontext
         """Marks a block in which a loader repeats its random draws from before a checkpoint."""
         self.in_callback = False
@@ -268,6 +270,8 @@ class StateRegistry:
                     raise
         if restoration is not None:
             restoration.finish()
+        for callback in self.after_load:
+            callback()
         self.received = True
 
     def _detached(self, state: Mapping[str, object]) -> dict[str, object]:

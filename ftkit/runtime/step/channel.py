@@ -29,8 +29,9 @@ class Channel:
     All replicas must make the same calls in the same order. The result is None if a call gets no answer.
     """
 
-    def __init__(self, step: TrainingStep) -> None:
-        self._step, self._connections = step, step.quorums.connections
+    def __init__(self, step: TrainingStep, *, is_mute: bool = False) -> None:
+        """`is_mute` means that the peers make no calls now, so that every call gets no answer."""
+        self._step, self._connections, self._is_mute = step, step.quorums.connections, is_mute
 
     def _ask(
         self,
@@ -41,6 +42,8 @@ class Channel:
         binds: bool = False,
     ) -> T | None:
         """Run `across` among the replica groups. Between steps, `within` then combines a group's results."""
+        if self._is_mute:
+            return None
         step, group = self._step, self._connections.group_votes
         has_copies = self._connections.copies > 1
         limit = None if step.started else step.quorums.settings.heal_timeout

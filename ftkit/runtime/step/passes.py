@@ -62,6 +62,8 @@ class Passes:
         """
         self.watched = False
         """Whether a wrapped model reports its passes."""
+        self.has_loop = self.has_framework = False
+        """Whether a prepared loader or one of ftkit's loops begins the steps, and whether an adapter runs."""
         self.shares_scale = False
         """Whether to skip the warning that the replicas' loss scales may differ.
 
@@ -183,6 +185,14 @@ class Passes:
     def watch(self) -> None:
         """Record that a wrapped model reports its passes."""
         self.watched = True
+
+    def note_loop(self) -> None:
+        """Record that a loop begins the steps, so that `zero_grad` need not."""
+        self.has_loop = True
+
+    def note_framework(self) -> None:
+        """Record that a framework's adapter runs the steps, so that advice for plain loops does not apply."""
+        self.has_framework = True
 
     def share_scale(self) -> None:
         """Turn off the warning that the replicas may use different loss scales.

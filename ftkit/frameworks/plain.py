@@ -1,0 +1,176 @@
+"""Prepare the objects of a plain torch script with the code that prepares those of Fabric and Accelerate."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import weakref
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from ftkit.algorithms.amp import GradScaler
+from ftkit.algorithms.ddp import DistributedDataParallel
+from ftkit.algorithms.optimizer import Optimizer
+from ftkit.data.loader import DataLoader
+from ftkit.errors import ConfigError
+from ftkit.frameworks.prepared import Prepared, PreparedLoader, is_sharded
+from ftkit.frameworks.proxy import length_of
+from ftkit.frameworks.sharding import sharder_of
+from ftkit.manager import Manager, driver_of, loops_of
+from ftkit.runtime.state.loop_state import is_scheduler
+
+logger = logging.getLogger(__name__)
+
+_OWN_LOOP = (
+    "a prepared loader is read again outside of manager.epochs() and manager.steps(). A restarted replica "
+    "would count its epochs from 0; replace `range(n)` with `manager.epochs(n)`"
+)
+_OPEN_STEP = (
+    "an epoch has ended between two micro-batches of a step. A replica that joins mid-epoch counts batches "
+    "from 0, so test `loader.is_at_end` instead of `i + 1 == len(loader)` to step after the last batch"
+)
+_OLD_LENGTH = (
+    "the scheduler's %s is %d, which may come from len(loader) = %d. The prepared loader has %d steps per "
+    "epoch; prepare the loader first, and then build the scheduler from its length"
+)
+
+_PREPARED: weakref.WeakKeyDictionary[Manager, weakref.ref[Prepared]] = weakref.WeakKeyDictionary()
+"""The objects of each manager. The manager's hooks keep them alive."""
+
+
+def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_options: Any) -> Any:
+    """Make the objects of a training script fault tolerant, and return them in the same order.
+
+    A joining replica receives the state of all objects. Call this before the first step::
+
+        model, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader)
+        for epoch in manager.epochs(10):
+            for batch in loader:
+                ...
+
+    A model is wrapped in `ftkit.DistributedDataParallel`, unless it is sharded or frozen. An optimizer is
+    wrapped in `ftkit.Optimizer`, and a `GradScaler` is replaced with ftkit's. The script steps its schedulers
+    itself.
+
+    A loader yields this rank's batches from the job's position on, and yields a batch again if its step has
+    failed. With a `DistributedSampler`, these are DDP's batches. Otherwise the loader's batches are dealt out
+    in turn, and each rank reads a stream in full. Under `torch.no_grad()`, every rank gets all batches.
+
+    Args:
+        manager: the manager of this replica.
+        objects: models, optimizers, schedulers, gradient scalers, and training loaders or other iterables of
+            batches. A single object is returned without a tuple.
+        tensor_parallel: the number of consecutive ranks of a group that read the same batches.
+        ddp_options: the keyword arguments of `ftkit.DistributedDataParallel`.
+
+    Raises:
+        ConfigError: an object is of another kind, or a model is wrapped in torch's DDP.
+    """
+    if not isinstance(manager, Manager):
+        raise ConfigError(f"ftkit.prepare takes the manager first, but got {type(manager).__name__}")
+    if ddp_options and not any(isinstance(item, nn.Module) for item in objects):
+        raise ConfigError(f"the options {sorted(ddp_options)} are for a model, but no model was passed")
+    prepared = _PREPARED[manager]() if manager in _PREPARED else None
+    if prepared is None:
+        prepared = _Plain(manager)
+        _PREPARED[manager] = weakref.ref(prepared)
+    prepared.tensor_parallel = tensor_parallel
+    found = [_prepare_one(prepared, item, ddp_options) for item in objects]
+    for before, loader in zip(objects, found, strict=True):
+        if isinstance(loader, _Loader):
+            _check_lengths(filter(is_scheduler, objects), length_of(before), length_of(loader))
+    return found[0] if len(found) == 1 else tuple(found)
+
+
+def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any]) -> Any:
+    manager = prepared.manager
+    if isinstance(item, _Loader | DataLoader | GradScaler):
+        return item
+    if isinstance(item, nn.Module):
+        _register(prepared, "model", item.module if isinstance(item, DistributedDataParallel) else item)
+        return _wrap_model(manager, item, ddp_options)
+    if isinstance(item, torch.optim.Optimizer):
+        _register(prepared, "optimizer", item.optimizer if isinstance(item, Optimizer) else item)
+        return item if isinstance(item, Optimizer) else Optimizer(manager, item)
+    if isinstance(item, torch.amp.GradScaler):
+        return prepared.scaler(item)
+    if is_scheduler(item):
+        _register(prepared, "scheduler", item)
+        return item
+    if isinstance(item, Iterable) and not isinstance(item, str | dict | torch.Tensor):
+        size, ranks = getattr(sharder_of(item), "num_replicas", 0), manager.settings.group_world_size
+        if dist.is_initialized() and size % (ranks // prepared.tensor_parallel):
+            raise ConfigError(
+                f"the DistributedSampler is for {size} ranks, but this replica group has {ranks}; if several "
+                "ranks read the same batches, pass their number as tensor_parallel"
+            )
+        return prepared.loader(item, _Loader)
+    raise ConfigError(
+        "ftkit.prepare takes models, optimizers, schedulers, gradient scalers and loaders, but got "
+        f"{type(item).__name__}; pass other objects and plain dicts as Manager(state=...)"
+    )
+
+
+def _register(prepared: Prepared, kind: str, item: Any) -> None:
+    """Add an object to the replicated state under the first free name, unless it is there already."""
+    known = driver_of(prepared.manager).state.objects.by_name
+    prepared.parts.append(item)
+    if not any(item is other for other in known.values()):
+        names = (f"{kind}{number or ''}" for number in itertools.count())
+        prepared.manager.register_state({next(name for name in names if name not in known): item})
+
+
+def _wrap_model(manager: Manager, model: nn.Module, ddp_options: dict[str, Any]) -> nn.Module:
+    driver, trained = driver_of(manager), [p for p in model.parameters() if p.requires_grad]
+    if not trained or any(replica.parameters >= set(trained) for replica in driver.passes.replicas):
+        return model
+    if any(isinstance(part, nn.parallel.DistributedDataParallel) for part in model.modules()):
+        raise ConfigError(
+            "the model is wrapped in torch's DistributedDataParallel; remove that wrapper, and pass its "
+            "options to ftkit.prepare"
+        )
+    if is_sharded(model):
+        raise ConfigError("the model is sharded; call ftkit.replicate(manager, model) before ftkit.prepare")
+    if manager.settings.replicated_ranks is None:
+        driver.replicate_ranks()
+    return DistributedDataParallel(manager, model, **ddp_options)
+
+
+def _check_lengths(schedulers: Iterable[Any], before: int | None, after: int | None) -> None:
+    """Warn if a schedule seems to be computed from the loader's length for one replica group."""
+    for scheduler in schedulers if before and after and before != after else ():
+        arguments = dict(vars(scheduler))
+        for function in arguments.get("lr_lambdas", ()):
+            arguments |= getattr(function, "keywords", {})
+        for name in ("T_max", "total_steps", "total_iters", "num_training_steps", "t_initial"):
+            if isinstance(value := arguments.get(name), int) and before and value % before == 0 < value:
+                logger.warning(_OLD_LENGTH, name, value, before, after)
+
+
+class _Plain(Prepared):
+    """The prepared objects of a script without a framework."""
+
+    def is_training(self) -> bool:
+        """Return whether gradients are enabled. A script may call `model.train()` inside its data loop."""
+        return torch.is_grad_enabled()
+
+
+class _Loader(PreparedLoader):
+    """The loader that `prepare` returns."""
+
+    _is_plain = True
+    _was_read = False
+
+    def __iter__(self) -> Iterator[Any]:
+        manager = self._prepared.manager
+        driver, loops, trains = driver_of(manager), loops_of(manager), self._prepared.is_training()
+        if trains and self._was_read and not loops.is_running:
+            loops.warn(_OWN_LOOP)
+        yield from super().__iter__()
+        self._was_read |= trains and driver.committed
+        if trains and loops.is_in_epoch and driver.in_step and driver.passes.num_begun:
+            loops.warn(_OPEN_STEP)

@@ -1,0 +1,322 @@
+"""Count the epochs and steps of a script's own loops, across failed steps, heals and resumes.
+
+A loop body runs as a whole, but a replica may receive its state at a point inside the body. The body then
+repeats work that the state already contains, such as the code at the start of an epoch. This module undoes
+the effects of repeated code on the schedulers, the learning rates and the script's plain dicts.
+
+A replica that was suspended may receive the state of a later epoch. Its current epoch is then *stale*: the
+data loop ends at once, the rest of the body runs without peers and is undone, and the job's epoch begins.
+"""
+
+from __future__ import annotations
+
+import enum
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from torch.optim.lr_scheduler import OneCycleLR
+
+from ftkit.errors import FtkitError
+from ftkit.runtime.checkpoints.loop import LoopWatch
+from ftkit.runtime.drivers.driver import StepDriver
+from ftkit.runtime.feature import Feature
+from ftkit.runtime.state.loop_state import LoopState
+
+logger = logging.getLogger(__name__)
+
+_IDLE_LIMIT = 100
+"""How many iterations of `steps` in a row may end without `optimizer.step()`."""
+
+_NO_UPDATE = (
+    "the body of manager.steps() has run %d times without optimizer.step(), so the step number cannot "
+    "advance. To accumulate gradients, run all micro-batches of a step in an inner loop"
+)
+_NO_POSITION = (
+    "an epoch has ended whose batches came from no prepared loader, so a restarted replica cannot continue "
+    "in the middle of it. Prepare the DataLoader, or count the steps with manager.steps()"
+)
+_SAVED_EARLY = (
+    "the script has changed a scheduler or a dict after save_checkpoint(), and a resume from that checkpoint "
+    "would skip the change. Call save_checkpoint() last in the epoch"
+)
+_REPEATS_END = (
+    "the checkpoint was written at the end of epoch %d, so that epoch's data loop is empty and the code "
+    "after it runs again"
+)
+_READ_EARLY = (
+    "current_step() was last read before this replica joined, and the job was already at step %d. If the "
+    "loop counts from that value, use `for step in manager.steps(n)`, or call manager.join() first"
+)
+_FINISHED = (
+    "skipping the loop, because the loaded state is from a run that broke out of the loop early and then "
+    "finished. To continue training, pass a number above %d"
+)
+
+
+class Stage(enum.IntEnum):
+    """How far the body of an epoch has run. The values are stored in checkpoints."""
+
+    START = 0
+    DATA = 1
+    END = 2
+
+
+class Loops(Feature):
+    """The position of a script in its loops over epochs and steps."""
+
+    def __init__(self, driver: StepDriver, watch: LoopWatch, save_final: Callable[[], None]) -> None:
+        self._driver, self._watch, self._save_final = driver, watch, save_final
+        self.small = LoopState(driver.state.objects, driver.passes.updates)
+        self.on_epoch: list[Callable[[], None]] = []
+        """The callbacks that run when the body of an epoch has ended."""
+        self.on_step: list[Callable[[], None]] = []
+        """The callbacks that run when the body of `steps` has ended."""
+        # The replicated state.
+        self.epoch, self._stage = 0, Stage.START
+        self._ended: set[str] = set()
+        """The names of the data loops that have ended in this epoch."""
+        self._rewind: Any = None
+        """The small state from the moment when the code at the end of the epoch began."""
+        self._finished = 0
+        """If the state comes from a finished run, the limit of that run's last loop. Otherwise 0."""
+        # Local to this process.
+        self._running: list[str] = []
+        """The kinds of the running loops, from the outermost to the innermost."""
+        self._limit = self._num_commits = 0
+        self._skips: set[str] = set()
+        """The data loops that had ended in the received state, and that the script has yet to pass."""
+        self._dismissed: set[str] = set()
+        """The data loops that were ended because their epoch is stale."""
+        self._begun: Any = None
+        """The small state at the beginning of the running step."""
+        self._undo: Any = None
+        """The small state that is restored when the script next asks for a batch, a step or an epoch."""
+        self._saved: Any = None
+        """The small state that `save_checkpoint` has written at the end of this epoch."""
+        self._has_steps = self._read_early = False
+        self._warned: set[str] = set()
+        driver.state.before_save.append(self.take_back)
+        driver.state.after_load.append(self._keep_received)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the script is inside `epochs` or `steps`."""
+        return bool(self._running)
+
+    @property
+    def is_in_epoch(self) -> bool:
+        """Whether the innermost running loop is `epochs`."""
+        return self._running[-1:] == ["epochs"]
+
+    @property
+    def num_ended(self) -> int:
+        """The number of epochs whose data is used up."""
+        return self.epoch + (self._stage is Stage.END)
+
+    def warn(self, message: str, *arguments: object) -> None:
+        """Log a warning, unless it was logged before."""
+        if message not in self._warned:
+            self._warned.add(message)
+            logger.warning(message, *arguments)
+
+    # -- the loops -------------------------------------------------------------------------------------
+
+    def epochs(self, number: int) -> Iterator[int]:
+        """Join the job, and yield the epoch numbers from the job's current epoch up to `number`."""
+        driver = self._driver
+        with self._loop("epochs", number, lambda: self.epoch) as runs:
+            while runs and self.epoch < number:
+                driver.join()
+                driver.is_stale, self._dismissed = False, set()
+                self.take_back()
+                if self.epoch >= number:
+                    break
+                self._undo = None if self._stage is Stage.START else self.small.copy()
+                if self._rewind is not None:
+                    logger.warning(_REPEATS_END, self.epoch)
+                driver.saves, before = driver.participating_rank() == 0, self._num_commits
+                yield self.epoch
+                if self._num_commits > before and not (driver.has_loader() or self._has_steps):
+                    self.warn(_NO_POSITION)
+                if driver.is_stale:
+                    self.take_back()
+                else:
+                    self._end_epoch()
+
+    def _end_epoch(self) -> None:
+        if self._saved is not None and repr(self._saved) != repr(self.small.copy()):
+            self.warn(_SAVED_EARLY)
+        self.epoch, self._stage, self._ended, self._skips = self.epoch + 1, Stage.START, set(), set()
+        self._rewind = self._begun = self._undo = self._saved = None
+        for callback in self.on_epoch:
+            callback()
+
+    def steps(self, number: int) -> Iterator[int]:
+        """Join the job, and then begin steps and yield their numbers until `number` steps are committed."""
+        driver, self._has_steps, num_idle = self._driver, True, 0
+        with self._loop("steps", number, driver.current_step) as runs:
+            while runs and self.begin_step("steps", lambda: driver.current_step() >= number):
+                begun = driver.passes.step
+                yield driver.current_step()
+                for callback in self.on_step:
+                    callback()
+                num_idle = num_idle + 1 if driver.in_step and driver.passes.step == begun else 0
+                if num_idle == _IDLE_LIMIT:
+                    raise FtkitError(_NO_UPDATE % num_idle)
+
+    @contextmanager
+    def _loop(self, kind: str, limit: int, position: Callable[[], int]) -> Iterator[bool]:
+        """Enter a loop, and yield whether it may run. The outermost loop joins, and saves at its end."""
+        driver, is_outermost = self._driver, not self._running
+        driver.passes.note_loop()
+        self._watch.is_managed = True
+        if is_outermost:
+            if self._limit and self._stage is Stage.END:  # The script has broken out of an earlier loop.
+                self._end_epoch()
+            self._join(driver.join)
+            self._limit = limit
+            if limit > self._finished:
+                self._finished = 0
+            elif position() < limit:
+                logger.warning(_FINISHED, self._finished)
+        self._running.append(kind)
+        try:
+            yield not self._finished
+        finally:
+            self._running.pop()
+            driver.is_stale &= not is_outermost
+        if is_outermost:
+            with driver.channel() as channel:  # If the checkpoint writer has died, this elects another one.
+                channel.average({"ended": 1.0}, 1.0, by_all_ranks=True)
+            self._save_final()  # The rest of the script may fail or change the model. A resume repeats it.
+
+    def _join(self, enter: Callable[[], object]) -> None:
+        """Call `enter`, and choose a checkpoint writer even if no step was committed since a resume."""
+        enter()
+        self._driver.saves = self._driver.participating_rank() == 0 and not self._driver.is_stale
+
+    # -- what the data loops call ----------------------------------------------------------------------
+
+    def begin_step(self, name: str, has_ended: Callable[[], bool]) -> bool:
+        """Begin a step for the data loop `name` unless one is running. Return False if that loop must end.
+
+        Joining may move the job's position, so `has_ended` is asked before and after it. No step begins at
+        the end of a loop, because the peers may have finished.
+        """
+        driver = self._driver
+        driver.finish_step()  # for a script that calls `should_commit` and updates the model itself
+        self.take_back()
+        if name in self._dismissed:  # The script cycles through its loader, so it must continue from here.
+            driver.is_stale, self._dismissed = False, set()
+        for enter in (None,) if driver.in_step else (driver.join, driver.start_step, None):
+            if driver.is_stale or name in self._skips or has_ended():
+                self.end_data(name)
+                return False
+            if "epochs" in self._running:
+                self._stage, self._rewind, self._saved = Stage.DATA, None, None
+                self._ended.discard(name)
+            if enter is not None:
+                self._watch.begin()
+                self._join(enter)
+        if self._begun is None:
+            self._begun, self._undo = self.small.copy(), None
+            for schedule in self.small.schedules():
+                # With fewer replicas than planned, an epoch has more steps. torch would raise an error.
+                if isinstance(schedule, OneCycleLR):
+                    schedule.last_epoch = min(schedule.last_epoch, schedule.total_steps - 1)
+        return True
+
+    def note_last_batch(self, name: str) -> None:
+        """Record that the last step of the data loop `name` is committed."""
+        if "epochs" in self._running:
+            self._stage = Stage.END
+            self._ended.add(name)
+
+    def end_data(self, name: str) -> None:
+        """Record that the script leaves the data loop `name`."""
+        self.take_back()
+        if self._driver.is_stale:
+            self._dismissed.add(name)
+            return
+        self._skips.discard(name)
+        self._begun = None  # A step that spans two epochs must not undo the code between them.
+        if not self._skips and (self._stage is Stage.END or not self._ended):
+            self._undo = None
+        if "epochs" in self._running and self._undo is None:
+            self.note_last_batch(name)
+            self._rewind = self.small.copy()
+
+    def leave_data(self) -> None:
+        """Record that the script has broken out of a data loop, possibly after a failed step."""
+        if self._stage > Stage.START and not (self._driver.is_stale or self._skips or self._driver.closed):
+            self.take_back()
+            self.keep()
+
+    def keep(self) -> None:
+        """Keep the small state as it is now."""
+        self._begun = self._undo = None
+
+    def take_back(self) -> None:
+        """Undo what the script has done to its small state since a failed step or a heal."""
+        if self._undo is not None:
+            self.small.restore(self._undo)
+
+    def note_save(self) -> None:
+        """Record that the script saves a checkpoint. At the end of an epoch, the epoch counts as done."""
+        if self._rewind is not None and not self._driver.in_step:
+            self._saved = self.small.copy()
+
+    def note_read(self) -> None:
+        """Record that the script has read the step number."""
+        self._read_early = not self._driver.joined
+
+    # -- events ----------------------------------------------------------------------------------------
+
+    def on_commit(self) -> None:
+        """Keep the small state, and warn if the script counts steps from an outdated number."""
+        self.keep()
+        self._rewind, self._num_commits = None, self._num_commits + 1
+        driver = self._driver
+        is_plain = not (driver.passes.has_loop or driver.passes.has_framework or driver.is_local)
+        if self._read_early and is_plain and self._num_commits == 2 < driver.current_step():
+            logger.warning(_READ_EARLY, driver.current_step() - 2)
+
+    def on_abort(self) -> None:
+        """Prepare to undo the loop body of a failed step."""
+        if self._driver.passes.has_loop:
+            self._begun, self._undo = None, self._undo or self._begun or self.small.copy()
+
+    # -- the replicated state --------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position in the loops.
+
+        If the code at the end of an epoch is running, the receiver runs that code again from its start. The
+        frameworks' scripts continue with the next epoch instead, as they do after their own checkpoints.
+        """
+        driver = self._driver
+        finished = max(self._limit if driver.has_finished else 0, self._finished)
+        if self._stage is Stage.END and (self._saved or finished or driver.passes.has_framework):
+            return {"epoch": self.epoch + 1, "finished": finished}
+        within = {"stage": int(self._stage), "ended": sorted(self._ended), "rewind": self._rewind}
+        return {"epoch": self.epoch, "finished": finished, **within}
+
+    def load_state_dict(self, state: Any) -> None:
+        """Continue at a position from a peer or a checkpoint."""
+        epoch, stage = int(state["epoch"]), Stage(state.get("stage", Stage.START))
+        has_moved = epoch != self.epoch or stage < self._stage or self._stage is Stage.END
+        if has_moved and "epochs" in self._running:
+            # If the script breaks out of a stale epoch, this replica must not report the end of training.
+            self._driver.is_stale, self._driver.committed, self._driver.saves = True, False, False
+        self.epoch, self._stage, self._finished = epoch, stage, int(state.get("finished", 0))
+        self._ended, self._rewind = set(state.get("ended", ())), state.get("rewind")
+        self._skips, self._watch.repeats_end = set(self._ended), stage is Stage.END
+        self._begun = self._undo = self._saved = None
+
+    def _keep_received(self) -> None:
+        if self._rewind is not None:
+            self.small.restore(self._rewind)
+        if self._running and (self._driver.is_stale or self._stage > Stage.START or not self.is_in_epoch):
+            self._undo = self.small.copy()
