@@ -8,9 +8,12 @@ Writes are detected by comparing each parameter's version counter before and aft
 through `.data` does not change the counter, so checksums are compared too. Because checksums are expensive,
 they are computed only in these cases:
 
-- in the first steps after the model is wrapped, but not for frozen parameters in a joiner's first step;
+- in the first steps after the model is wrapped;
 - in steps in which the replicas compare their states;
 - for parameters that have differed between replicas before.
+
+Large frozen CPU parameters are hashed only in the job's first steps and in the last case. If a forward pass
+begins to write to one later, the replicas may repeat a step and heal before they notice the cause.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from torch import nn
 
 from ftkit.algorithms.torch_inside import versions
 from ftkit.manager import Manager, driver_of
-from ftkit.runtime.state.digest import checksums
+from ftkit.runtime.state.digest import checksums, large_frozen
 
 logger = logging.getLogger(__name__)
 
@@ -79,14 +82,11 @@ class ForwardWrites:
         step, summed = self._driver.passes.step, self._divergence.suspects
         if step != self._step:
             self._step, self._num_steps = step, self._num_steps + 1
-            compares = self._driver.compares_states()
-            self.is_thorough = self._num_steps <= _FIRST_STEPS or compares
+            self.is_thorough = self._num_steps <= _FIRST_STEPS or self._driver.compares_states()
             if self.is_thorough:
-                summed = set(self._watched)
-            # All members wait for the first step of a joiner. In a step that compares states, however, the
-            # joiner must find the same writes as its peers, or it would count as diverged.
-            if self._num_steps == 1 and self._driver.current_step() > 0 and not compares:
-                summed = {p for p in summed if p.requires_grad}
+                # A joiner must find the same writes as its peers, so the job's step number decides.
+                is_early = self._driver.current_step() < _FIRST_STEPS
+                summed = summed | (set(self._watched) - set(() if is_early else large_frozen(self._watched)))
             if self._written:
                 self._backups = {p: p.detach().clone() for p in self._written - self._idempotent}
         if summed:

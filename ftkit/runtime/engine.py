@@ -48,6 +48,7 @@ from ftkit.runtime.exit_code import (
 )
 from ftkit.runtime.features.batch_check import BatchCheck
 from ftkit.runtime.features.final_check import PATIENCE_S, FinalCheck
+from ftkit.runtime.features.frozen_sums import FrozenSums
 from ftkit.runtime.features.hyperparameter_check import HyperparameterCheck
 from ftkit.runtime.features.library_check import LibraryCheck
 from ftkit.runtime.features.meter import Meter
@@ -186,6 +187,7 @@ class Engine:
         driver.add_feature(UnusedGradients(step.passes))
         if self.settings.digest_every:
             driver.add_feature(HyperparameterCheck(self.state, step.num_replicas))
+            driver.add_feature(FrozenSums(self.state, step.rank, self.connections.pool))
             driver.add_feature(FinalCheck(step.quorums, self.state))
         self._streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
         driver.add_feature(self._streams)

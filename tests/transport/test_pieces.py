@@ -13,11 +13,12 @@ from dataclasses import dataclass
 import pytest
 import torch
 
+from tests.emulator.control import emulated, host_syncs
 from transport import SourceError
-from transport.joiner import paced
+from transport.joiner import paced, present
 from transport.joiner.link import Link
-from transport.source import publication
-from transport.state import destination, staging
+from transport.source import publication, routes
+from transport.state import destination, staging, sums
 from transport.state.manifest import checksum
 
 KB = 1 << 10
@@ -61,11 +62,56 @@ def test_one_differing_byte_is_found(make_transport, assert_same, monkeypatch, a
     assert seen[-1].bytes_kept == 400 * KB
 
 
-def test_tensors_on_a_device_are_compared_too(make_transport, assert_same, monkeypatch):
-    for module in (staging, destination):
+@pytest.mark.parametrize("is_released", [False, True], ids=["on the device", "with a source that lacks sums"])
+def test_tensors_on_a_device_are_compared_too(make_transport, assert_same, monkeypatch, is_released):
+    if is_released:
+        monkeypatch.delitem(routes._ROUTES, "sums")
+    for module in (staging, destination, present):
         monkeypatch.setattr(module, "on_device", lambda memory: True)
     state, into = adapted()
     source, seen = make_transport(chunk_bytes=64 * KB), []
+    source.publish("v", state)
+    make_transport().fetch([source.address], "v", into, deadline_s=30, reuse=True, progress=seen.append)
+    assert_same(into, state)
+    assert seen[-1].sources[0].bytes_received == 400 * KB
+
+
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
+def test_sums_notice_moved_and_flipped_bytes_and_are_equal_on_all_devices(monkeypatch, device):
+    """Plain sums miss a swap, and sums of 8-byte words miss an even number of flipped signs."""
+    monkeypatch.setattr(sums, "WINDOW", KB)
+    data = noise(4 * KB + 3)
+    changed = [data.clone() for _ in range(4)]
+    changed[0][:8] = data[:8].roll(4)
+    changed[1][: 2 * KB] = data[: 2 * KB].roll(KB)
+    changed[2][[7, 15]] ^= 128
+    changed[3][-1] ^= 1
+    shifted = torch.cat([noise(1), data]).to(device)[1:]
+    found = sums.device_sums([shifted, *(tensor.to(device) for tensor in changed), data[:20].to(device)])
+    assert len(set(found)) == 6
+    assert [found[0], found[-1]] == [*sums.device_sums([data]), *sums.device_sums([data[:20]])]
+
+
+@pytest.mark.gpu
+@emulated
+def test_equal_gpu_tensors_are_compared_without_a_copy_to_the_host(make_transport):
+    state = {str(number): noise(150 * KB).cuda() for number in range(40)}
+    into = {name: tensor.clone() for name, tensor in state.items()}
+    into["7"][100 * KB] += 1
+    source, joiner, seen = make_transport(), make_transport(), []
+    source.publish("v", {**state, "ballast": torch.zeros(17 << 20, dtype=torch.uint8)})
+    before = host_syncs()
+    joiner.fetch([source.address], "v", into, deadline_s=60, reuse=True, progress=seen.append)
+    assert host_syncs() - before < 10
+    assert seen[-1].bytes_kept == 39 * 150 * KB
+    assert torch.equal(into["7"], state["7"])
+
+
+def test_several_threads_find_the_same_differences_as_one(make_transport, assert_same, monkeypatch):
+    monkeypatch.setattr(present, "BYTES_PER_THREAD", 1)
+    monkeypatch.setattr(present.os, "sched_getaffinity", lambda _: range(4))
+    state, into = adapted()
+    source, seen = make_transport(), []
     source.publish("v", state)
     make_transport().fetch([source.address], "v", into, deadline_s=30, reuse=True, progress=seen.append)
     assert_same(into, state)

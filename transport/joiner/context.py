@@ -358,7 +358,8 @@ class FetchContext:
 
     def keep_link(self, source: Source, link: Link) -> None:
         """Keep a connection from `take_link` open, so that the next request to the source can reuse it."""
-        self._idle_links[source.address] = link
+        if self._idle_links.setdefault(source.address, link) is not link:
+            self.drop_link(link)
 
     def drop_link(self, link: Link) -> None:
         """Close a connection that `new_link` returned, and stop tracking it."""

@@ -4,7 +4,9 @@ The tensors are compared in pieces, in two passes:
 
 1. The receiver compares a few bytes of every large piece with the sender's bytes. This quick test is called a
    probe. It rules out nearly all trained tensors without hashing them.
-2. The receiver and the sender hash the remaining pieces at the same time.
+2. The receiver and the sender hash the remaining pieces at the same time, each on several threads.
+
+Pieces on a GPU are compared there instead, in one pass. If the sender cannot do that, the two passes follow.
 
 A piece is left out of the download only if the checksums of its whole content are equal.
 """
@@ -12,10 +14,12 @@ A piece is left out of the download only if the checksums of its whole content a
 from __future__ import annotations
 
 import logging
+import os
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from functools import cache
-from itertools import accumulate, compress
+from contextlib import suppress
+from functools import cache, partial
+from itertools import accumulate, pairwise
 from typing import Final
 
 import torch
@@ -26,7 +30,8 @@ from transport.joiner.link import Garbled
 from transport.source import rows
 from transport.state.manifest import HASH_BYTES, checksum
 from transport.state.pieces import MAX_PIECES, Known, Piece, dump_choice
-from transport.state.staging import read_memory
+from transport.state.staging import on_device, read_memory
+from transport.state.sums import device_sums
 
 logger = logging.getLogger(__name__)
 
@@ -37,6 +42,8 @@ SMALL: Final = 128 << 10
 Larger pieces first get a quick comparison of a few bytes. For a small piece, that comparison would take as
 long as computing the checksum.
 """
+BYTES_PER_THREAD: Final = 16 << 20
+"""The number of bytes to hash for which another thread is worth its start and its connection."""
 PUBLISH_S: Final = 1.0
 """How many seconds to wait for a peer to make the state available, before asking the next peer."""
 
@@ -72,62 +79,76 @@ class Comparison:
         pieces = self._pieces
         if len(pieces) > MAX_PIECES:
             return [False] * len(pieces)
-        chosen = [self._memories[piece.block] is not None and piece.nbytes > HASH_BYTES for piece in pieces]
-        # A probe saves nothing for a piece whose checksum is cheap or already known.
-        probed = [
-            c and p.nbytes > SMALL and not self._known(p.block) for p, c in zip(pieces, chosen, strict=True)
+        chosen = [
+            n for n, p in enumerate(pieces) if self._memories[p.block] is not None and p.nbytes > HASH_BYTES
         ]
-        alike = self._equal(probed, probes=True)
-        likely = [a if p else c for a, p, c in zip(alike, probed, chosen, strict=True)]
-        return self._equal(likely, probes=False)
+        equal: dict[int, bool] = {}
+        if self._context.settings.reuse and self._context.selection is None:
+            equal = self._equal("sums", [n for n in chosen if on_device(self._memory(pieces[n].block))])
+        chosen = [n for n in chosen if n not in equal]
+        # A probe saves nothing for a piece whose checksum is cheap or already known.
+        probed = {n for n in chosen if pieces[n].nbytes > SMALL and not self._known(pieces[n].block)}
+        alike = self._equal("probes", sorted(probed))
+        equal |= self._equal("pieces", [n for n in chosen if n not in probed or alike.get(n)])
+        return [equal.get(number, False) for number in range(len(pieces))]
 
     def _memory(self, block: int) -> torch.Tensor:
         memory = self._memories[block]
         assert memory is not None, "only blocks that exist are compared"
         return memory
 
-    def _hash(self, piece: Piece) -> bytes:
-        return checksum(read_memory(self._memory(piece.block), piece.low, piece.high))
+    def _ours(self, kind: str, numbers: list[int]) -> list[bytes]:
+        """Return the local checksums of the numbered pieces."""
+        pieces, found = [self._pieces[number] for number in numbers], []
+        if kind == "sums":
+            with suppress(torch.OutOfMemoryError):
+                return device_sums([self._memory(block)[low:high] for block, low, high in pieces])
+            return []
+        for piece in pieces:
+            self._context.check()
+            block, low, high = piece.probe() if kind == "probes" else piece
+            known = self._known(block)
+            found.append(
+                known[low // self._chunk] if known else checksum(read_memory(self._memory(block), low, high))
+            )
+        return found
 
-    def _checksum(self, piece: Piece) -> bytes:
-        known = self._known(piece.block)
-        if known:
-            return known[piece.low // self._chunk]
-        if piece.nbytes > SMALL:
-            self._check()
-        return self._hash(piece)
+    def _equal(self, kind: str, numbers: list[int]) -> dict[int, bool]:
+        """Return for each numbered piece whether its local checksum equals the sender's checksum.
 
-    def _equal(self, chosen: list[bool], *, probes: bool) -> list[bool]:
-        """Return for each piece whether its local checksum equals the sender's checksum.
-
-        Only the pieces that are marked in `chosen` are compared. With `probes`, the checksums cover only a
-        few bytes of each piece. The result is False for a piece that was not chosen, and for a piece whose
-        checksum did not arrive.
+        `kind` is the name of the route that serves the checksums. A piece is missing from the result if one
+        of its checksums could not be obtained.
         """
-        context, numbers = self._context, [number for number, flag in enumerate(chosen) if flag]
+        context, ends = self._context, list(accumulate(self._pieces[number].nbytes for number in numbers))
         if not numbers:
-            return chosen
-        answers: list[list[bytes]] = []
+            return {}
+        most = min(context.settings.streams, len(os.sched_getaffinity(0))) if kind == "pieces" else 1
+        count = max(1, min(most, ends[-1] // BYTES_PER_THREAD))
+        cuts = [0, *(bisect_right(ends, ends[-1] * (n + 1) // count) for n in range(count))]
+        shares = [numbers[low:high] for low, high in pairwise(cuts)]
+        done: list[list[int]] = []
+        ours: dict[int, bytes] = {}
+        theirs: dict[int, bytes] = {}
 
-        def collect() -> None:
-            theirs = self._ask_sources(probes, dump_choice(chosen), numbers)
+        def collect(
+            into: dict[int, bytes], compute: Callable[[str, list[int]], list[bytes]], share: list[int]
+        ) -> None:
+            found = compute(kind, share)
             with context.changed:
-                answers.append(theirs)
+                into.update(zip(share, found, strict=False))
+                done.append(share)
                 context.changed.notify_all()
 
-        context.start_thread(collect)
-        pieces = compress(self._pieces, chosen)
-        ours = [self._hash(piece.probe()) if probes else self._checksum(piece) for piece in pieces]
-        while not answers:
+        for share in shares:
+            context.start_thread(partial(collect, theirs, self._ask_sources, share))
+            context.start_thread(partial(collect, ours, self._ours, share))
+        while len(done) < 2 * count:
             self._check()
             with context.changed:
-                context.changed.wait_for(lambda: answers or context.failure, POLL_S)
-        equal = [False] * len(chosen)
-        for number, mine, other in zip(numbers, ours, answers[0], strict=False):
-            equal[number] = mine == other
-        return equal
+                context.changed.wait_for(lambda: len(done) == 2 * count or context.failure, POLL_S)
+        return {number: ours[number] == theirs[number] for number in ours.keys() & theirs.keys()}
 
-    def _ask_sources(self, probes: bool, choice: str, numbers: list[int]) -> list[bytes]:
+    def _ask_sources(self, kind: str, numbers: list[int]) -> list[bytes]:
         """Download the checksums of the chosen pieces.
 
         The peer that sent the manifest, the state's table of contents, is asked first. If that peer fails,
@@ -135,17 +156,19 @@ class Comparison:
         """
         context = self._context
         found: list[bytes] = []
+        wanted = set(numbers)
+        choice = dump_choice([number in wanted for number in range(len(self._pieces))])
         for source in sorted(context.sources, key=lambda source: source is not context.reference):
             try:
                 if source.dead is None:
-                    for batch in self._ask(source, probes, choice, numbers[len(found) :]):
+                    for batch in self._ask(source, kind, choice, numbers[len(found) :]):
                         found += batch
                     break
             except TROUBLE as error:
                 logger.info("source %s did not send checksums: %r", source.address, error)
         return found
 
-    def _ask(self, source: Source, probes: bool, choice: str, rest: list[int]) -> Iterator[list[bytes]]:
+    def _ask(self, source: Source, kind: str, choice: str, rest: list[int]) -> Iterator[list[bytes]]:
         """Request the checksums of the pieces in `rest` from one peer, and yield them in batches.
 
         Each reply has only as many checksums as the peer can compute quickly. The request is repeated until
@@ -155,7 +178,7 @@ class Comparison:
         link, headers = context.take_link(source), {"If-Match": f'"{context.etag}"'}
         try:
             while rest:
-                query = f"{self._query(probes, choice, rest)}&wait={PUBLISH_S}"
+                query = f"{self._query(kind, choice, rest)}&wait={PUBLISH_S}"
                 reply = ask(link, context.version, query, headers, wait_s=PUBLISH_S)
                 raw = checked_body(link, reply, HASH_BYTES * len(rest))
                 if not raw or len(raw) % HASH_BYTES:
@@ -167,7 +190,7 @@ class Comparison:
             raise
         context.keep_link(source, link)
 
-    def _query(self, probes: bool, choice: str, rest: list[int]) -> str:
+    def _query(self, kind: str, choice: str, rest: list[int]) -> str:
         """Return the path and query of the HTTP request for the next checksums.
 
         The request normally identifies pieces by their numbers. If the sender shards its tensors differently,
@@ -175,7 +198,9 @@ class Comparison:
         """
         selection = self._context.selection
         if selection is None:
-            return f"{'probes' if probes else 'pieces'}?of={choice}&first={rest[0]}"
-        pieces = [self._pieces[n].probe() if probes else self._pieces[n] for n in rest[: rows.MAX_ITEMS]]
+            return f"{kind}?of={choice}&first={rest[0]}"
+        pieces = [
+            self._pieces[n].probe() if kind == "probes" else self._pieces[n] for n in rest[: rows.MAX_ITEMS]
+        ]
         fitting = bisect_right(list(accumulate(piece.nbytes for piece in pieces)), rows.MAX_BYTES)
         return f"rows?digest=each&at={rows.dump(list(map(selection.rows_of, pieces[:fitting])))}"

@@ -236,7 +236,9 @@ class Connection:
         if request.headers.get("host", "").rpartition(":")[2] != str(self.sock.getsockname()[1]):
             return False  # The client connected to a different port, so there is a proxy in between.
         with content.memory.reading(self.abort) as memory:
-            place = near.place_of(content.views(memory, *self.span)) if memory.on_cpu else None
+            direct = memory.direct or memory
+            views = list(content.views(direct, *self.span)) if direct.on_cpu else []  # They keep the memory.
+            place = near.place_of(views) if views else None
             if place is None or response.body:
                 return False
             response.headers[near.MEMORY] = "1"
@@ -248,8 +250,8 @@ class Connection:
 
     def _send_some(self, content: Content, memory: Memory, start: int, end: int) -> int:
         """Send as much as the client accepts within a few milliseconds, and return the number of bytes."""
-        if memory.on_cpu and self._service.tls is None:
-            views = content.views(memory, start, min(end, start + PIECE))
+        if (direct := memory.direct or memory).on_cpu and self._service.tls is None:
+            views = content.views(direct, start, min(end, start + PIECE))
             return wire.send_some(self.sock, list(islice(views, wire.IOV)))
         at = start
         for view in content.views(memory, start, end):

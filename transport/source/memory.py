@@ -49,6 +49,8 @@ class Memory:
             lambda start, end: [torch.frombuffer(view, dtype=torch.uint8) for view in views(start, end)]
         )
         """A function that returns a byte range as flat uint8 tensors, without copying it from a device."""
+        self.direct: Memory | None = None
+        """The same bytes in a form that the kernel can read directly, if `on_cpu` is false."""
         self.on_cpu = on_cpu
         """True if the memory is host memory, which a socket can send directly."""
         self.copy = copy

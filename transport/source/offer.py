@@ -13,7 +13,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
-from typing import Final, Protocol
+from typing import Any, Final, Protocol, cast
 
 import msgspec
 
@@ -26,7 +26,11 @@ OFFER: Final = "~ahead"
 
 
 class Offered(Protocol):
-    """A tensor that peers may copy while this process keeps using it. Server threads call its methods."""
+    """A tensor that peers may copy while this process keeps using it. Server threads call its methods.
+
+    An object whose attribute `is_cpu` is true also has `view(low, high)`, which returns the bytes without a
+    copy. The transport passes such a view only to system calls.
+    """
 
     @property
     def nbytes(self) -> int:
@@ -58,9 +62,16 @@ def publication_of(tensors: Mapping[str, Offered], chunk: int) -> Publication:
         for number, low, high in find(blocks, start, end):
             yield from offered[number].read(low, high)
 
+    def direct(start: int, end: int) -> Iterator[memoryview]:
+        return (
+            cast("Any", offered[number]).view(low, high) for number, low, high in find(blocks, start, end)
+        )
+
+    memory = Memory(views, on_cpu=False)  # Each view is a temporary copy, like that of a GPU tensor.
+    memory.direct = Memory(direct) if all(getattr(tensor, "is_cpu", False) for tensor in offered) else None
     return Publication(
         msgspec.structs.replace(manifest, etag=secrets.token_hex(16)),
-        Memory(views, on_cpu=False),  # each view is a temporary copy, like that of a GPU tensor
+        memory,
         known=lambda block: offered[block].checksums(chunk),
         is_live=True,
     )

@@ -15,7 +15,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import cache, cached_property
 from typing import Final, NamedTuple
 
@@ -27,6 +26,7 @@ from transport.source.memory import Memory, Withdrawn, available_memory, copy_of
 from transport.source.visits import Mask, Visits
 from transport.state.manifest import Manifest, checksum, dump
 from transport.state.pieces import Part, Piece, parse_choice, pieces_of
+from transport.state.sums import device_sums
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +48,10 @@ ANSWER_S: Final = 0.25
 
 The server then replies with the checksums that it has, and the client asks again for the rest.
 """
+MAX_SUMMED: Final = 16 << 30
+"""How many bytes of device memory one request may cover, so that its answer comes in time."""
+HOST_SLOWDOWN: Final = 256
+"""The factor by which host memory counts more towards `MAX_SUMMED`."""
 MAX_PARTS: Final = 16
 """The maximum number of subsets of one state whose checksums the server caches.
 
@@ -114,7 +118,6 @@ class Publication:
         self._hashes: list[bytes | None] = [None] * manifest.num_chunks
         self._manifests: dict[bool, bytes] = {}
         self._known = cache(known)
-        self._looking_up = threading.Lock()
         self._piece_hashes: dict[Piece, bytes] = {}
         self._parts: dict[str, tuple[Part, list[bytes | None]]] = {}
         """The subsets of the state that clients have requested, each with the checksums of its chunks."""
@@ -137,15 +140,18 @@ class Publication:
                 self._parts[choice] = part, [None] * part.manifest.num_chunks
             return ServedPart(self, *self._parts[choice])
 
-    def look_up_checksums(self) -> None:
-        """Load the cached checksums of all tensors in advance. Only the first call does any work.
-
-        This takes about a millisecond per GiB. The server calls this method right after it has sent the
-        manifest, because the client is then busy preparing its own tensors.
-        """
-        with self._looking_up, suppress(Withdrawn), self.memory.reading(lambda: None):
-            for block in range(len(self.manifest.blocks)):
-                self._known(block)
+    def piece_sums(self, pieces: Iterable[Piece], memory: Memory) -> bytes:
+        """Return the `device_sums` of as many of the pieces as one request may cover, concatenated."""
+        tensors, work = [], 0
+        for block, low, high in pieces:
+            offset = self.manifest.blocks[block].offset
+            if self._is_live or memory.leaving or not self.has(offset + low, offset + high):
+                raise Withdrawn
+            tensors += memory.tensors(offset + low, offset + high)
+            work += (high - low) * (HOST_SLOWDOWN if tensors[-1].is_cpu else 1)
+            if work >= MAX_SUMMED:
+                break
+        return b"".join(device_sums(tensors))
 
     def piece_hashes(self, pieces: Iterable[Piece], memory: Memory, *, probes: bool) -> bytes:
         """Hash the requested pieces of the state, and return their checksums, concatenated.
@@ -153,8 +159,6 @@ class Publication:
         Hashing stops after `ANSWER_S` seconds, so the result may cover only the first pieces. With `probes`,
         only a few bytes of each piece are hashed, as a quick test for differences.
         """
-        if not probes:
-            self.look_up_checksums()
         result, until = [], time.monotonic() + ANSWER_S
         for piece in pieces:
             known = None if probes else self._known(piece.block)

@@ -12,6 +12,7 @@ range of the published tensors. All routes are under `/v1/<version>/`, where the
     sent?group=g&to=r&tag=t  no data; sends the data section to a rank of a process group (see `pg.py`)
     pieces?of=c&first=a      the checksums of the chosen pieces from piece a on; see `state/pieces.py`
     probes?of=c&first=a      the same, but each checksum covers only a few bytes of its piece
+    sums?of=c&first=a        like `pieces`, but computed on the tensors' device; see `state/sums.py`
     have?known=n             a bitmap of the available chunks, once there are more than n
     answer?to=q              the application's answer to the question q; see `HTTPTransport.ask`
 
@@ -201,9 +202,7 @@ def _manifest(request: Request, publication: Publication) -> Response:
     asked = request.query.get("hashes", "1")
     with publication.memory.reading(lambda: None) as memory:
         raw = publication.manifest_json(memory, hashes={"0": False, "1": True}.get(asked))
-    response = _checked(raw, "application/json")
-    response.afterwards = lambda is_gone: publication.look_up_checksums()
-    return response
+    return _checked(raw, "application/json")
 
 
 def _hashes(request: Request, publication: Content) -> Response:
@@ -221,7 +220,7 @@ def _hashes(request: Request, publication: Content) -> Response:
     return _checked(raw)
 
 
-def _pieces(request: Request, publication: Publication, *, probes: bool) -> Response:
+def _pieces(request: Request, publication: Publication, *, kind: str) -> Response:
     pieces, etag = publication.pieces, publication.manifest.etag
     if not _lists(request.headers.get("if-match", "*"), etag):
         return _differs(publication, etag)
@@ -231,8 +230,10 @@ def _pieces(request: Request, publication: Publication, *, probes: bool) -> Resp
     except ValueError as why:
         return error(400, str(why)[:200])
     with publication.memory.reading(lambda: None) as memory:
-        raw = publication.piece_hashes(compress(pieces[first:], chosen[first:]), memory, probes=probes)
-    return _checked(raw)
+        wanted = compress(pieces[first:], chosen[first:])
+        if kind == "sums":
+            return _checked(publication.piece_sums(wanted, memory))
+        return _checked(publication.piece_hashes(wanted, memory, probes=kind == "probes"))
 
 
 def _checked(raw: bytes, kind: str = "application/octet-stream") -> Response:
@@ -310,8 +311,7 @@ _PART_ROUTES: Final[dict[str, Callable[[Request, Content], Response]]] = {
 _ROUTES: Final[dict[str, Callable[[Request, Publication], Response]]] = {
     **_PART_ROUTES,
     "manifest": _manifest,
-    "pieces": partial(_pieces, probes=False),
-    "probes": partial(_pieces, probes=True),
+    **{kind: partial(_pieces, kind=kind) for kind in ("pieces", "probes", "sums")},
     "rows": _rows,
     "state.safetensors": _file,
     "have": _have,

@@ -8,7 +8,7 @@ the CPU waits for only one result.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 
 import torch
 
@@ -30,6 +30,11 @@ _HALVES = {**_INTEGERS, 8: torch.int32}
 An 8-byte element is read as two 32-bit halves. Otherwise its top bits would be lost in the sum modulo `WRAP`.
 """
 
+_LARGE, _LARGE_TOTAL = 1 << 20, 64 << 20
+
+Place = tuple[int, int]
+"""The address and the size of a contiguous CPU tensor."""
+
 WRAP = 1 << 62
 """The modulus of the numbers that `total` returns."""
 
@@ -38,11 +43,12 @@ def digest(
     parameters: Iterable[torch.Tensor],
     optimizers: Iterable[torch.optim.Optimizer],
     exempt: Container[torch.Tensor] = frozenset(),
+    ahead: Mapping[Place, int | None] | None = None,
 ) -> int:
     """Return a hash of the parameters and their optimizer state.
 
     Parameters in `exempt` are left out, and so is their state. Missing optimizer state has the same hash as a
-    state of zeros.
+    state of zeros. `ahead` has sums that were computed earlier in the same step.
     """
     # Parameters and state are summed separately, or opposite bit flips in the two would cancel out.
     small: dict[tuple[torch.device, torch.dtype, bool], list[torch.Tensor]] = defaultdict(list)
@@ -53,6 +59,8 @@ def digest(
                 if tensor.nbytes < _SMALL:
                     kind = tensor.device, tensor.dtype, whole is parameter
                     small[kind].append(tensor.reshape(-1))
+                elif ahead and tensor.is_contiguous() and (found := ahead.get(_place(tensor))) is not None:
+                    sums[tensor.device].append(torch.tensor(found, device=tensor.device))
                 else:
                     sums[tensor.device].append(_sum(tensor))
         for (device, dtype, _), tensors in small.items():
@@ -68,8 +76,7 @@ def checksum(tensors: Iterable[torch.Tensor]) -> int:
     The memory of each tensor is summed, and the sums are hashed in order. Tensors of zeros do not affect the
     result.
     """
-    sums = (int(_sum(tensor)) for tensor in plain_tensors(tensors))
-    return digest_of(number for number in sums if number)
+    return digest_of(filter(None, (int(_sum(tensor)) for tensor in plain_tensors(tensors))))
 
 
 def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
@@ -109,6 +116,17 @@ def total(
 
 def _sum_elements(tensor: torch.Tensor) -> int:
     return int(_flat(tensor).view(_HALVES.get(tensor.dtype.itemsize, torch.uint8)).sum())
+
+
+def _place(tensor: torch.Tensor) -> Place:
+    return tensor.data_ptr(), tensor.nbytes
+
+
+def large_frozen(parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    """Return the large frozen CPU parameters, if hashing them would delay a step noticeably."""
+    frozen = (p for p in parameters if not (p.requires_grad or torch.nn.parameter.is_lazy(p)))
+    large = [p for p in frozen if p.is_cpu and p.layout is torch.strided and p.nbytes >= _LARGE]
+    return large if sum(p.nbytes for p in large) >= _LARGE_TOTAL else []
 
 
 def state_tensors(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> Iterator[torch.Tensor]:

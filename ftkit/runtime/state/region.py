@@ -17,6 +17,7 @@ import torch
 
 from transport.near import read_process
 from transport.state.staging import PIECE, read_device
+from transport.state.tensors import memory_view
 
 MIN_BYTES = 1 << 16
 """The size in bytes from which a tensor counts as large."""
@@ -60,6 +61,16 @@ class Region:
     def checksums(self, chunk: int) -> None:
         """Tell the transport that no checksums are cached."""
 
+    @property
+    def is_cpu(self) -> bool:
+        """Whether the transport may use `view`."""
+        return self.device.type == "cpu"
+
+    def view(self, low: int, high: int) -> memoryview:
+        """Return the bytes of `read` without a copy. Only the kernel may read them, which cannot crash."""
+        memory = self.memory()
+        return np.zeros(high - low, np.uint8).data if memory is None else memory_view(memory[low:high])
+
     def read(self, low: int, high: int) -> Iterator[memoryview]:
         """Read the bytes from offset `low` to offset `high`, and yield them in consecutive parts.
 
@@ -67,7 +78,7 @@ class Region:
         no longer exists reads as zeros, because a script may replace its tensors in every step.
         """
         memory = self.memory()  # This reference keeps the storage alive.
-        if memory is not None and self.device.type != "cpu":
+        if memory is not None and not self.is_cpu:
             yield from read_device(memory, low, high, in_use=True)
             return
         buffer = np.empty(min(PIECE, high - low), np.uint8)  # A bytearray would be zeroed under the GIL.

@@ -17,7 +17,7 @@ from torch.distributed.tensor import DTensor
 
 from ftkit.errors import ConfigError, FtkitError, JobMismatch
 from ftkit.groups.mixed_sharding import Part, ShardTable
-from ftkit.runtime.state.digest import digest, total
+from ftkit.runtime.state.digest import Place, digest, total
 from ftkit.runtime.state.divergence import Divergence, Highest
 from ftkit.runtime.state.generators import RandomGenerator, find_generators
 from ftkit.runtime.state.hyperparameters import Hyperparameters
@@ -104,6 +104,8 @@ class StateRegistry:
         """The offset and shape of this rank's shard of each parameter, in the order of `_numbers`."""
         self.divergence = Divergence()
         self.hyperparameters = Hyperparameters()
+        self.sums_ahead: Callable[[], Mapping[Place, int | None]] = dict
+        """A function that returns the sums of tensors that were hashed during the current step."""
         self._has_looked = False
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
         self.before_save: list[Callable[[], None]] = []
@@ -356,7 +358,7 @@ class StateRegistry:
 
     def digest(self) -> int:
         """Return a hash of all declared state that must be equal on all replicas."""
-        return digest(self._parameters(), self._optimizers, self.divergence.exempt)
+        return digest(self._parameters(), self._optimizers, self.divergence.exempt, self.sums_ahead())
 
     def hash_hyperparameters(self, *, may_wait: bool) -> int:
         """Return a hash of the optimizers' hyperparameters; see `Hyperparameters.hash`."""
