@@ -18,6 +18,7 @@ from ftkit.errors import ConfigError
 EXAMPLES = """\
 examples:
   ftkit bench goodput --plot goodput.svg       useful throughput under kills: ftkit, torchft and torchrun
+  ftkit bench goodput --state-mib 512          the same with 512 MiB of trained state
   ftkit bench steady --groups 4                overhead per step compared with plain DDP
   ftkit bench steady --model medium            the same with 16.8 MB of gradients
   ftkit bench steady --nproc-per-group 2       a sharded model, compared with torch's own HSDP
@@ -41,7 +42,11 @@ examples:
 All processes, including etcd, run on this machine. Report medians, and compare numbers only within one run.
 """
 
-SYSTEMS = ("ftkit", "ftkit-cold", "torchft", "torchft-cold", "torchrun")
+SYSTEMS = (
+    *("ftkit", "ftkit-cold", "ftkit-default"),
+    *("torchft", "torchft-cold", "torchft-default"),
+    *("torchrun", "torchrun-default"),
+)
 """The systems that `ftkit bench goodput` can run."""
 
 
@@ -62,15 +67,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         goodput,
         groups=(3, "replica groups"),
         kills=(2, "number of kills per system"),
-        kill_every=(30.0, "average seconds between two kills"),
+        kill_every=(30.0, "seconds between two kills, for which the throughput is computed"),
         return_after=(1.0, "seconds until a killed group may be restarted"),
         undisturbed=(10.0, "seconds for which each system's rate without faults is measured"),
-        period_ms=(100.0, "time in ms to which each step is padded"),
+        state_mib=(0, "MiB of trained state to add to the small model"),
         seed=(0, "seed for the kill times and the victims"),
     )
-    lost = "kill the training process, or all processes of the group including its launcher (default process)"
-    goodput.add_argument("--failure", choices=("process", "host"), default="process", help=lost)
-    compared = f"any of {', '.join(SYSTEMS)}; a cold restart imports torch again (default: all)"
+    padded = "time in ms to which each step is padded (default 100, and 1000 with --state-mib 512)"
+    goodput.add_argument("--period-ms", type=float, metavar="N", help=padded)
+    lost = "kill the training process, all processes of its host, or each in turn (default process)"
+    goodput.add_argument("--failure", choices=("process", "host", "both"), default="process", help=lost)
+    compared = (
+        f"any of {', '.join(SYSTEMS)}; a plain name has the best settings, and a cold restart imports torch "
+        "again (default: all)"
+    )
     goodput.add_argument("--systems", type=systems, default=SYSTEMS, metavar="NAME,...", help=compared)
     goodput.add_argument("--plot", type=Path, metavar="FILE.svg", help="also draw the lost time as a chart")
 

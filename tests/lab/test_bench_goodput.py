@@ -25,7 +25,7 @@ from ftkit.lab.bench.comparison.schedule import Kill, Schedule, draw
 from ftkit.lab.bench.comparison.workload import end_of_backward
 from ftkit.launcher.guardian import processes
 
-ONE_KILL = Schedule(groups=3, every_s=30.0, return_after_s=1.0, kills=(Kill(5.0, 2),))
+ONE_KILL = Schedule(groups=3, every_s=30.0, return_after_s=1.0, kills=(Kill(victim=2),))
 COMMAND = (sys.executable, "-m", "ftkit.cli.main", "bench", "goodput")
 
 
@@ -39,18 +39,20 @@ def train(since: float, first_step: int, steps: int, replicas: int, pid: int = 1
 
 
 def evaluate(after_the_kill: list[Commit]):
-    """Evaluate a run whose schedule starts at 10 s, and whose replica 2 is killed at 15 s, after step 150."""
+    """Evaluate a run whose replica 2 is killed at 15 s, after step 150."""
     commits = train(0.0, 1, 150, 3) + after_the_kill
     return goodput.evaluate(
-        Run(commits=commits, undisturbed_since=1.0, schedule_since=10.0, killed_at=[15.01]), ONE_KILL
+        Run(commits=commits, undisturbed_since=1.0, killed_at=[15.01], until=25.0), ONE_KILL
     )
 
 
 def test_a_seed_determines_the_schedule():
     """All systems, and all runs with one seed, must suffer the same kills."""
-    first, again, other = (draw(s, groups=3, kills=6, every_s=30, return_after_s=1) for s in (0, 0, 1))
+    first, again, other = (
+        draw(s, groups=3, kills=6, failure="both", every_s=30, return_after_s=1) for s in (0, 0, 1)
+    )
     assert first == again != other
-    assert [kill.at_s // 30 for kill in first.kills] == [0, 1, 2, 3, 4, 5]
+    assert [kill.failure for kill in first.kills] == ["process", "host"] * 3
     victims = [kill.victim for kill in first.kills]
     assert sorted(victims[:3]) == sorted(victims[3:]) == [0, 1, 2]
     assert first.unavoidable_loss == pytest.approx(1 / 90)
@@ -70,6 +72,17 @@ def test_steps_that_were_rolled_back_do_not_count():
     row, (kill,), _ = evaluate(train(19.0, 131, 300, 3, pid=20))
     assert (row["share_percent"], row["absent_percent"]) == (80, 0)
     assert (kill["lost_s"], kill["pause_s"]) == (6.0, 6.1)
+
+
+def test_a_rollback_counts_for_the_kill_that_caused_it():
+    """The second kill discards 10 steps, which are older than the kill but not a loss of the first one."""
+    commits = train(0.0, 1, 50, 3) + train(7.0, 51, 30, 3, pid=20) + train(13.0, 71, 30, 3, pid=30)
+    run = Run(commits=commits, undisturbed_since=1.0, killed_at=[5.01, 10.01], until=15.0)
+    two_kills = Schedule(groups=3, every_s=60.0, return_after_s=0.0, kills=(Kill(victim=0), Kill(victim=1)))
+    row, kills, lost_s = goodput.evaluate(run, two_kills)
+    assert [kill["lost_s"] for kill in kills] == [2.0, 4.0]
+    assert (row["lost_s"], row["lost_spread_s"], row["share_percent"]) == (3.0, [3.0, 2.0, 4.0], 95)
+    assert lost_s[len(lost_s) // 2] == pytest.approx(2.0)
 
 
 def test_steps_that_were_discarded_and_not_yet_repeated_do_not_count():
@@ -155,16 +168,15 @@ def folder():
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("failure", ["process", "host"])
-def test_every_system_trains_and_recovers_from_a_kill(folder, tmp_path, failure):
-    words = "--groups 2 --systems ftkit,torchft,torchrun --kills 1 --kill-every 30 --undisturbed 2 --json"
-    command = [*COMMAND, *words.split(), "--failure", failure, "--plot", tmp_path / "chart.svg"]
+def test_every_system_trains_and_recovers_from_a_kill(folder, tmp_path):
+    words = "--groups 2 --systems ftkit,torchft,torchrun --failure both --state-mib 8 --undisturbed 2 --json"
+    command = [*COMMAND, *words.split(), "--plot", tmp_path / "chart.svg"]
     found = json.loads(subprocess.check_output(command, env={**os.environ, "TMPDIR": str(folder)}))
     rows = {row["system"]: row for row in found["rows"]}
     assert ("torchft" in rows) == ("skipped" not in found) == bool(importlib.util.find_spec("torchft"))
     for row in rows.values():
         assert row["back_after_s"] > found["return_after_s"]
-        assert row["nats_per_byte"] < 3.5, "the untrained model has a loss of more than 5.5"
+        assert row["nats_per_byte"] < 4.5, "the untrained model has a loss of more than 5.5"
     assert rows["ftkit"]["absent_percent"] > 0 == rows["torchrun"]["absent_percent"]
     assert rows["torchrun"]["pause_s"] > found["return_after_s"]
     assert "torchrun, preloaded imports" in (tmp_path / "chart.svg").read_text()

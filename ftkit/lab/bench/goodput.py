@@ -1,20 +1,22 @@
 """`ftkit bench goodput`: compare the throughput of ftkit, torchft and torchrun under the same kills.
 
 The systems run one after the other. Each system first trains without faults, which gives its undisturbed
-rate. It then trains under the schedule of kills. The package `comparison` holds the parts of the benchmark.
+rate. Each kill then follows as soon as the system has recovered from the previous one. The time lost per kill
+gives the throughput for a stated failure rate. The package `comparison` holds the parts of the benchmark.
 """
 
 from __future__ import annotations
 
+import bisect
 import importlib.metadata
 import importlib.util
+import itertools
 import os
 import statistics
 import subprocess
 import sys
 from argparse import Namespace
 from dataclasses import asdict
-from functools import partial
 
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.etcd.ports import free_port
@@ -22,13 +24,15 @@ from ftkit.lab.bench.comparison import systems
 from ftkit.lab.bench.comparison.accounting import Timeline, back_after_s, useful
 from ftkit.lab.bench.comparison.job import Run, started
 from ftkit.lab.bench.comparison.plot import Curve, as_svg
-from ftkit.lab.bench.comparison.schedule import KILL_WITHIN, Schedule, draw
-from ftkit.lab.bench.figures import Progress, Row, chosen, median
+from ftkit.lab.bench.comparison.schedule import Schedule, draw
+from ftkit.lab.bench.figures import Progress, Row, chosen, median, spread
 from ftkit.lab.job import find_script
 
 MODEL = {"width": 128, "layers": 2, "context": 64}
 """The size of the language model in `scripts/tiny_lm.py`, which gives 470,000 parameters."""
 BATCH_SIZE = 4
+PERIOD_MS_PER_MIB = 900 / 512
+"""How much longer a step is by default for each MiB of extra state. Two cores can keep this pace."""
 PLOT_POINTS = 360
 INSTALL = (
     "pip install torchft-nightly opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1"
@@ -40,18 +44,13 @@ def measure(args: Namespace, progress: Progress) -> Row:
     _check(args)
     schedule = draw(
         args.seed,
-        **chosen(args, "groups", "kills"),
+        **chosen(args, "groups", "kills", "failure"),
         every_s=args.kill_every,
         return_after_s=args.return_after,
     )
-    workload = {"model": MODEL, "batch_size": BATCH_SIZE, "period_ms": args.period_ms}
-    describe = {
-        "ftkit": partial(systems.ftkit, standby=True),
-        "ftkit-cold": partial(systems.ftkit, standby=False),
-        "torchft": partial(systems.torchft, preloaded=True),
-        "torchft-cold": partial(systems.torchft, preloaded=False),
-        "torchrun": partial(systems.torchrun, period_ms=args.period_ms),
-    }
+    if args.period_ms is None:
+        args.period_ms = 100.0 + PERIOD_MS_PER_MIB * args.state_mib
+    workload = {"model": MODEL, "batch_size": BATCH_SIZE, **chosen(args, "period_ms", "state_mib")}
     notes: Row = {}
     names = list(args.systems)
     if any(name.startswith("torchft") for name in names) and (why_not := _why_no_torchft()):
@@ -63,14 +62,12 @@ def measure(args: Namespace, progress: Progress) -> Row:
     rows, each, curves = [], [], []
     for number, name in enumerate(names, 1):
         port = free_port()
-        system = describe[name](schedule, port)
+        system = systems.describe(name, schedule, port, workload)
         notes[f"settings_{name.replace('-', '_')}"] = system.settings
         progress(f"{system.label} ({number} of {len(names)}): starting {args.groups} replicas")
         try:
             with started(system, port, args.groups, {**workload, "scripts": find_script().parent}) as job:
-                run = job.measure(
-                    schedule, args.failure, args.undisturbed, lambda text: progress(f"  {text}")
-                )
+                run = job.measure(schedule, args.undisturbed, lambda text: progress(f"  {text}"))
             row, kills, lost_s = evaluate(run, schedule)
         except FtkitError as error:
             rows.append({"system": name, "error": f"{name}: {error}"})
@@ -78,7 +75,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
         rows.append({"system": name, **row})
         each += [{"system": name, **kill} for kill in kills]
         curves.append(Curve(system=name, label=system.label, lost_s=lost_s))
-        progress(f"  {row['share_percent']}% of its undisturbed rate")
+        progress(f"  lost {row['lost_s']} s per kill")
     if warning := too_slow(rows, args.groups, args.period_ms):
         notes["warning"] = warning
     if args.plot and curves:
@@ -103,34 +100,45 @@ def measure(args: Namespace, progress: Progress) -> Row:
 def evaluate(run: Run, schedule: Schedule) -> tuple[Row, list[Row], list[float]]:
     """Return a run's overall results, its results per kill, and the curve of the training time lost."""
     timeline = Timeline(useful(run.commits), schedule.groups)
-    since, until = run.schedule_since, run.schedule_since + schedule.seconds
-    undisturbed, disturbed = timeline.usual_rate(run.undisturbed_since, since), timeline.rate(since, until)
+    # The loss of a kill begins after the last step that survives it, which may be a checkpoint.
+    times = [step.monotonic for step in timeline.steps]
+    edges = [times[max(0, bisect.bisect(times, at) - 1)] for at in (*run.killed_at, run.until)]
+    undisturbed = timeline.usual_rate(run.undisturbed_since, edges[0])
     kills: list[Row] = []
-    for number, (planned, at) in enumerate(zip(schedule.kills, run.killed_at, strict=True)):
-        start, end = since + number * schedule.every_s, since + (number + 1) * schedule.every_s
+    curve = [0.0]
+    points = range(1, PLOT_POINTS // len(schedule.kills) + 2)
+    for planned, at, (start, end) in zip(
+        schedule.kills, run.killed_at, itertools.pairwise(edges), strict=True
+    ):
         back_s = back_after_s(run.commits, planned.victim, at, schedule.groups)
+        shown = [min(end, start + schedule.every_s * n / len(points)) for n in points[:-1]]
+        lost_s = timeline.lost_s([start, *shown, end], undisturbed)
+        curve += [curve[-1] + lost for lost in lost_s[1:]]
         kills.append(
             {
-                "victim": planned.victim,
-                "at_s": round(at - since, 3),
-                "lost_s": round(timeline.lost_s([start, end], undisturbed)[1], 3),
-                "pause_s": round(timeline.longest_pause_s(at, end), 3),
+                **asdict(planned),
+                "lost_s": round(lost_s[-1], 3),
+                "pause_s": round(timeline.longest_pause_s(start, max(end, at)), 3),
                 "back_after_s": None if back_s is None else round(back_s, 3),
             }
         )
-    backs = [kill["back_after_s"] for kill in kills]
+    backs, losses = ([kill[key] for kill in kills] for key in ("back_after_s", "lost_s"))
+    loss = min(1.0, curve[-1] / schedule.seconds)
     row = {
         "undisturbed_samples_per_s": round(BATCH_SIZE * undisturbed, 2),
-        "samples_per_s": round(BATCH_SIZE * disturbed, 2),
-        "share_percent": _percent(disturbed / undisturbed),
-        "loss_percent": _percent(1 - disturbed / undisturbed),
-        "absent_percent": _percent(timeline.missing_batches(since, until) / undisturbed / schedule.seconds),
+        "samples_per_s": round(BATCH_SIZE * undisturbed * (1 - loss), 2),
+        "share_percent": _percent(1 - loss),
+        "loss_percent": _percent(loss),
+        "absent_percent": _percent(
+            timeline.missing_batches(edges[0], edges[-1]) / undisturbed / schedule.seconds
+        ),
+        "lost_s": round(statistics.fmean(losses), 3),
+        "lost_spread_s": spread(losses),
         "pause_s": median([kill["pause_s"] for kill in kills]),
         "back_after_s": None if None in backs else median(backs),
-        "nats_per_byte": round(statistics.fmean(step.loss for step in timeline.steps[-50:]), 2),
+        "nats_per_byte": round(statistics.fmean(step.loss for step in timeline.steps[-10:]), 2),
     }
-    times = [since + schedule.seconds * n / PLOT_POINTS for n in range(PLOT_POINTS + 1)]
-    return row, kills, timeline.lost_s(times, undisturbed)
+    return row, kills, curve
 
 
 def too_slow(rows: list[Row], groups: int, period_ms: float) -> str:
@@ -155,11 +163,10 @@ def _check(args: Namespace) -> None:
     for flag, value in (("--kill-every", args.kill_every), ("--undisturbed", args.undisturbed)):
         if not 1 <= value < 1e6:
             raise ConfigError(f"{flag} {value:g}: must be a number of seconds, at least 1")
-    longest = args.kill_every * (1 - KILL_WITHIN[1])
-    if not 0 <= args.return_after <= longest:
+    if not 0 <= args.return_after <= 0.75 * args.kill_every:
         raise ConfigError(
-            f"--return-after {args.return_after:g}: must be between 0 and {longest:g}, so that each killed "
-            f"replica returns before the next kill with --kill-every {args.kill_every:g}"
+            f"--return-after {args.return_after:g}: must be between 0 and {0.75 * args.kill_every:g}, so "
+            f"that each killed replica returns before the next kill with --kill-every {args.kill_every:g}"
         )
     if args.plot and (args.plot.suffix != ".svg" or not os.access(args.plot.parent, os.W_OK)):
         raise ConfigError(f"--plot {args.plot}: must be an .svg file in a folder that exists and is writable")

@@ -1,4 +1,4 @@
-"""Run the replicas of ftkit, torchft or torchrun on this machine, and kill them at planned times."""
+"""Run the replicas of ftkit, torchft or torchrun on this machine, and kill one after the other."""
 
 from __future__ import annotations
 
@@ -6,23 +6,25 @@ import contextlib
 import signal
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from ftkit.errors import FtkitError
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.lab.bench.comparison.accounting import Commit, read_commits
-from ftkit.lab.bench.comparison.schedule import Schedule
+from ftkit.lab.bench.comparison.schedule import Kill, Schedule
 from ftkit.lab.bench.comparison.systems import System
 from ftkit.lab.bench.figures import Progress, Row
-from ftkit.lab.job import PATIENCE_S, Command, environment
+from ftkit.lab.job import Command, environment
 from ftkit.launcher.guardian import Guardian, kill, processes
 
-WARM_UP_S = 2.0
-"""The seconds between the end of the startup and the start of the measurement."""
-_PREPARE_S = 0.2
-"""How many seconds before a planned kill the benchmark looks up the pids to kill."""
+SETTLE_STEPS = 2
+"""How many steps all replicas must commit together before the job counts as running at full speed."""
+_PATIENCE_S = 200.0
+"""The longest wait for a recovery. It allows for several of torchft's default timeouts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,9 +33,9 @@ class Run:
 
     commits: Sequence[Commit]
     undisturbed_since: float
-    schedule_since: float
-    """The time at which the fault-free period ended and the period with kills began."""
     killed_at: Sequence[float]
+    until: float
+    """The time at which the job had recovered from the last kill."""
 
 
 class Host:
@@ -77,57 +79,64 @@ class Job:
     """The running replicas of one of the compared systems: ftkit, torchft or torchrun."""
 
     def __init__(
-        self, replicas: Sequence[Host], coordinator: Host | None, journal: Path, has_standby: bool
+        self, system: System, replicas: Sequence[Host], coordinator: Host | None, journal: Path
     ) -> None:
-        self._replicas, self._coordinator, self._journal = replicas, coordinator, journal
-        self._has_standby = has_standby
-
-    def measure(self, schedule: Schedule, failure: str, undisturbed_s: float, progress: Progress) -> Run:
-        """Let the job train without faults for `undisturbed_s` seconds, and then make the planned kills."""
-        self._wait(
-            lambda: any(c.batches == schedule.groups for c in self._commits()),
-            "all replicas to commit a step together",
+        self._system, self._replicas, self._coordinator, self._journal = (
+            system,
+            replicas,
+            coordinator,
+            journal,
         )
-        if self._has_standby:
-            self._wait(self._are_standbys_ready, "the standby processes to start")
-        progress(f"training without faults for {WARM_UP_S + undisturbed_s:g} s")
-        undisturbed_since = time.monotonic() + WARM_UP_S
-        since, killed_at = undisturbed_since + undisturbed_s, []
+
+    def measure(self, schedule: Schedule, undisturbed_s: float, progress: Progress) -> Run:
+        """Train without faults for `undisturbed_s` seconds, and then kill again after each recovery."""
+        self._settle()
+        progress(f"training without faults for {undisturbed_s:g} s")
+        since, killed_at = time.monotonic(), []
+        time.sleep(undisturbed_s + self._system.cycle_s)  # The first kill may undo the last cycle.
         for number, planned in enumerate(schedule.kills, 1):
-            _sleep_until(since + planned.at_s - _PREPARE_S)
-            killed_at.append(self._kill(planned.victim, since + planned.at_s, failure))
-            progress(f"kill {number} of {len(schedule.kills)}: replica {planned.victim}")
+            killed_at.append(self._kill(planned))
+            progress(
+                f"kill {number} of {len(schedule.kills)}: the {planned.failure} of replica {planned.victim}"
+            )
             _sleep_until(killed_at[-1] + schedule.return_after_s)
-            if failure == "host":
+            if planned.failure == "host":
                 self._replicas[planned.victim].start()
             else:
                 self._replicas[planned.victim].command.process.send_signal(signal.SIGCONT)
-        _sleep_until(since + schedule.seconds)
-        # Wait for one more step, which shows how much of the work at the end of the schedule was kept.
-        self._wait(
-            lambda: self._commits()[-1].monotonic > since + schedule.seconds, "a step after the last kill"
-        )
-        commits = self._commits()
-        return Run(
-            commits=commits, undisturbed_since=undisturbed_since, schedule_since=since, killed_at=killed_at
-        )
+            self._settle()
+        until = time.monotonic()
+        return Run(commits=self._commits(), undisturbed_since=since, killed_at=killed_at, until=until)
 
-    def _kill(self, victim: int, at: float, failure: str) -> float:
-        """Kill a replica at the time `at`, and return the actual time. The caller lets it restart later."""
+    def _settle(self) -> None:
+        """Wait until all replicas train together, and nothing else is starting."""
+
+        def have_all_trained(since: float) -> bool:
+            full = [c for c in self._commits() if c.monotonic > since and c.batches == len(self._replicas)]
+            counts = Counter(commit.replica for commit in full)
+            return all(counts[index] >= SETTLE_STEPS for index in range(len(self._replicas)))
+
+        self._wait(partial(have_all_trained, time.monotonic()), "all replicas to train together")
+        if self._system.has_standby:
+            self._wait(self._are_standbys_ready, "the standby processes to start")
+            self._wait(partial(have_all_trained, time.monotonic()), "further steps")
+
+    def _kill(self, planned: Kill) -> float:
+        """Kill a replica, and return the time of the kill. The caller lets the replica restart."""
         self._check()
-        host = self._replicas[victim]
+        host, is_host = self._replicas[planned.victim], planned.failure == "host"
+        time.sleep(planned.phase * self._system.cycle_s)
         pids = set(host.pids())
         trainers = pids & {commit.pid for commit in self._commits()}
         if not trainers:
-            raise FtkitError(f"replica {victim} was not training when its kill was due; raise --kill-every")
-        _sleep_until(at)
+            raise FtkitError(f"replica {planned.victim} has failed by itself: {host.command.last_words()}")
         # Suspending the supervisor delays the restart in the same way for every system.
         host.command.process.send_signal(signal.SIGSTOP)
         now = time.monotonic()
         # The other processes of a lost host die first, because they could otherwise report the failure.
-        for pid in [*(pids - trainers if failure == "host" else ()), *trainers]:
+        for pid in [*(pids - trainers if is_host else ()), *trainers]:
             kill(pid)
-        if failure == "host":
+        if is_host:
             host.end()
         return now
 
@@ -140,12 +149,12 @@ class Job:
         return all(len(keepers.intersection(host.pids())) >= 2 for host in self._replicas)
 
     def _wait(self, condition: Callable[[], bool], what: str) -> None:
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + _PATIENCE_S
         while not condition():
             self._check()
             if time.monotonic() > deadline:
                 raise FtkitError(
-                    f"timed out after {PATIENCE_S:g} s waiting for {what}; "
+                    f"timed out after {_PATIENCE_S:g} s waiting for {what}; "
                     f"the first replica printed: {self._replicas[0].command.last_words()}"
                 )
             time.sleep(0.2)
@@ -177,7 +186,7 @@ def started(system: System, port: int, groups: int, workload: Row) -> Iterator[J
             coordinator = start("coordinator", system.coordinator)
         flags = [{**workload, "journal": journal, "replica": index} for index in range(groups)]
         replicas = [start(f"replica-{n}", system.replica(n, flags[n])) for n in range(groups)]
-        yield Job(replicas, coordinator, journal, system.has_standby)
+        yield Job(system, replicas, coordinator, journal)
 
 
 def _sleep_until(at: float) -> None:

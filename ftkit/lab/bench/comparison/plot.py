@@ -19,6 +19,9 @@ COLOURS = {
     "torchft": "#d9730d",
     "torchft-cold": "#cf4d6f",
     "torchrun": "#a35ce0",
+    "ftkit-default": "#5aa02c",
+    "torchft-default": "#b08800",
+    "torchrun-default": "#8c6d62",
 }
 """The colour of each system. Like `GREY`, the colours are readable on both light and dark pages."""
 
@@ -60,10 +63,10 @@ def as_svg(curves: Sequence[Curve], schedule: Schedule) -> str:
         parts.append(f'<text x="{LEFT - 8}" y="{y(value) + 4:.1f}" text-anchor="end">{value} s</text>')
     for at in range(0, int(schedule.seconds) + 1, _tick(schedule.seconds, 8)):
         parts.append(f'<text x="{x(at)}" y="{FLOOR + 24}" text-anchor="middle">{at} s</text>')
-    for kill in schedule.kills:
-        parts.append(f'<path d="M{x(kill.at_s)} {TOP - 8}V{FLOOR}" stroke="{GREY}" stroke-dasharray="3 3"/>')
+    for at_s in (number * schedule.every_s for number in range(len(schedule.kills))):
+        parts.append(f'<path d="M{x(at_s)} {TOP - 8}V{FLOOR}" stroke="{GREY}" stroke-dasharray="3 3"/>')
         if len(schedule.kills) <= 20:
-            parts.append(f'<text x="{x(kill.at_s)}" y="{TOP - 13}" text-anchor="middle">kill</text>')
+            parts.append(f'<text x="{x(at_s)}" y="{TOP - 13}" text-anchor="middle">kill</text>')
     label_y = FLOOR + LABEL_HEIGHT + 0.0
     for curve in sorted(curves, key=lambda curve: curve.lost_s[-1]):
         colour, end = COLOURS[curve.system], curve.lost_s[-1]

@@ -5,6 +5,7 @@ Each replica has a supervisor, `ftkit launch` or torchrun, which restarts the re
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -14,11 +15,17 @@ from ftkit.etcd.ports import free_port
 from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.figures import Row, write_flags
 
-FTKIT = {"lease_ttl": 2, "gather_window": 0}
-"""The settings of ftkit that differ from the defaults. Both have the lowest values that ftkit accepts."""
-LIGHTHOUSE = {"min_replicas": 1, "heartbeat_timeout_ms": 100, "join_timeout_ms": 200, "quorum_tick_ms": 5}
-TORCHFT = {"heartbeat_interval_ms": 10, "gloo_timeout_s": 1, "use_async_quorum": True}
-AGENT = ("--max-restarts=1000000", "--monitor-interval=0.05")
+FTKIT = ("--restart-delay=0", "--lease-ttl=2", "--gather-window=0")
+"""The best settings of ftkit. These are the lowest values that ftkit accepts."""
+LIGHTHOUSE = {
+    "min_replicas": 1,
+    "heartbeat_timeout_ms": 5000,
+    "join_timeout_ms": 60000,
+    "quorum_tick_ms": 100,
+}
+"""The defaults of the command `torchft_lighthouse`. Its Python class has other ones, meant for tests."""
+RESTARTS = "--max-restarts=1000000"
+AGENT = (RESTARTS, "--monitor-interval=0.05")
 FORKING = ("--start-method=fork", "--run-path")
 """The flags with which torchrun forks each worker from its agent, so that the worker inherits the imports."""
 PRELOADED = f"torch._dynamo, {__package__}.workload"
@@ -35,11 +42,10 @@ SHRINKING = "is_host=0,keep_alive_interval=1,keep_alive_max_attempt=4,last_call_
 agent polls once per second and caches the result for another second. With shorter times in `SHRINKING`, live
 agents would consider each other dead, and then train as separate jobs.
 """
-CHECKPOINT_EVERY_S = 0.5
-"""The seconds between torchrun's checkpoints.
+SAVE_S = (0.004, 0.0003)
+"""The seconds for which a checkpoint holds up torchrun's job: a fixed part, and a part per MiB of state.
 
-Young's formula gives the optimal interval as sqrt(2 * time to save * time between faults). This value assumes
-4 ms to save, and a fault every 30 s.
+Young's formula gives the best interval between checkpoints as sqrt(2 * time to save * time between faults).
 """
 SHRINK_AFTER_S = 5.0
 """If a killed replica stays away for more seconds than this, torchrun is set up to continue without it.
@@ -64,14 +70,31 @@ class System:
 
     Its arguments are the replica's index and the flags of the training script.
     """
+    cycle_s: float
+    """The seconds over which the kills are spread: a step, or the time between two checkpoints."""
     has_standby: bool = False
 
 
-def ftkit(schedule: Schedule, port: int, *, standby: bool) -> System:
+def describe(name: str, schedule: Schedule, port: int, workload: Row) -> System:
+    """Return how to run the system `name`, such as "torchft-cold".
+
+    A name without a suffix means the best settings. "cold" means the same timeouts, but a restart is a new
+    Python process. "default" changes only what this benchmark needs to restart replicas again and again.
+    """
+    system, _, variant = name.partition("-")
+    make = {"ftkit": _ftkit, "torchft": _torchft, "torchrun": _torchrun}[system]
+    return make(variant, schedule, port, workload["period_ms"] / 1e3, workload["state_mib"])
+
+
+def _label(system: str, variant: str, best: str = "preloaded imports") -> str:
+    return f"{system}, " + {"": best, "cold": "cold restart", "default": "default settings"}[variant]
+
+
+def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, _state_mib: int) -> System:
     """Return the configuration for ftkit. Each replica runs under its own `ftkit launch`."""
-    flags = ["--restart-delay=0", "--max-restarts=-1"]
-    flags += [f"--{name.replace('_', '-')}={value}" for name, value in FTKIT.items()]
-    flags += [f"--standby={__package__}.workload,ftkit.data.loader"] if standby else []
+    flags = ["--healthy-after=0"]  # The kills follow each other so closely that they look like a crash loop.
+    flags += [] if variant == "default" else FTKIT
+    flags += [] if variant else [f"--standby={__package__}.workload,ftkit.data.loader"]
 
     def replica(index: int, workload: Row) -> list[str]:
         place = [f"--first-index={index}", f"--expected-replicas={schedule.groups}"]
@@ -80,60 +103,75 @@ def ftkit(schedule: Schedule, port: int, *, standby: bool) -> System:
         return [sys.executable, "-m", "ftkit.cli.main", *launch, "--", *script]
 
     return System(
-        label="ftkit, standby" if standby else "ftkit, cold restart",
+        label=_label("ftkit", variant, "standby"),
         settings={"launch": " ".join(flags)},
         coordinator=None,
         replica=replica,
-        has_standby=standby,
+        cycle_s=period_s,
+        has_standby=not variant,
     )
 
 
-def torchft(schedule: Schedule, port: int, *, preloaded: bool) -> System:
-    """Return the configuration for torchft. Each replica runs under its own torchrun agent.
-
-    Without `preloaded`, each restart is a new Python process, as with torchrun's default flags.
-    """
-    modules, restarts = (f"{PRELOADED}, torchft", (*AGENT, *FORKING)) if preloaded else ("", AGENT)
+def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, _state_mib: int) -> System:
+    """Return the configuration for torchft. Each replica runs under its own torchrun agent."""
+    modules, restarts = ("", AGENT) if variant else (f"{PRELOADED}, torchft", (*AGENT, *FORKING))
+    # A member that misses the join timeout has to heal, and the others wait in gloo while it heals. With
+    # timeouts below the length of a step, the replicas would take turns at healing forever.
+    times = {"heartbeat_interval_s": 0.01, "gloo_timeout_s": max(1.0, 3 * period_s)}
+    lighthouse = LIGHTHOUSE | {"heartbeat_timeout_ms": 100, "quorum_tick_ms": 5}
+    lighthouse["join_timeout_ms"] = max(200, round(2e3 * period_s))
+    if variant == "default":
+        lighthouse, times, restarts = LIGHTHOUSE, {}, (RESTARTS,)
 
     def replica(index: int, workload: Row) -> list[str]:
         store = ["--master-addr=127.0.0.1", f"--master-port={free_port([port])}"]
-        flags = write_flags(**workload, **TORCHFT, port=port, groups=schedule.groups)
+        flags = write_flags(**workload, **times, port=port, groups=schedule.groups)
         return [*_agent(modules), *store, *restarts, str(_HERE / "with_torchft.py"), flags]
 
-    settings = {"lighthouse": LIGHTHOUSE, "manager": TORCHFT, "torchrun": " ".join(restarts)}
     return System(
-        label="torchft, preloaded imports" if preloaded else "torchft, cold restart",
-        settings={**settings, "preloaded": modules} if preloaded else settings,
-        coordinator=_coordinator(port, LIGHTHOUSE),
+        label=_label("torchft", variant),
+        settings={
+            "lighthouse": lighthouse,
+            "manager": times,
+            "torchrun": " ".join(restarts),
+            "preloaded": modules,
+        },
+        coordinator=_coordinator(port, lighthouse),
         replica=replica,
+        cycle_s=period_s,
     )
 
 
-def torchrun(schedule: Schedule, port: int, *, period_ms: float) -> System:
+def _torchrun(variant: str, schedule: Schedule, port: int, period_s: float, state_mib: int) -> System:
     """Return the configuration for DDP with checkpoints. Each replica is a node of one torchrun job."""
     shrinks = schedule.return_after_s > SHRINK_AFTER_S
     least, rendezvous = (schedule.groups - 1, SHRINKING) if shrinks else (schedule.groups, WAITING)
+    modules, rendezvous, agent = (
+        ("", "is_host=0", (RESTARTS,)) if variant else (PRELOADED, rendezvous, (*AGENT, *FORKING))
+    )
     flags = [
         f"--nnodes={least}:{schedule.groups}",
         "--rdzv-backend=c10d",
         f"--rdzv-conf={rendezvous}",
-        *AGENT,
+        *agent,
     ]
-    every = max(1, round(1e3 * CHECKPOINT_EVERY_S / max(period_ms, 10.0)))
+    every_s = math.sqrt(2 * (SAVE_S[0] + SAVE_S[1] * state_mib) * schedule.every_s)
+    every = max(1, round(every_s / max(period_s, 0.01)))
 
     def replica(index: int, workload: Row) -> list[str]:
         place = [f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=goodput", "--local-addr=127.0.0.1"]
         script = [str(_HERE / "with_torchrun.py"), write_flags(**workload, checkpoint_every_steps=every)]
         # With the agents' shared store, restarted workers would read the addresses of their predecessors.
         own_store = ["env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1"]
-        return [*own_store, *_agent(PRELOADED), *place, *flags, *FORKING, *script]
+        return [*own_store, *_agent(modules), *place, *flags, *script]
 
     saving = f"every {every} steps, with torch.save in a background thread and without fsync"
     return System(
-        label="torchrun, preloaded imports",
-        settings={"torchrun": " ".join([*flags, *FORKING]), "preloaded": PRELOADED, "checkpoints": saving},
+        label=_label("torchrun", variant),
+        settings={"torchrun": " ".join(flags), "preloaded": modules, "checkpoints": saving},
         coordinator=_coordinator(port, None),
         replica=replica,
+        cycle_s=every * period_s,
     )
 
 

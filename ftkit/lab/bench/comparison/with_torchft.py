@@ -14,16 +14,19 @@ def main() -> None:
     torchft = importlib.import_module("torchft")  # torchft is not a dependency, so mypy cannot follow it.
     work = Workload()
     flags = work.flags
+
+    def option(name: str, flag: str) -> dict[str, timedelta]:
+        return {name: timedelta(seconds=flags[flag])} if flag in flags else {}
+
     manager = torchft.Manager(
-        pg=torchft.ProcessGroupGloo(timeout=timedelta(seconds=flags["gloo_timeout_s"])),
+        pg=torchft.ProcessGroupGloo(**option("timeout", "gloo_timeout_s")),
         state_dict=work.state_dict,
         load_state_dict=work.load_state_dict,
         min_replica_size=1,
-        use_async_quorum=flags["use_async_quorum"],
-        heartbeat_interval=timedelta(milliseconds=flags["heartbeat_interval_ms"]),
         replica_id=f"trainer_{flags['replica']}",
         lighthouse_addr=f"http://127.0.0.1:{flags['port']}",
         hostname="127.0.0.1",
+        **option("heartbeat_interval", "heartbeat_interval_s"),
     )
     model = torchft.DistributedDataParallel(manager, work.model)
     optimizer = torchft.Optimizer(manager, work.optimizer)

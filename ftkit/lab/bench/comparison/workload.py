@@ -47,9 +47,25 @@ class Workload:
         torch.manual_seed(0)
         self.model = tiny_lm.LanguageModel(**self.flags["model"])
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-3, fused=True)
+        if self.flags["state_mib"]:
+            self._add_weights(self.flags["state_mib"] << 20)
         self.dataset = tiny_lm.Windows(tiny_lm.read_text(TEXT_BYTES), self.flags["model"]["context"])
         self._end = 0.0
         self.model.bytes.register_forward_hook(self._pad)
+
+    def _add_weights(self, state_bytes: int) -> None:
+        """Add weights that cost little computation, although each of their elements changes in every step.
+
+        With AMSGrad's three moments, the weights are a quarter of the state, as with Adam and an EMA.
+        """
+        extra = self.model.extra = nn.ParameterList(torch.zeros(state_bytes // 16 // 32) for _ in range(32))
+        self.optimizer.add_param_group({"params": [*extra], "amsgrad": True})
+
+        def add_to_loss(_module: nn.Module, _inputs: object, loss: torch.Tensor) -> torch.Tensor:
+            total = torch.stack([weight.sum() for weight in extra]).sum()
+            return loss + (total - total.detach())
+
+        self.model.register_forward_hook(add_to_loss)
 
     def _pad(self, _module: nn.Module, _inputs: object, embedded: torch.Tensor) -> None:
         """Pad the backward pass with a sleep at the embedding, whose gradient is computed last."""
