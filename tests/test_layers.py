@@ -14,6 +14,8 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
+
 ROOT = Path(__file__).resolve().parent.parent
 
 LAYERS = {
@@ -319,6 +321,13 @@ def test_core_and_keeper_start_without_torch():
 def test_importing_ftkit_is_cheap():
     """`ftkit status` starts quickly because names are imported lazily."""
     code = "import sys, ftkit; sys.exit(bool({'torch', 'grpc', 'etcd3'} & set(sys.modules)))"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+@pytest.mark.slow
+def test_a_trainer_does_not_import_the_client_of_etcd():
+    """Only the keeper talks to etcd, and importing gRPC would delay each restart."""
+    code = "import sys, ftkit; ftkit.Manager, ftkit.DataLoader; sys.exit('grpc' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

@@ -8,12 +8,11 @@ id, the second one is refused.
 from __future__ import annotations
 
 import hashlib
-import itertools
-import re
 import secrets
 from typing import NamedTuple
 
-from ftkit.core.model import ANY_SHAPE, SCHEMA, JobConfig, Policy, Record
+from ftkit.core.layout import first_difference
+from ftkit.core.model import SCHEMA, JobConfig, Policy, Record
 from ftkit.errors import JobMismatch, KeeperError, Overtaken
 from ftkit.etcd.client import Etcd, Put, Unchanged
 from ftkit.etcd.keys import JobKeys, decode, encode
@@ -27,7 +26,6 @@ _AGREED = (
     "digest_every",
 )
 
-_SHAPE = re.compile(r"\[[^][]*\]")
 
 _MAX_LAYOUT_BYTES = 400_000
 """The size limit for the model layout in the config, because an etcd request is limited to 1.5 MB.
@@ -111,24 +109,6 @@ def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
 
 def _text(name: str, value: float) -> str:
     return "unrestricted" if name == "group_world_size" and not value else f"{value:g}"
-
-
-def first_difference(ours: tuple[str, ...], theirs: tuple[str, ...], where: str = "the job") -> str | None:
-    """Describe the first tensor in which two models differ, for an error message.
-
-    Each model is given as one line of text per tensor. A tensor of a lazy module has no shape yet, so it
-    matches any shape.
-    """
-    if not (ours and theirs) or ours == theirs:
-        return (
-            "the fingerprint (a hash of the parameter names, shapes and dtypes, and of how gradients are "
-            "sent) does not match that of the job"
-        )
-    for mine, jobs in itertools.zip_longest(ours, theirs, fillvalue="no such tensor"):
-        is_lazy = ANY_SHAPE in mine or ANY_SHAPE in jobs
-        if mine != jobs and not (is_lazy and _SHAPE.sub("", mine) == _SHAPE.sub("", jobs)):
-            return f"{mine} here, {jobs} in {where}"
-    return None
 
 
 class Admission:

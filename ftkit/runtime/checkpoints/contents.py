@@ -17,9 +17,9 @@ import torch
 from ftkit.checkpoint.adapters import ADAPTERS, describe_adapters
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.config import Settings
+from ftkit.core.layout import first_difference
 from ftkit.core.model import BROKEN, Version
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch
-from ftkit.keeper.admission import first_difference
 from ftkit.runtime.checkpoints.edits import Edits, comparable, destination, report_overrides
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.state.registry import STRUCTURE, StateRegistry
