@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import os
 from typing import TYPE_CHECKING
 
 from ftkit.compat.modules import install as _install_old_modules
@@ -70,6 +71,10 @@ __all__ = [
 ]
 
 _install_old_modules()
+
+# A launcher sets this variable. It is removed, so that the script's child processes start no keeper.
+if os.environ.pop("FTKIT_KEEPER_AHEAD", ""):
+    importlib.import_module("ftkit.keeper.spawn").spawn_ahead()
 
 
 def __getattr__(name: str) -> object:

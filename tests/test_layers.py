@@ -74,6 +74,7 @@ NEIGHBOURS = {
 """The allowed imports within one layer: parts of one feature, or a unit and its helper."""
 
 ENVIRONMENT = {
+    "ftkit": "importing the settings only to read one variable would slow down `import ftkit`",
     "ftkit.config.settings": "the one module that reads settings",
     "transport.cli": "a token in a variable shows in no list of processes; the package knows no ftkit.config",
     "ftkit.lab.bench.trainer": "torch's rank, and what NCCL takes for a host, are there only",
@@ -84,6 +85,7 @@ ENVIRONMENT = {
 """Modules that touch the environment, with the reason."""
 
 ENVIRONMENT_WRITERS = {
+    "ftkit",
     "ftkit.groups.torch_nccl",
     "ftkit.lab.bench.gpu_worker",
     "ftkit.lab.bench.trainer",

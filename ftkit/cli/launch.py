@@ -98,7 +98,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_standby(ends)
     text = (
         f"first restart delay, doubled after each restart (default: {LaunchSpec.restart_delay_s:g} s, "
-        f"with --standby {STANDBY_DELAY_S:g} s)"
+        f"with --standby {STANDBY_DELAY_S:g} s, and none after a run of --healthy-after)"
     )
     ends.add_argument("--restart-delay", type=argument(seconds()), metavar="S", help=text)
     for flag, default, text in (
@@ -209,6 +209,7 @@ def _spec(args: argparse.Namespace, settings: Settings) -> LaunchSpec:
         devices_per_group=args.devices_per_group,
         max_restarts=args.max_restarts,
         restart_delay_s=delay_s if args.restart_delay is None else args.restart_delay,
+        restarts_healthy_at_once=args.restart_delay is None,
         max_restart_delay_s=args.max_restart_delay,
         healthy_after_s=args.healthy_after,
         grace_s=args.grace,

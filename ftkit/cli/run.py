@@ -224,6 +224,7 @@ def _spec(
         devices_per_group=me.nproc // count if divides_gpus else 0,
         max_restarts=LaunchSpec.max_restarts if args.max_restarts is None else args.max_restarts,
         restart_delay_s=LaunchSpec.restart_delay_s if args.standby is None else STANDBY_DELAY_S,
+        restarts_healthy_at_once=True,
         grace_s=math.inf,  # The scheduler enforces its own deadline.
         standby=args.standby,
     )

@@ -2,6 +2,7 @@
 
 from ftkit.config.settings import (
     FIELDS,
+    KEEPER_AHEAD,
     REPLICA_INDEX,
     STATUS_PIPE,
     Field,
@@ -23,6 +24,7 @@ from ftkit.config.settings import (
 
 __all__ = [
     "FIELDS",
+    "KEEPER_AHEAD",
     "REPLICA_INDEX",
     "STATUS_PIPE",
     "Field",

@@ -35,6 +35,8 @@ Replicas write status reports to that pipe.
 """
 REPLICA_INDEX = "FTKIT_REPLICA_INDEX"
 """The variable in which `ftkit launch` gives each replica group its index, for use by the script."""
+KEEPER_AHEAD = "FTKIT_KEEPER_AHEAD"
+"""The variable with which a launcher tells `import ftkit` to start the keeper's process."""
 DEBUG = "FTKIT_DEBUG"
 """The variable that makes the `ftkit` command show tracebacks and debug logs."""
 
@@ -314,7 +316,7 @@ class Settings(DeprecatedSettingsNames):
         problems = [values.unknown(name, known) for name in explicit if name not in known]
         variables = [field.variables[0] for field in FIELDS]
         for message in unknown_variables(
-            environ, variables, (STATUS_PIPE, LAUNCH_TIME, RUN_TIME, REPLICA_INDEX, DEBUG)
+            environ, variables, (STATUS_PIPE, LAUNCH_TIME, RUN_TIME, REPLICA_INDEX, KEEPER_AHEAD, DEBUG)
         ):
             logger.warning("%s", message)
         found: dict[str, Any] = {}

@@ -1,8 +1,9 @@
 """Start the keeper, the sidecar process that talks to etcd, either on demand or ahead of time.
 
-A new keeper imports gRPC, which takes about 0.3 s, and then waits for its settings on standard input. With
-`ftkit launch --standby`, the keeper is started ahead of time, so that a restart does not wait for the import.
-The waiting keeper has no connection to etcd, and exits when its standard input is closed.
+A new keeper imports gRPC, which takes about 0.3 s, and then waits for its settings on standard input. Under a
+launcher, `import ftkit` starts the keeper ahead of time, so that a restart does not wait for that import. A
+standby process does the same. The waiting keeper has no connection to etcd, and exits when its standard
+input is closed.
 """
 
 from __future__ import annotations

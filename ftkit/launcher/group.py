@@ -187,6 +187,8 @@ class GroupMachine:
             )
         self._restarts = restarts
         delay_s = restart_delay(spec, restarts, self._uniform())
+        if spec.restarts_healthy_at_once and self.joined and ran_s >= spec.healthy_after_s:
+            delay_s = 0.0  # The delay only has to slow down a crash loop.
         self.phase, self.due = Phase.WAITING, now + delay_s
         limit = "" if most < 0 else f" of {most}"
         digits = 2 if delay_s < 0.05 else 1

@@ -12,6 +12,8 @@ import subprocess
 import time
 from collections.abc import Container, Iterator, Mapping, Sequence
 
+from ftkit.config import KEEPER_AHEAD
+
 POLL_S = 0.05
 """The polling interval of a launcher's main loop, in seconds."""
 SAME_S = 1.0
@@ -21,6 +23,11 @@ A wrapper such as `timeout` may send two signals for a single request to stop.
 """
 NOT_STARTED = 127
 """The exit code for a rank that could not be started, following the shell's convention."""
+
+
+def with_early_keeper(env: Mapping[str, str]) -> Mapping[str, str]:
+    """Add the variable that makes rank 0 start its keeper while the script is still importing torch."""
+    return {**env, KEEPER_AHEAD: "1"} if env.get("RANK", "0") == "0" else env
 
 
 def start_rank(

@@ -18,7 +18,7 @@ from ftkit.launcher.group import Action, Phase
 from ftkit.launcher.links import FirstNode, OtherNode, Report, Start
 from ftkit.launcher.loop import LaunchContext, ProcessLoop, Starters
 from ftkit.launcher.node import Effect, NodeMachine
-from ftkit.launcher.processes import POLL_S
+from ftkit.launcher.processes import POLL_S, with_early_keeper
 from ftkit.launcher.status import REPORT_AFTER_S
 
 
@@ -65,7 +65,7 @@ class Runner(ProcessLoop[NodeMachine]):
         if self._links is not None:
             self._links.is_open = False
         return {
-            rank: partial(self._start, env=self._environment(local_rank, group.port))
+            rank: partial(self._start, env=with_early_keeper(self._environment(local_rank, group.port)))
             for local_rank, rank in enumerate(group.ranks)
         }
 

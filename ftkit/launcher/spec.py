@@ -58,6 +58,8 @@ class LaunchSpec:
     """
     restart_delay_s: float = 1.0
     """The delay before the first restart. It doubles with each consecutive restart."""
+    restarts_healthy_at_once: bool = False
+    """Whether a group that fails after `healthy_after_s` is restarted without that delay."""
     max_restart_delay_s: float = 60.0
     healthy_after_s: float = 60.0
     """How many seconds a replica group must run to count as healthy.

@@ -19,7 +19,7 @@ from ftkit.etcd.ports import free_port
 from ftkit.launcher.group import Effect, GroupMachine, Phase, shell_code
 from ftkit.launcher.loop import LaunchContext, ProcessLoop, Starters
 from ftkit.launcher.output import Console, forward_output
-from ftkit.launcher.processes import start_rank
+from ftkit.launcher.processes import start_rank, with_early_keeper
 from ftkit.launcher.spec import LaunchSpec, rank_environment
 from ftkit.launcher.standby import Standbys
 
@@ -94,7 +94,7 @@ class Supervisor(ProcessLoop[GroupMachine]):
     ) -> subprocess.Popen[str]:
         """Start a rank unless a standby process has taken its place, and forward the rank's output."""
         spec = self._spec
-        process = standby or start_rank(spec.argv, env)
+        process = standby or start_rank(spec.argv, with_early_keeper(env))
         label = group.name if spec.num_ranks == 1 else f"{group.name}/{rank}"
         log = None if spec.log_dir is None else spec.log_dir / f"{label.replace('/', '.rank')}.log"
         arguments = process.stdout, self._console, label, group.index, log

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 
 from ftkit.keeper.spawn import spawn, spawn_ahead
 from ftkit.lab.processes import children_of, variables_of
+from ftkit.launcher.processes import with_early_keeper
 from tests.conftest import wait_until
 
 
@@ -43,3 +46,14 @@ def test_a_waiting_keeper_that_has_died_is_replaced():
     with spawn() as keeper:
         assert keeper.pid != waiting
         keeper.kill()
+
+
+def test_importing_ftkit_starts_the_keeper_only_in_the_first_rank_of_a_launcher():
+    """The keeper's imports then overlap with the script's. A data loader's worker must not start another."""
+    code = (
+        "import os, ftkit; from ftkit.lab.processes import children_of; from ftkit.config import KEEPER_AHEAD;"
+        "print(len(children_of(os.getpid())), KEEPER_AHEAD in os.environ)"
+    )
+    for rank, expected in (("0", "1 False\n"), ("1", "0 False\n")):
+        env = with_early_keeper({**os.environ, "RANK": rank})
+        assert subprocess.check_output([sys.executable, "-c", code], env=env, text=True) == expected

@@ -112,6 +112,16 @@ def test_a_message_says_what_happened_and_what_follows() -> None:
     assert said == "trainer-0: SIGKILL after 2.0 s; restart 1 of 10 in 1.0 s"
 
 
+def test_only_a_crash_loop_has_to_wait_for_its_restart() -> None:
+    """Each second of the delay is a second in which the job trains without this group."""
+    group = machine(restarts_healthy_at_once=True)
+    group.tick(0.0)
+    group.rank_exited(0, -9, 100.0)
+    assert group.tick(100.0) == [Action.SPAWN]
+    group.rank_exited(0, -9, 110.0)
+    assert group.due == 112.0
+
+
 def ended(code: int, *, ran_s: float = 1.0, failures: int = 0, **policy: float) -> GroupMachine:
     """Return a group that exited with `code` after `failures` consecutive failures."""
     group, now = machine(**{"max_restarts": 3, **policy}), 0.0
