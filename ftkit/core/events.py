@@ -241,6 +241,17 @@ class Silence(msgspec.Struct, frozen=True):
     """Whether etcd only seemed silent because the keeper was suspended, possibly with the group's ranks."""
 
 
+class Refusing(msgspec.Struct, frozen=True):
+    """The event that the hosts of these members of a quorum have refused a connection to the members' ports.
+
+    Such a member has probably died together with its keeper, so the next quorum need not wait for it. The
+    event is no proof of death, because a firewall or a changed address has the same effect (invariant I3).
+    """
+
+    quorum_id: int
+    replica_ids: frozenset[str]
+
+
 class Tick(msgspec.Struct, frozen=True):
     """The event that a timer has expired, so that the state machine must check its deadlines."""
 
@@ -259,6 +270,7 @@ Event: TypeAlias = (
     | Vanished
     | ProposalFailed
     | Silence
+    | Refusing
     | Tick
 )
 

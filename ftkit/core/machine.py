@@ -41,7 +41,7 @@ from ftkit.core.model import (
     Version,
 )
 from ftkit.core.proposing import AtWork, Proposing
-from ftkit.core.quorum import is_live, proposers, quorum_id
+from ftkit.core.quorum import is_live, pending_ticket, proposers, quorum_id
 from ftkit.core.seen import ENTER_S, RECORD_GRACE_S, RETRY_S, Repeater, Seen
 
 
@@ -180,6 +180,8 @@ class Member:
             self.gone = True
         elif isinstance(event, ev.ProposalFailed):
             self._repeat.clear("propose")
+        elif isinstance(event, ev.Refusing) and event.quorum_id == quorum_id(self.seen):
+            self.seen.refusing = event.replica_ids
         elif isinstance(event, ev.Silence):
             self.silent = event.on
             if event.stood_still:
@@ -207,6 +209,19 @@ class Member:
         if has_copies:
             return abort.epoch if len(last.members) > 1 else 0
         return abort.epoch if abort.by != self.replica_id and abort.epoch > self._waited_in else 0
+
+    def awaited(self) -> list[Record]:
+        """Return the live members of the quorum for whose tickets this replica waits as a proposer."""
+        seen = self.seen
+        if (
+            self.want is None
+            or not self._sees_tickets
+            or seen.quorum is None
+            or not seen.entry(self.replica_id)
+        ):
+            return []
+        live = (s.replica_id for s in seen.quorum.members if is_live(seen, s))
+        return [seen.members[name] for name in live if pending_ticket(seen, name) is None]
 
     def is_last_holder(self) -> bool:
         """Return whether this group has stalled, and no other group is known to hold its state (I16)."""
@@ -584,9 +599,8 @@ class Member:
         if self.want is not None and has_finished(self.seen, self.replica_id, self.want, self._run_of):
             self._emit("finished", ev.Leave("finished"), once=True)
             return
-        answer = self._proposing.look(
-            self.seen, at_work, self._run_of, order.index(self.replica_id), self._now
-        )
+        place = len(set(order[: order.index(self.replica_id)]) - self.seen.refusing)
+        answer = self._proposing.look(self.seen, at_work, self._run_of, place, self._now)
         if isinstance(answer, ev.PutQuorum):
             self._emit("propose", answer)
             return

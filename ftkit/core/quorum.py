@@ -64,6 +64,8 @@ class View(msgspec.Struct, kw_only=True):
     the replica's new entry. The old entry then does not match the quorum. This mismatch must not be mistaken
     for a second restart.
     """
+    refusing: frozenset[str] = frozenset()
+    """The members of the current quorum whose ports refused this replica's last attempt to connect."""
     emptied: bool = False
     """Whether etcd has lost data (invariant I9).
 
@@ -147,7 +149,8 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     A candidate is a replica that has requested a new quorum. Six rules apply:
 
     1. The candidates can reach each other.
-    2. The candidates wait for the live members of the current quorum.
+    2. The candidates wait for the live members of the current quorum, unless those refuse connections and
+       do not outnumber the members that ask.
     3. A quorum has at least `min_replicas` members.
     4. The new quorum shares a member with the current quorum, unless the current quorum can be replaced
        safely. It also waits for a busy replica that is the last holder of a newer state.
@@ -172,7 +175,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
         policy = msgspec.structs.replace(policy, min_replicas=1)  # such a quorum commits nothing
 
     missing = [r for r in staying if r not in candidates]  # rule 2
-    if missing and old:
+    if missing and old and not (view.refusing.issuperset(missing) and len(missing) <= len(old)):
         reason = f"waiting for {_names(missing)} of quorum {quorum_id(view)} to stop"
         # A member that salvages its step may still be computing, and the step may be long on all members.
         since = min((view.tickets_seen.get(r, now) for r in old if not candidates[r].salvages), default=None)

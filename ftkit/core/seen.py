@@ -105,6 +105,7 @@ class Seen(View):
     def _set_quorum(self, quorum: Quorum | None, revision: int) -> None:
         if self.quorum is None or quorum is None or quorum.id != self.quorum.id:
             self.gone_since.clear()  # an absence counts from the start of the quorum at the earliest
+            self.refusing = frozenset()
         number = 0 if quorum is None else quorum.id
         if number != self._highest:
             self.emptied, self._highest = number < self._highest, max(number, self._highest)

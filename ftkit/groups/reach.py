@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 import errno
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from typing import NamedTuple
@@ -38,20 +38,33 @@ def unreachable(addresses: Mapping[str, str], timeout_s: float) -> tuple[str, ..
     even if the process is gone. An address whose host name cannot be resolved is not reported. Only the first
     `MOST` names are probed.
     """
+    return _failing(
+        addresses, timeout_s, lambda error: isinstance(error, TimeoutError) or error.errno in _SILENT
+    )
+
+
+def refusing(addresses: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the sorted names of the peers whose hosts answer that nothing listens at their `host:port`."""
+    return _failing(addresses, DIAL_S, lambda error: error.errno == errno.ECONNREFUSED)
+
+
+def _failing(
+    addresses: Mapping[str, str], timeout_s: float, counts: Callable[[OSError], bool]
+) -> tuple[str, ...]:
     deadline = time.monotonic() + timeout_s
 
-    def is_silent(name: str) -> bool:
+    def fails(name: str) -> bool:
         try:
             net.dial(*split_address(addresses[name]), deadline=deadline).close()
-        except ConfigError:
+        except (ConfigError, UnicodeError):
             return False
         except OSError as error:
-            return isinstance(error, TimeoutError) or error.errno in _SILENT
+            return counts(error)
         return False
 
     names = sorted(addresses)[:MOST]
     with ThreadPoolExecutor(MOST) as pool:
-        return tuple(name for name, silent in zip(names, pool.map(is_silent, names), strict=True) if silent)
+        return tuple(name for name, failed in zip(names, pool.map(fails, names), strict=True) if failed)
 
 
 class Outcome(enum.Enum):

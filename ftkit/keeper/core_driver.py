@@ -192,6 +192,10 @@ class CoreDriver:
         """Return the id of the newest quorum in which this group kept its peers waiting, or 0."""
         return self._core.complaint(has_copies=has_copies)
 
+    def awaited(self) -> list[Record]:
+        """Return the members for whose tickets this group waits as a proposer."""
+        return self._core.awaited()
+
     def is_last_holder(self) -> bool:
         """Return whether this group has stalled, and no other group is known to hold its state."""
         return self._core.is_last_holder()

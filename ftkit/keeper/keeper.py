@@ -27,6 +27,7 @@ from ftkit.etcd.client import Etcd
 from ftkit.etcd.keys import JobKeys
 from ftkit.groups.store import host_of
 from ftkit.keeper import messages as msg
+from ftkit.keeper.absentees import FIRST_S, Absentees
 from ftkit.keeper.admission import Admission, Admitted, own_config
 from ftkit.keeper.checkpoints import CheckpointStatus
 from ftkit.keeper.core_driver import CoreDriver
@@ -152,6 +153,7 @@ class Keeper:
             on_error=self._on_error,
         )
         self._hangs = HangMonitor(settings, self._core)
+        self._absentees = Absentees(self._loop, self._core)
         self._reach = Reachability(
             settings,
             self._core.seen,
@@ -245,6 +247,8 @@ class Keeper:
             self._reach.trains()
         elif isinstance(event, ev.Listed) and event.section == "members":
             self._loop.call_soon(self._check_reach)
+        elif isinstance(event, ev.Want):
+            self._loop.call_later(FIRST_S, self._absentees.look)
         elif isinstance(event, ev.Vanished):
             self._loop.stop()
 
@@ -442,6 +446,7 @@ class Keeper:
             self._on_end(0, "ended")
         self._core.look()
         self._check_reach()
+        self._absentees.look()
         self._size.refresh()
         self._publish()
         if self._is_first:

@@ -69,6 +69,16 @@ def test_the_first_quorum_waits_for_min_replicas_and_then_for_the_gather_window(
     assert names(decide(two, policy, 6.0)) == "ab"
 
 
+def test_rule_2_does_not_wait_for_members_that_refuse_connections_unless_they_are_the_majority() -> None:
+    """A proposer behind a firewall sees all others refuse, and must not continue without them."""
+    current = quorum(7, dict.fromkeys("abc", V(6, 9)))
+    a, b = (ticket(name, 8, V(7, 9)) for name in "ab")
+    assert names(decide(view("abc", [a, b], current, refusing=frozenset("c")), POLICY, 0.0)) == "ab"
+    for refusing in ("c", "bc"):
+        alone = view("abc", [a], current, refusing=frozenset(refusing))
+        assert "waiting for b, c" in reason(decide(alone, POLICY, 0.0))
+
+
 def test_rule_1_only_live_members_with_a_ticket_for_the_next_quorum_are_candidates() -> None:
     current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     stale = view("ab", [ticket("a", 8, V(7, 9)), ticket("b", 7, V(6, 9))], current)

@@ -51,7 +51,7 @@ def test_a_waiting_keeper_that_has_died_is_replaced():
 def test_importing_ftkit_starts_the_keeper_only_in_the_first_rank_of_a_launcher():
     """The keeper's imports then overlap with the script's. A data loader's worker must not start another."""
     code = (
-        "import os, ftkit; from ftkit.lab.processes import children_of; from ftkit.config import KEEPER_AHEAD;"
+        "import os; from ftkit.lab.processes import children_of; from ftkit.config import KEEPER_AHEAD;"
         "print(len(children_of(os.getpid())), KEEPER_AHEAD in os.environ)"
     )
     for rank, expected in (("0", "1 False\n"), ("1", "0 False\n")):
