@@ -70,6 +70,21 @@ def test_only_the_killed_replica_of_five_exits(cluster: MakeCluster, etcd_url: s
     c.check_versions()
 
 
+@pytest.mark.slow
+def test_the_survivors_do_not_wait_for_the_lease_of_a_group_that_died_with_its_keeper(
+    cluster: MakeCluster, etcd_url: str
+) -> None:
+    """Nobody writes a proof of death if a whole container is killed, but its ports refuse connections."""
+    c = cluster(etcd_url, lease_ttl=60, timeout=60)
+    groups = c.start_all(3)
+    keeper = groups[0].keeper_pid()
+    os.kill(keeper, signal.SIGSTOP)  # The trainer would replace a keeper that dies first.
+    since = groups[0].signal(signal.SIGKILL)
+    os.kill(keeper, signal.SIGKILL)
+    assert survive(c, groups[1:], since) < 20
+    c.check_versions()
+
+
 @pytest.mark.parametrize("what", ["trainer", "host"])
 @pytest.mark.slow
 @pytest.mark.timing

@@ -46,7 +46,7 @@ def strike(job: Job, fault: Fault) -> None:
     replicas = [job.replicas[name] for name in sorted(job.replicas)]
     job.world.say("fault", "%s", fault)
     job.checks.mark_fault()
-    (KINDS | LIVES | HANGS | LOSSES | RETURNS)[fault.what](
+    (KINDS | REFUSALS | LIVES | HANGS | LOSSES | RETURNS)[fault.what](
         job, replicas[fault.who % len(replicas)], fault.seconds
     )
 
@@ -55,6 +55,7 @@ def relief(job: Job) -> None:
     """End all faults that are still active."""
     job.world.say("fault", "no more faults from here on")
     job.islands.clear()
+    job.refusing.clear()
     job.kill_sources = 0
     for bag in (job.luck, job.etcd.weather):
         for field in vars(bag):
@@ -252,6 +253,14 @@ def _flap(job: Job, replica: Replica, seconds: float) -> None:
     kill()
 
 
+def _reject(job: Job, replica: Replica, seconds: float) -> None:
+    """Let a firewall refuse new connections to a live member, whose tickets do not arrive either."""
+    if replica.trainer is not None:
+        job.refusing.add(replica.trainer.incarnation)
+        job.world.after(seconds, job.refusing.discard, replica.trainer.incarnation)
+        _lose_tickets(job, replica, seconds)
+
+
 def _hang(job: Job, replica: Replica, seconds: float, *, in_section: bool = False) -> None:
     """Stop the training thread of one rank at a random point, with or without the GIL."""
     trainer, rng = replica.trainer, job.world.rng
@@ -333,6 +342,12 @@ HANGS: dict[str, Callable[[Job, Replica, float], None]] = {
     "evaluate in a section": lambda job, replica, seconds: _evaluate(job, replica, seconds, in_section=True),
 }
 """The keepers watch the progress of their ranks only in schedules with one of these faults."""
+
+REFUSALS: dict[str, Callable[[Job, Replica, float], None]] = {
+    "kill container": lambda job, replica, seconds: replica.lose(sockets_close=True),
+    "reject": _reject,
+}
+"""The keepers probe the members that they wait for only in schedules with one of these faults."""
 
 LIVES: dict[str, Callable[[Job, Replica, float], None]] = {
     "resume": lambda job, replica, seconds: _resume(job, replica, seconds, empty=False),

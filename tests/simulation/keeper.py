@@ -19,6 +19,7 @@ from simulation.world import Pipe
 from ftkit.core import events as ev
 from ftkit.core.hang import HangDetector, Verdict
 from ftkit.core.model import Abort, Quorum, Run, number_by_time
+from ftkit.core.quorum import quorum_id
 from ftkit.keeper.messages import Hello
 from ftkit.keeper.replica_group import ReplicaGroup
 
@@ -69,6 +70,18 @@ class Keeper:
         self.detector = HangDetector(PATIENCE_S, HANG_GRACE_S, BETWEEN_STEPS_S)
         if replica.job.has_hangs:  # the checks would only slow down the other schedules
             self._check_progress()
+        if replica.job.has_probes:
+            self._probe()
+
+    def _probe(self) -> None:
+        """Report the awaited members that refuse connections. The report may arrive late."""
+        if not self.alive:
+            return
+        self.world.after(CHECK_S, self._probe)
+        if awaited := self.machine.awaited():
+            names = frozenset(r.replica_id for r in awaited if r.incarnation in self.replica.job.refusing)
+            report = ev.Refusing(quorum_id(self.machine.seen), names)
+            self.world.after(self.world.between(0.0, CHECK_S), self.hear, report)
 
     def _check_progress(self) -> None:
         """Exclude the group if it hangs, and kill it if it stays hung."""

@@ -39,7 +39,9 @@ class Job:
         self.islands: dict[str, int] = {}
         self.luck = Luck()
         self.kill_sources = 0
-        self.has_hangs = False
+        self.has_hangs = self.has_probes = False
+        self.refusing: set[str] = set()
+        """The incarnations whose ports refuse connections, whether or not their processes are alive."""
         self.only_hangs = False
         """Whether the only faults are hangs, slow phases and crashes, so that each delay has one culprit."""
         self.max_retries = 1_000_000
@@ -146,12 +148,14 @@ class Replica:
             keeper.hear(ev.Died("SIGKILL", trainer.version))
         self._restart_later()
 
-    def lose(self) -> None:
-        """Simulate the loss of the host, which leaves no proof of death and closes no sockets."""
+    def lose(self, *, sockets_close: bool = False) -> None:
+        """Simulate the loss of the host or of a container, which leaves no proof of death."""
         if self.trainer is None or not self.trainer.alive:
             return
         self.world.say(self.name, "loses its machine")
-        self.trainer.die(sockets_close=False)
+        self.trainer.die(sockets_close=sockets_close)
+        if sockets_close:
+            self.job.refusing.add(self.trainer.incarnation)
         if self.keeper is not None:
             self.keeper.stop()
         self._restart_later()

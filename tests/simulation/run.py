@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 
 import msgspec
 from simulation.checks import Checks
-from simulation.faults import HANGS, KINDS, LIVES, Fault, draw, relief, strike
+from simulation.faults import HANGS, KINDS, LIVES, REFUSALS, Fault, draw, relief, strike
 from simulation.replica import Job, Replica
 from simulation.saving import Directory, SavingProcess
 from simulation.trainer import COLLECTIVE_S, SALVAGE_S
@@ -125,6 +125,7 @@ def run(
         # In an empty etcd, the quorum that resumes may reuse an id. It commits nothing.
         job.checks.forgiving |= any(f.what == "resume in an emptied etcd" for f in schedule.faults)
     job.has_hangs = any(f.what in HANGS for f in schedule.faults)
+    job.has_probes = any(f.what in REFUSALS for f in schedule.faults)
     if schedule.expect == "hang":
         job.only_hangs, job.max_retries = True, 2
     outcome = Outcome(schedule)
@@ -303,6 +304,11 @@ def draw_any(seed: int) -> Schedule:
     if seed % 16 == 6:
         return draw_places(seed)
     return draw_schedule(seed, kinds=list(KINDS) if seed % 8 == 7 else None)
+
+
+def draw_refusals(seed: int) -> Schedule:
+    """Draw a schedule in which dead and live members refuse connections, among other faults."""
+    return draw_schedule(seed, kinds=[*WITHOUT_WIPE, *6 * [*REFUSALS], *3 * ["bad collectives", "join"]])
 
 
 def draw_start(seed: int) -> Schedule:

@@ -154,6 +154,12 @@ def take_over_without_waiting_for_the_state(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(quorum, "_wait_to_replace", impatient)
 
 
+def a_refusal_is_a_proof_of_death(patch: pytest.MonkeyPatch) -> None:
+    """The members give up the newest state as soon as its only holder refuses a connection."""
+    reason = quorum.exit_reason
+    patch.setattr(quorum, "exit_reason", lambda v, e: "dead" if e.replica_id in v.refusing else reason(v, e))
+
+
 def a_ticket_counts_only_once_it_is_written(patch: pytest.MonkeyPatch) -> None:
     """The only holder of the newest state proposes a quorum without itself, because etcd lacks its ticket."""
     patch.setattr(seen.Seen, "note_own", lambda self, ticket, now: None)
@@ -557,6 +563,11 @@ ONE_WHOLE = scripted(
 )
 """One member's state is broken, and the member with a complete state is briefly suspended."""
 
+REJECTED = scripted(
+    Fault(3.0, "bad updates", 0, 1.1), Fault(3.2, "join"), Fault(3.2, "reject", 0, 2.2), num_replicas=2
+)
+"""One member's state is broken, and the member with a complete state briefly refuses connections."""
+
 CLASH = scripted(
     Fault(3.8, "slow watches", 0, 2.5),
     Fault(4.0, "wipe", 0, 0.2),
@@ -595,6 +606,7 @@ CRASHES_IN_TURNS = several(
 BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (forget_the_quorum_of_the_last_commit, "I1", SPLITS),
     (take_over_without_waiting_for_the_state, "I1", ONE_WHOLE),
+    (a_refusal_is_a_proof_of_death, "I1", REJECTED),
     (a_ticket_counts_only_once_it_is_written, "I1", MUTE),
     (propose_without_compare, "I2", ANY),
     (skip_rule_4, "I3", TAKEOVERS),

@@ -24,6 +24,7 @@ from simulation.run import (
     draw_outage,
     draw_planned,
     draw_questions,
+    draw_refusals,
     draw_schedule,
     draw_start,
     draw_takeover,
@@ -99,6 +100,7 @@ def test_rare_schedules_that_once_failed_still_pass(seed: int) -> None:
         draw_hang_among_faults,
         draw_evaluation,
         draw_last_holder,
+        draw_refusals,
     ],
 )
 @pytest.mark.parametrize(
