@@ -9,6 +9,7 @@
 #   make docs    build the manual and the API reference into build/site
 #   make chaos   inject each fault into 2 and 5 groups, then etcd faults, partitions and a random plan; verify the logs
 #   make soak    inject a fault every few seconds for MINUTES=30, chosen by SEED
+#   make benchmarks  measure everything on an idle machine, and rewrite the tables of docs/benchmarks.md
 #   make newest  run the check with the newest release of every dependency, in a separate environment
 #   make emulated run the GPU tests on an emulated device; downloads the CUDA build of TORCH=2.15.0 (gigabytes)
 #   make release build the package, test it in a clean environment, and leave it in dist/ for upload
@@ -26,10 +27,10 @@ TORCH  ?= 2.15.0
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 
-.PHONY: help venv test check check-all check-deploy sample timing demo docs chaos soak newest emulated release clean
+.PHONY: help venv test check check-all check-deploy sample timing demo docs chaos soak benchmarks newest emulated release clean
 
 help:
-	@sed -n '3,16s/^# \{0,1\}//p' Makefile
+	@sed -n '3,17s/^# \{0,1\}//p' Makefile
 
 venv: $(STAMP)
 
@@ -77,6 +78,9 @@ chaos: $(STAMP)
 
 soak: $(STAMP)
 	@$(BIN)/python scripts/chaos.py --default-settings --groups 3 --seconds $$(($(MINUTES) * 60)) --seed $(SEED) $(ARGS)
+
+benchmarks: $(STAMP)
+	@$(BIN)/python scripts/benchmarks.py $(ARGS)
 
 newest:
 	rm -rf .venv-newest

@@ -75,13 +75,13 @@ def test_the_survivors_do_not_wait_for_the_lease_of_a_group_that_died_with_its_k
     cluster: MakeCluster, etcd_url: str
 ) -> None:
     """Nobody writes a proof of death if a whole container is killed, but its ports refuse connections."""
-    c = cluster(etcd_url, lease_ttl=60, timeout=60)
+    c = cluster(etcd_url, lease_ttl=15, timeout=60)
     groups = c.start_all(3)
     keeper = groups[0].keeper_pid()
     os.kill(keeper, signal.SIGSTOP)  # The trainer would replace a keeper that dies first.
     since = groups[0].signal(signal.SIGKILL)
     os.kill(keeper, signal.SIGKILL)
-    assert survive(c, groups[1:], since) < 20
+    assert survive(c, groups[1:], since) < 9, "the lease had at least 10 s left"
     c.check_versions()
 
 

@@ -114,6 +114,7 @@ def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, _state_
 
 def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, _state_mib: int) -> System:
     """Return the configuration for torchft. Each replica runs under its own torchrun agent."""
+    restarts: Sequence[str]
     modules, restarts = ("", AGENT) if variant else (f"{PRELOADED}, torchft", (*AGENT, *FORKING))
     # A member that misses the join timeout has to heal, and the others wait in gloo while it heals. With
     # timeouts below the length of a step, the replicas would take turns at healing forever.

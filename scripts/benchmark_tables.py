@@ -1,0 +1,217 @@
+"""Define the tables of docs/benchmarks.md: the command of each row, and the results that its cells show."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+
+class Row(NamedTuple):
+    """A row of a table. `flags` extend the table's command, and `pick` selects the row's results."""
+
+    label: str
+    flags: str = ""
+    pick: Callable[[Any], Any] = lambda results: results
+
+
+class Table(NamedTuple):
+    """A table. `columns` maps each heading to a format string for a row's results."""
+
+    command: str
+    first: str
+    columns: dict[str, str]
+    rows: dict[str, Row]
+
+    @property
+    def heads(self) -> list[str]:
+        """The headings of all columns."""
+        return [self.first, *self.columns]
+
+    def cells(self, results: dict[str, Any]) -> list[str]:
+        """Format the results of a row."""
+        return [text.format(**results) for text in self.columns.values()]
+
+
+def _where(part: str, key: str, value: object) -> Callable[[Any], Any]:
+    return lambda results: next(row for row in results[part] if row[key] == value)
+
+
+def _losses(results: Any) -> Any:
+    """Return the results of a system, with its losses for each kind of failure."""
+    (row,), kills = results["rows"], results["each"]
+    if "error" in row:
+        raise ValueError(row["error"])
+    for failure in {kill["failure"] for kill in kills}:
+        lost = [kill["lost_s"] for kill in kills if kill["failure"] == failure]
+        row[failure] = f"{statistics.median(lost):.2f} ({min(lost):.2f} to {max(lost):.2f})"
+    step_ms = 1e3 * results["groups"] * results["batch_size"] / row["undisturbed_samples_per_s"]
+    return {**row, "kills": len(kills), "step_ms": step_ms}
+
+
+def _join(results: Any) -> Any:
+    """Return the results of a joiner that lacks the frozen tensors, with the range of its ratio."""
+    row = results["rows"][0]
+    ratios = [each["longest_over_usual"] for each in results["each"] if not each["joiner_has_frozen"]]
+    return {**row, "least": min(ratios), "most": max(ratios), "healed_mib": row["bytes_healed"] / 2**20}
+
+
+_SYSTEMS = {
+    f"{system}{suffix}": Row(f"{system}, {settings}", f"--systems {system}{suffix}", _losses)
+    for suffix, settings in (("-default", "default"), ("", "best"))
+    for system in ("ftkit", "torchft", "torchrun")
+}
+_LOSSES = {
+    "Kills": "{kills}",
+    "Usual step, ms": "{step_ms:.0f}",
+    "Lost per process, s": "{process}",
+    "Lost per host, s": "{host}",
+    "Mean loss, s": "{lost_s:.2f}",
+    "Throughput kept": "{share_percent:.1f}%",
+}
+_GOODPUT = "ftkit bench goodput --return-after 0"
+_TRAINED = "--period-ms 500 --trained-mib"
+_RATIO = "{ratio_p50:.2f} ({ratio_spread[1]:.2f} to {ratio_spread[2]:.2f})"
+
+TABLES = {
+    "large": Table(
+        f"{_GOODPUT} --failure both --kills 20 --state-mib 512 --kill-every 60 --undisturbed 5",
+        "System, settings",
+        _LOSSES,
+        _SYSTEMS,
+    ),
+    "small": Table(
+        f"{_GOODPUT} --failure both --kills 20 --undisturbed 3", "System, settings", _LOSSES, _SYSTEMS
+    ),
+    "restart": Table(
+        f"{_GOODPUT} --kills 5 --undisturbed 3",
+        "Restart",
+        {"Kills": "{kills}", "Time to the first step, s": "{back_after_s:.2f}"},
+        {
+            "ftkit-cold": Row("ftkit, new process", "--systems ftkit-cold", _losses),
+            "torchft-cold": Row("torchft, new process", "--systems torchft-cold", _losses),
+            "ftkit": Row("ftkit, standby", "--systems ftkit", _losses),
+            "torchft": Row("torchft, preloaded imports", "--systems torchft", _losses),
+        },
+    ),
+    "join": Table(
+        "ftkit bench join --trials 5",
+        "State",
+        {
+            "Step before, ms": "{step_before_ms:.0f}",
+            "Step after, ms": "{usual_step_ms:.0f}",
+            "Longest over after": "{longest_over_usual:.2f} ({least:.2f} to {most:.2f})",
+            "Extra memory": "{extra_memory_percent:.1f}%",
+            "Final heal, MiB": "{healed_mib:.1f}",
+            "Time to contribute, s": "{rejoin_s:.1f}",
+        },
+        {
+            "trained": Row("Trained", f"{_TRAINED} 1024", _join),
+            "compiling": Row("Trained, slow first pass", f"{_TRAINED} 1024 --compile-s 8", _join),
+            "frozen": Row("Frozen", "--frozen-mib 1024 --period-ms 90", _join),
+            "huge": Row("Trained", f"{_TRAINED} 4096 --groups 2", _join),
+            "link": Row("Trained, slow link", f"{_TRAINED} 1024 --link 1000mbit", _join),
+        },
+    ),
+    "recovery": Table(
+        "ftkit bench recovery --trials 3",
+        "Fault",
+        {
+            "Usual step, ms": "{step_p50_ms:.0f}",
+            "Pause, ms": "{pause_p50_ms:.0f}",
+            "Longest pause, ms": "{pause_max_ms:.0f}",
+            "Steps repeated": "{failed_steps}",
+        },
+        {
+            "kill": Row("SIGKILL"),
+            "backward": Row("SIGKILL in the backward pass", "--failure backward"),
+            "leave": Row("SIGTERM", "--failure leave"),
+            "stop": Row("SIGSTOP", "--failure stop --lease-ttl 2"),
+            "hang": Row("A hang, with `progress_timeout=2`", "--failure hang"),
+            "sharded": Row("SIGKILL in a sharded group", "--groups 2 --nproc-per-group 2"),
+        },
+    ),
+    "steady": Table(
+        "ftkit bench",
+        "Model",
+        {"Step with ftkit, ms": "{step_p50_ms:.1f}", "Ratio to torch": _RATIO},
+        {
+            "tiny": Row("One tiny layer", "steady"),
+            "medium": Row("16.8 MB of gradients", "steady --model medium"),
+            "sharded": Row("The same, sharded, against HSDP", "steady --nproc-per-group 2"),
+            "lightning": Row("Lightning, against its DDP strategy", "lightning --pairs 3"),
+        },
+    ),
+    "transfer": Table(
+        "ftkit bench transfer --sizes 1024",
+        "Transport",
+        {
+            "GB/s": "{gb_s:.1f} ({gb_s_min:.1f} to {gb_s_max:.1f})",
+            "Receiver's extra memory": "{extra_memory_receiver:.0%}",
+        },
+        {
+            method: Row(label, pick=_where("results", "method", method))
+            for method, label in {
+                "raw1": "A plain socket",
+                "http": "ftkit, HTTP with checksums",
+                "gloo": "ftkit, gloo",
+                "torchft_http": "torchft, HTTP",
+                "torchft_http_4_chunks": "torchft, HTTP in 4 chunks",
+                "torchft_gloo": "torchft, gloo",
+            }.items()
+        },
+    ),
+    "checkpoint": Table(
+        "ftkit bench checkpoint --sizes 1024 --rounds 0",
+        "Method",
+        {
+            "Stall, s": "{stall_s:.2f}",
+            "Durable, s": "{durable_s:.2f}",
+            "Extra memory, MiB": "{extra_mib:.0f}",
+            "Resume, s": "{resume_s:.2f}",
+        },
+        {
+            name: Row(name, pick=_where("rows", "method", name))
+            for name in ("torch.save", "dcp.save", "dcp.async_save", "ftkit")
+        },
+    ),
+    "local": Table(
+        "ftkit bench local --trials 1",
+        "Rounds",
+        {
+            "Step over a step without peers": "{ratio_alone:.2f}",
+            "Bytes per step": "{bytes_per_step:,}",
+            "The same with DDP": "{bytes_per_step_ddp:,}",
+            "Pause after a kill in a round, ms": "{pause_kill_in_round_ms:.0f}",
+            "Steps lost": "{inner_steps_lost}",
+        },
+        {"float": Row("Every 50 steps", "--sync-every 50")},
+    ),
+    "far": Table(
+        "ftkit bench local --sync-every 50 --quantize int8 --steps 600",
+        "Link",
+        {
+            "Tokens per second": "{tokens_per_s:,.0f}",
+            "The same with DDP": "{tokens_per_s_ddp:,.0f}",
+            "Held-out loss": "{held_out_loss:.2f}",
+            "DDP's loss": "{held_out_loss_ddp:.2f}",
+        },
+        {"slow": Row("Slow and distant", "--link 100mbit --delay 50ms")},
+    ),
+    "scale": Table(
+        "python scripts/scale.py --steady 15 --deaths 3 --joiners 50",
+        "Job",
+        {
+            "Idle: requests per second": "{steady_requests_per_s:.0f}",
+            "Idle: etcd's share of a core": "{steady_etcd_cpu:.0%}",
+            "Death: requests": "{death_requests:,.0f}",
+            "Death: bytes": "{death_bytes:,.0f}",
+            "Death: time, s": "{death_p50_s:.2f}",
+            "Join: time, s": "{join_s:.1f}",
+        },
+        {
+            f"{num}": Row(f"{num:,} groups", f"--members {num}", _where("rows", "members", num))
+            for num in (200, 1000)
+        },
+    ),
+}
