@@ -244,10 +244,11 @@ def test_python_snippets_are_python(path):
 @pytest.mark.slow
 def test_the_readmes_script_trains_on_two_replica_groups(tmp_path):
     """Users copy this script first. The test uses no fork server, so it also covers a cold start."""
-    (snippet,) = (s for s in python_snippets(README) if "Manager(" in s)
-    assert "< 1000" in snippet
+    (changes,) = re.findall(r"^```diff\n(.*?)^```", README.read_text(encoding="utf-8"), flags=re.S | re.M)
+    snippet = "\n".join(line[1:] for line in changes.splitlines() if not line.startswith("-"))
+    assert "epochs(100)" in snippet
     ending = "\nprint('done', manager.current_step())\n"
-    (tmp_path / "train.py").write_text(snippet.replace("< 1000", "< 5") + ending, encoding="utf-8")
+    (tmp_path / "train.py").write_text(snippet.replace("epochs(100)", "epochs(1)") + ending, encoding="utf-8")
     launch = [sys.executable, "-m", "ftkit.cli.main", "launch", "--groups", "2", "--max-restarts", "0"]
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
     words = [*launch, "--", "train.py"]
@@ -255,7 +256,7 @@ def test_the_readmes_script_trains_on_two_replica_groups(tmp_path):
         words, cwd=tmp_path, env=kept, capture_output=True, text=True, check=False, timeout=100
     )
     assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert ran.stdout.count("done 5") == 2, ran.stdout
+    assert ran.stdout.count("done 50") == 2, ran.stdout
 
 
 def run_alone(script: str, folder: Path) -> subprocess.CompletedProcess[str]:
@@ -279,9 +280,9 @@ def test_the_script_for_custom_loops_trains(tmp_path):
 @pytest.mark.usefixtures("fork_server")
 def test_the_script_with_checkpoints_resumes_after_it_is_killed(tmp_path):
     (script,) = python_snippets(CHECKPOINTS)
-    step = "        steps.step()\n"
+    step = "            optimizer.step()\n"
     assert step in script
-    kill = step + "        if manager.current_step() == 300: manager.save_checkpoint(), os._exit(3)\n"
+    kill = step + "            if manager.current_step() == 300: manager.save_checkpoint(), os._exit(3)\n"
     assert run_alone("import os\n" + script.replace(step, kill), tmp_path).returncode == 3
     ran = run_alone(script, tmp_path)
     assert ran.stdout == "finished at step 768\n", ran.stderr
@@ -290,9 +291,10 @@ def test_the_script_with_checkpoints_resumes_after_it_is_killed(tmp_path):
 
 def launch_sharded(snippet: str, steps: int, folder: Path) -> str:
     """Train a script for `steps` steps on two groups of two ranks, and return the output."""
-    assert "< 1000" in snippet
+    assert "steps(1000)" in snippet
     ending = "\nprint('done', manager.current_step())\n"
-    (folder / "train.py").write_text(snippet.replace("< 1000", f"< {steps}") + ending, encoding="utf-8")
+    script = snippet.replace("steps(1000)", f"steps({steps})") + ending
+    (folder / "train.py").write_text(script, encoding="utf-8")
     launch = [sys.executable, "-m", "ftkit.cli.main", "launch", "--groups", "2", "--nproc-per-group", "2"]
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("FTKIT_", "ETCDCTL_"))}
     words = [*launch, "--max-restarts", "0", "--", "train.py"]
