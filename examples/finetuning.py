@@ -3,7 +3,7 @@
 The lines marked `# ftkit` make the script fault tolerant. Without --model, it trains a tiny model with
 random weights and downloads nothing.
 
-pip install 'ftkit[local,transformers]'
+pip install '.[local,transformers]'
 ftkit launch --groups 2 -- examples/finetuning.py --model distilbert/distilgpt2
 """
 

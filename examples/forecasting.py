@@ -1,6 +1,6 @@
 """Forecast time series with a model from pytorch-forecasting. `# ftkit` marks the lines added for ftkit.
 
-pip install 'ftkit[local,forecasting]'; ftkit launch --groups 2 -- examples/forecasting.py
+pip install '.[local,forecasting]'; ftkit launch --groups 2 -- examples/forecasting.py
 """
 
 import lightning.pytorch as pl

@@ -3,7 +3,7 @@
 ftkit launch --groups 2 -- examples/grpo.py
 
 The task is to answer a digit with the next digit. Each round samples answers from a frozen copy of the
-policy, and then makes several updates on them. docs/porting.md explains the loop.
+policy, and then makes several updates on them. docs/loops.md explains the loop.
 """
 
 import copy

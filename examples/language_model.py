@@ -1,6 +1,6 @@
 """Train a small language model from scratch, on Python's own manual. `# ftkit` marks what replicas need.
 
-pip install 'ftkit[local]'; ftkit launch --groups 2 -- examples/language_model.py
+pip install '.[local]'; ftkit launch --groups 2 -- examples/language_model.py
 """
 
 from pydoc_data.topics import topics

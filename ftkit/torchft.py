@@ -3,7 +3,7 @@
     from ftkit.torchft import DistributedDataParallel, DistributedSampler, Manager, Optimizer
     from ftkit.torchft import PGTransport, ProcessGroupGloo, ProcessGroupNCCL
 
-This module defines only what differs from ftkit; docs/torchft.md compares the two name by name. Imports from
+This module defines only what differs from ftkit; docs/torchft.md lists the differences. Imports from
 torchft's submodules work too, as in `from ftkit.torchft.local_sgd import DiLoCo`. A torchft name that ftkit
 does not implement can be imported, but calling it raises an error.
 """
