@@ -33,10 +33,15 @@ def receive(source, joiner, outline, into):
     return joiner.receive(source.transport.address, outline, into, deadline_s=60, **callbacks)
 
 
-def test_numbers_and_indices_come_from_the_step_boundary_and_large_tensors_from_live_memory(pair):
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
+def test_numbers_and_indices_come_from_the_step_boundary_and_large_tensors_from_live_memory(pair, device):
     def state(step):
-        order = torch.arange(SIZE // 4) + step
-        return {"step": step, "bias": torch.full([3], step), "order": order, "w": torch.randn(SIZE)}
+        tensors = {
+            "bias": torch.full([3], step),
+            "order": torch.arange(SIZE // 4) + step,
+            "w": torch.randn(SIZE),
+        }
+        return {"step": step, **{name: tensor.to(device) for name, tensor in tensors.items()}}
 
     source, joiner = pair
     theirs, ours = state(7), state(0)
