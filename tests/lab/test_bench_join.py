@@ -17,9 +17,9 @@ def test_only_the_trained_state_is_sent_while_the_others_wait():
     words = "bench join --groups 2 --frozen-mib 32 --period-ms 10 --trials 1 --json"
     found = json.loads(subprocess.check_output([sys.executable, "-m", "ftkit.cli.main", *words.split()]))
     lacks, has = found["rows"]
-    assert lacks["bytes_ahead"] == pytest.approx(32 * 2**20, rel=0.01)
+    assert lacks["bytes_ahead"] - has["bytes_ahead"] == pytest.approx(32 * 2**20, rel=0.01)
     assert lacks["bytes_healed"] == has["bytes_healed"]
-    assert 0.9 < has["moved_over_trained"] < 1.1
+    assert 1.9 < has["moved_over_trained"] < 2.1  # once in the early copy, and once in the heal
 
 
 @pytest.mark.slow
