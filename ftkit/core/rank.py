@@ -17,10 +17,10 @@ from enum import Enum
 
 from ftkit.core.drift import NOTHING, Drift, Held, without_drifted
 from ftkit.core.events import Want
-from ftkit.core.heal_plan import Plan, plan
+from ftkit.core.heal_plan import Plan, plan, without_healing
 from ftkit.core.loop import Loop
 from ftkit.core.model import BROKEN, FRESH, Quorum, Version, newest_quorums
-from ftkit.core.vote import ballot, tally
+from ftkit.core.vote import abstaining, ballot, tally
 
 LEAVE_S = 1.0
 """The seconds for which a leaving member keeps training while a quorum without it is prepared.
@@ -60,6 +60,7 @@ class Phase(Enum):
     MEETING = "connect to the members of the quorum, and exchange versions"
     COMPARING = "exchange state hashes, so that no member heals from a diverged source"
     HEALING = "send the state to the members that are behind, or receive it"
+    CATCHING_UP = "decide whether the members that catch up heal now, or after further steps"
     READY = "begin a step"
     COMPUTING = "compute gradients and average them"
     VOTING = "vote on whether the step counts"
@@ -124,6 +125,11 @@ class Rank:
 
         The plan gives this replica's rank. It also says which replicas must copy the training state, and from
         whom.
+        """
+        self.behind: tuple[str, ...] = ()
+        """The members that take part in the steps without contributing, because they catch up (I17).
+
+        Their `version` counts the steps, but does not identify their state. `plan` omits these members.
         """
         self.error = ""
         """The reason why the current quorum has ended; empty while the quorum is healthy."""
@@ -349,6 +355,7 @@ class Rank:
         if self.phase is not Phase.MEETING:
             self._left = self.quorum.id
         self.failed = self.error or self.leaving or why
+        self._stop_catching_up()
         if self.quorum.finished_at is not None:
             self._count_discarded_step()
         elif not self.rests:
@@ -421,7 +428,7 @@ class Rank:
         assert self.quorum is not None, "the rank is in a quorum"
         numbers = [int(not self.resumes), int(self.drift.found), self.question, -self.question]
         numbers += self.loop.greeting()
-        own = (*self.version, _NEW if self.trains_since is None else self.trains_since)
+        own = (*self.held, _NEW if self.trains_since is None else self.trains_since)
         for entry in self.quorum.members:
             numbers += own if entry.replica_id == self.replica_id else (*BROKEN, _NEW)
         return numbers
@@ -435,6 +442,7 @@ class Rank:
         """
         assert self.quorum is not None, "the rank is in a quorum"
         self.joins = self._resumed = False
+        self._stop_catching_up()
         lost, differ, last, first, *numbers = greetings
         self.drift.found = bool(differ)
         self.all_ask = last == -first > 0
@@ -584,6 +592,63 @@ class Rank:
         """Record that all members hold the same state."""
         self.phase, self.drift.found = Phase.READY, False
 
+    # -- catching up -----------------------------------------------------------------------------------
+
+    @property
+    def catches_up(self) -> bool:
+        """Whether this rank takes part in the steps without contributing."""
+        return self.replica_id in self.behind
+
+    @property
+    def held(self) -> Version:
+        """The version that this rank may claim to hold."""
+        return BROKEN if self.catches_up else self.version
+
+    def may_postpone_heal(self) -> bool:
+        """Return whether the members that are behind may catch up during the next steps before they heal.
+
+        All members get the same answer. The quorum must be a planned one, because the next quorum then
+        treats a member without a complete state as a joiner, and does not wait for its heal.
+        """
+        quorum, made = self.quorum, self.plan
+        if quorum is None or made is None or not quorum.after or self.drift.found:
+            return False
+        return bool(made.healing) and made.version.step > 0 and len(made.sources) >= self._min_replicas
+
+    def postpone_heal(self) -> None:
+        """Record that the members that are behind have loaded the state except for its large tensors."""
+        assert self.plan is not None, "a heal follows a plan"
+        self.behind, self.version, self.phase = self.plan.healing, self.plan.version, Phase.READY
+        self.plan = without_healing(self.plan, self.replica_id)
+        if self.catches_up:
+            self.trains_since = None
+
+    @property
+    def needs_heal(self) -> bool:
+        """Whether the members that catch up must heal now, because too few others are going to stay."""
+        if self.leaving and not self.catches_up and self.plan is not None:
+            return len(self.plan.sources) <= self._min_replicas or self._strands(self.following)
+        return self._strands(self.following)
+
+    def _strands(self, following: Quorum | None) -> bool:
+        """Return whether too few members of `following` would hold the state."""
+        if not self.behind or following is None or self.plan is None:
+            return False
+        return sum(following.entry(name) is not None for name in self.plan.sources) < self._min_replicas
+
+    def continue_catching_up(self, *, heals: bool) -> None:
+        """Begin the next step, or heal first. All members must pass the same value."""
+        assert self.quorum is not None, "the rank is in a quorum"
+        self.phase = Phase.READY
+        if heals:
+            held = [BROKEN if one.replica_id in self.behind else self.version for one in self.quorum.members]
+            self.plan = plan(self.quorum, self.replica_id, versions=held)
+            self._stop_catching_up()
+            self._settle()
+
+    def _stop_catching_up(self) -> None:
+        self.version, self.behind = self.held, ()
+
     # -- a step --------------------------------------------------------------------------------------
 
     def rest(self) -> None:
@@ -628,14 +693,15 @@ class Rank:
         """
         assert self.quorum is not None, "a vote needs a quorum"
         self.phase = Phase.VOTING
-        self._next = None if self.loop.place or self._cannot_serve else ready
+        self._next = None if self.loop.place or self._cannot_serve or self._strands(ready) else ready
         whole = ok and not self.error and self.version >= FRESH  # I5
         whole = whole and self.quorum.finished_at is None  # I11
         following = self._next.id if self._next is not None else ALL_LEAVE if self.leaving else self.quorum.id
         step = self.version.step
-        return ballot(
+        numbers = ballot(
             ok=whole, next=following, quorum_id=self.quorum.id, step=step, digest=digest, taken=taken
         )
+        return abstaining(numbers) if self.catches_up else numbers
 
     def count(self, reduced: Sequence[int] | None) -> list[int]:
         """Evaluate the replicas' vote on whether to commit the step, and return the result as integers.
@@ -650,7 +716,8 @@ class Rank:
         if reduced is None:
             self.fail("a vote failed")
             return [1, 0, 0, 0]
-        verdict = tally(reduced, participants=len(self.quorum.members), min_replicas=self._min_replicas)
+        participants = len(self.quorum.members) - len(self.behind)
+        verdict = tally(reduced, participants=participants, min_replicas=self._min_replicas)
         if not verdict.commit:
             final = self.quorum.finished_at
             self.fail(verdict.why if final is None else f"the job has finished at step {final}")
@@ -699,7 +766,7 @@ class Rank:
         If this replica is not part of the next quorum, it leaves the job.
         """
         following, self._next = self._next, None
-        self.phase = Phase.READY
+        self.phase = Phase.CATCHING_UP if self.behind else Phase.READY
         if following is None and not self.all_leave:
             return
         assert self.quorum is not None, "the rank is in a quorum"
@@ -707,5 +774,6 @@ class Rank:
         self.following = None
         if following is None or following.entry(self.replica_id) is None:
             self.quorum, self.phase, self.planned = None, Phase.LEAVING, True
+            self._stop_catching_up()
         else:
             self._enter(following)

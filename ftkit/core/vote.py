@@ -9,6 +9,9 @@ from collections.abc import Sequence
 
 import msgspec
 
+LOWEST = -(2**63)
+"""The number that has no effect on a MAX all-reduce."""
+
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a commit vote. All members derive the same result from the all-reduced votes."""
@@ -40,6 +43,11 @@ def ballot(*, ok: bool, next: int, quorum_id: int, step: int, digest: int = 0, t
     only in steps in which the members compare their states.
     """
     return [int(not ok), next, -next, step, -step, quorum_id, -quorum_id, digest, -digest, taken, -taken]
+
+
+def abstaining(numbers: Sequence[int]) -> list[int]:
+    """Return a ballot without its digest and its samples, for a member that catches up."""
+    return [*numbers[:-4], *[LOWEST] * 4]
 
 
 def tally(reduced: Sequence[int], *, participants: int, min_replicas: int) -> Verdict:

@@ -52,7 +52,7 @@ class Checks:
         self.has_drifted = False
         self.given_up: dict[int, set[str]] = {}
         self.num_quorums = 0
-        self.num_failed = 0
+        self.num_failed = self.num_catching_up = 0
         self.failures: list[tuple[float, str, str]] = []
         self.last_commit = 0.0
         self.longest_gap = 0.0
@@ -293,6 +293,15 @@ class Checks:
             trainer.replica.checkpoint = (trainer.version, trainer.state or 0)
             if trainer.version.step % SAVED_EVERY == 0:
                 self.job.saved = trainer.replica.checkpoint
+
+    def has_contributors(self, behind: tuple[str, ...], *quorums: Quorum | None) -> None:
+        """Check I17: members that catch up neither count for `min_replicas` nor are left on their own."""
+        if not behind:
+            return
+        self.num_catching_up += 1
+        for members in filter(None, quorums):
+            if sum(one.replica_id not in behind for one in members.members) < self.job.policy.min_replicas:
+                raise Violation("I17", f"quorum {members.id} relies on {behind}, which only catch up")
 
     def _repeats_last_step(self, trainer: Process, quorum: Quorum) -> bool:
         """Return whether a commit repeats the last step for a member that has missed its vote."""

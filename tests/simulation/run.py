@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 import msgspec
+from simulation.catching_up import CatchingUpProcess
 from simulation.checks import Checks
 from simulation.faults import HANGS, KINDS, LIVES, REFUSALS, Fault, draw, relief, strike
 from simulation.replica import Job, Replica
@@ -65,6 +66,8 @@ class Schedule:
     """The number of steps in the script's loop. Each step trains different parameters, as in a GAN."""
     saves: bool = False
     """Whether the job has a `checkpoint_dir`."""
+    catches_up: bool = False
+    """Whether joiners catch up during a few steps before they heal."""
     expect: str = ""
     """The scenario whose stricter checks apply, such as `outage`, `wipe`, `planned`, `hang` or `flap`."""
 
@@ -88,6 +91,8 @@ class Outcome:
         return "\n".join(lines)
 
 
+CATCH_UP_FROM = 10**9
+"""The first seed of `draw_any` in which joiners catch up."""
 WITHOUT_WIPE = [k for k in KINDS if k != "wipe"]
 
 
@@ -120,6 +125,8 @@ def run(
     job.num_questions, job.num_places = schedule.num_questions, schedule.num_places
     job.num_steps, job.overshoot = schedule.num_steps, schedule.overshoot
     job.checks.forgiving = any(f.what == "wipe" for f in schedule.faults)
+    if schedule.catches_up:
+        job.process_class = CatchingUpProcess
     if schedule.saves:
         job.process_class, job.directory = SavingProcess, Directory(job)
         # In an empty etcd, the quorum that resumes may reuse an id. It commits nothing.
@@ -279,6 +286,8 @@ def _bound_quorums(job: Job, schedule: Schedule) -> None:
 
 def draw_any(seed: int) -> Schedule:
     """Draw a schedule of any kind. About one in eight may wipe etcd, and many target a special scenario."""
+    if seed >= CATCH_UP_FROM:
+        return draw_catching_up(seed - CATCH_UP_FROM)
     if seed % 32 == 4:
         return draw_hang(seed)
     if seed % 32 == 20:
@@ -309,6 +318,11 @@ def draw_any(seed: int) -> Schedule:
 def draw_refusals(seed: int) -> Schedule:
     """Draw a schedule in which dead and live members refuse connections, among other faults."""
     return draw_schedule(seed, kinds=[*WITHOUT_WIPE, *6 * [*REFUSALS], *3 * ["bad collectives", "join"]])
+
+
+def draw_catching_up(seed: int) -> Schedule:
+    """Draw a schedule of any kind in which joiners catch up."""
+    return replace(draw_any(seed), catches_up=True)
 
 
 def draw_start(seed: int) -> Schedule:

@@ -18,6 +18,7 @@ from simulation.faults import Fault
 from simulation.run import (
     Schedule,
     draw_any,
+    draw_catching_up,
     draw_end,
     draw_evaluation,
     draw_flap,
@@ -68,6 +69,17 @@ def propose_without_compare(patch: pytest.MonkeyPatch) -> None:
         return "put"
 
     patch.setattr(keeper.Keeper, "_put_quorum", put_quorum)
+
+
+def a_member_that_catches_up_claims_its_version(patch: pytest.MonkeyPatch) -> None:
+    """A member that catches up reports the version that it counts, so it is taken for a source."""
+    patch.setattr(Rank, "held", property(lambda self: self.version))
+
+
+def the_sources_leave_a_member_that_catches_up(patch: pytest.MonkeyPatch) -> None:
+    """The members enter a planned quorum in which too few of them hold the state."""
+    patch.setattr(Rank, "_strands", lambda self, following: False)
+    patch.setattr(Rank, "needs_heal", False)
 
 
 def hangs_are_not_detected(patch: pytest.MonkeyPatch) -> None:
@@ -643,6 +655,12 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (the_first_replica_starts_alone, "I12", several(draw_start)),
     (every_quorum_pauses_before_a_join, "I15", several(draw_flap)),
     (a_failed_heal_starts_no_pause, "I15", several(draw_flap)),
+    (a_member_that_catches_up_claims_its_version, "I5", several(draw_catching_up)),
+    (
+        the_sources_leave_a_member_that_catches_up,
+        "I17",
+        lambda: (draw_catching_up(seed) for seed in range(1, MOST_SEEDS, 16)),
+    ),
     (hangs_are_not_detected, "I6", HANGS),
     (failures_of_peers_count, "I13", CRASH_LOOP),
     (any_abort_is_a_complaint, "I13", HANGS),

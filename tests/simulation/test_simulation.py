@@ -14,6 +14,7 @@ from simulation.run import (
     POLICY,
     Schedule,
     draw_any,
+    draw_catching_up,
     draw_end,
     draw_evaluation,
     draw_flap,
@@ -101,6 +102,7 @@ def test_rare_schedules_that_once_failed_still_pass(seed: int) -> None:
         draw_evaluation,
         draw_last_holder,
         draw_refusals,
+        draw_catching_up,
     ],
 )
 @pytest.mark.parametrize(

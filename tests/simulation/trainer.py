@@ -78,13 +78,14 @@ class Trainer:
     @property
     def version(self) -> Version:
         """The lowest version among the group's ranks."""
-        return min(process.rank.version for process in self.ranks)
+        return min(process.version for process in self.ranks)
 
     @property
     def quorum(self) -> Quorum | None:
         """The quorum in which the group trains, or None if it is not training."""
         at_work = (Phase.READY, Phase.COMPUTING, Phase.VOTING, Phase.APPLYING)
-        return self.ranks[0].rank.quorum if self.ranks[0].rank.phase in at_work else None
+        rank = self.ranks[0].rank
+        return rank.quorum if rank.phase in at_work and not rank.catches_up else None
 
     @property
     def leaves(self) -> bool:
@@ -239,7 +240,7 @@ class Process:
     @property
     def version(self) -> Version:
         """The version of this rank's state."""
-        return self.rank.version
+        return self.rank.held
 
     # -- the process ------------------------------------------------------------------------------
 
@@ -596,7 +597,7 @@ class Process:
         job = self.replica.job
         found = [group.members[r] for r in plan.sources if r not in group.left]
         sources = [s for s in found if s.trainer.runs() and job.can_talk(self, s)]
-        early = (Phase.MEETING, Phase.COMPARING, Phase.COMPUTING)
+        early = (Phase.MEETING, Phase.COMPARING, Phase.COMPUTING, Phase.CATCHING_UP)
         if any(s.rank.phase in early for s in sources):  # A source is not ready to send its state yet.
             self.later(0.05, self._end_heal)
             return
@@ -665,7 +666,7 @@ class Process:
         ballot = self.rank.ballot(
             ok=not self.trainer.fenced(), ready=following if ready else None, digest=digest
         )
-        if ballot[0] == 0:
+        if ballot[0] == 0 and not self.rank.catches_up:
             self.replica.job.checks.voted_ok(self)
             self._pending = mix(self.state, quorum, step, place)
         self._collect(("vote", step), COLLECTIVE_S, ballot)
@@ -707,9 +708,12 @@ class Process:
             return
         self.drifted = self.drifted and not self.rank.compares()
         before, version, self.state = self.state, self.rank.version, self._pending
+        behind, following = self.rank.behind, self.rank._next
         self.rank.applied()
-        self.num_commits += 1
-        job.checks.commit(self, quorum, version, before)
+        if self.name not in behind:
+            self.num_commits += 1
+            job.checks.commit(self, quorum, version, before)
+            job.checks.has_contributors(behind, quorum, following)
         if self._reported_quorum != quorum.id:
             self._reported_quorum = quorum.id
             self.tell(ev.Entered(quorum.id, self.rank.version))
@@ -739,12 +743,14 @@ class Process:
         """End the script as `Engine.leave` does."""
         rank, plan = self.rank, self.rank.plan
         assert plan is not None, "it has trained"
-        tells = not self._num_discarded and (plan.replica_rank == 0 or rank.outlasts_writer)
+        tells = not (self._num_discarded or rank.catches_up) and (
+            plan.replica_rank == 0 or rank.outlasts_writer
+        )
         self._end_task()
         self.cut()
         rank.phase, rank.quorum = Phase.LEAVING, None
         since = rank.trains_since or 0
-        self.goodbye = ev.Goodbye(version=rank.version, finished=tells, trains_since=since)
+        self.goodbye = ev.Goodbye(version=rank.held, finished=tells, trains_since=since)
         self.world.say(self.name, "reaches the end of its script at %s", rank.version)
         self.tell(self.goodbye)
 
