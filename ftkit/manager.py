@@ -342,7 +342,11 @@ class Manager(DeprecatedManagerNames):
         return self._engine.bootstrap.planned_replicas()
 
     def participating_rank(self) -> int:
-        """Return this replica group's rank among the groups in the current step."""
+        """Return this replica group's rank among the groups in the current step.
+
+        A replica that is catching up gets the rank of the last group, whose steps it repeats.
+        """
+        self._engine.catch_up.has_read_rank = True
         return self._driver.participating_rank()
 
     def data_parallel_rank(self) -> int:
@@ -350,6 +354,7 @@ class Manager(DeprecatedManagerNames):
 
         If the ranks of a group hold parts of one model, the result is `participating_rank()`.
         """
+        self._engine.catch_up.has_read_rank = True
         return self._driver.place()[0]
 
     def data_parallel_size(self) -> int:

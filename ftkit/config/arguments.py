@@ -53,6 +53,7 @@ class SettingArguments(TypedDict, total=False):
     max_retries: int | None
     init_sync: bool | None
     replicated_ranks: bool | None
+    catch_up: bool | None
     digest_every: int | None
     checkpoint_dir: str | PathLike[str] | None
     checkpoint_every: int | None

@@ -251,6 +251,11 @@ class Settings(DeprecatedSettingsNames):
         values.read_bool,
         shown="detected",
     )
+    catch_up: bool | None = _setting(
+        "whether a joiner receives its state during the others' steps; by default, if a heal would be long",
+        values.read_bool,
+        shown="detected",
+    )
     digest_every: int = _setting(
         "steps between two comparisons of the members' states; a member that has diverged heals; 0: never",
         values.whole(0),

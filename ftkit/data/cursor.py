@@ -237,6 +237,7 @@ class Cursor(Feature):
             self._driver.passes.skip_gradients()
             if self._manager.should_commit():
                 self._manager.finish_step()
+        self._driver.complete_state()
         return None
 
     def _draw_at(self, start: StreamPosition) -> Draw:
@@ -246,7 +247,7 @@ class Cursor(Feature):
         self._begun_by = self._driver.step_members()
         per_group = self.takers_per_group
         self._takers = [member for member in self._begun_by for _ in range(per_group)]
-        taker = self._takers.index(self._manager.replica_id) + self._manager.settings.group_rank % per_group
+        taker = self._takers.index(self._driver.acts_for) + self._manager.settings.group_rank % per_group
         drawn = Draw.at(
             start,
             batch_size=self._at_once,

@@ -292,6 +292,7 @@ class Batches(LoaderProxy):
     def _stop_at_end(self) -> None:
         if self.is_at_end:
             self.end_loop()
+            self._driver.complete_state()
             raise StopIteration
 
     def end_loop(self) -> None:
@@ -405,7 +406,7 @@ class Batches(LoaderProxy):
         slot = 0
         if self._source.is_shared:
             owners = [(member, rank) for member, number in self._takes().items() for rank in range(number)]
-            slot = owners.index((self._manager.replica_id, self._rank))
+            slot = owners.index((self._driver.acts_for, self._rank))
             self._assigned += zip(owners, positions, strict=False)
             if is_last or self._ranks:
                 self._bind(weighted=len(positions) < count or bool(self._ranks))
@@ -435,7 +436,7 @@ class Batches(LoaderProxy):
         manager = self._manager
         try:
             if weighted:
-                ranks = [rank for (owner, rank), _ in self._assigned if owner == manager.replica_id]
+                ranks = [rank for (owner, rank), _ in self._assigned if owner == self._driver.acts_for]
                 manager.set_weight(float(ranks.count(self._rank) if self._driver.copies > 1 else len(ranks)))
             else:
                 self._driver.gather(0)

@@ -80,7 +80,7 @@ def place_of(manager: Manager) -> tuple[int, int]:
     `replica-2`.
     """
     if manager.quorum_id:
-        replica, number = manager.participating_rank(), manager.num_participants()
+        replica, number = driver_of(manager).participating_rank(), manager.num_participants()
     else:
         digits = re.search(r"[-_](\d+)$", manager.replica_id)
         replica, number = int(digits[1]) if digits else 0, manager.planned_replicas()
@@ -94,7 +94,8 @@ def place_to_save(manager: Manager) -> int:
     This is normally the rank in the whole job. But if a replica has just died, it may have held rank 0. The
     first process of every surviving replica then gets rank 0, so that the checkpoint is still written.
     """
-    return place_of(manager)[0] if manager.errored() is None else manager.settings.group_rank
+    is_certain = manager.errored() is None or not manager.is_participating()
+    return place_of(manager)[0] if is_certain else manager.settings.group_rank
 
 
 class Prepared:

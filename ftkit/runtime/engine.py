@@ -47,6 +47,7 @@ from ftkit.runtime.exit_code import (
     stack,
 )
 from ftkit.runtime.features.batch_check import BatchCheck
+from ftkit.runtime.features.catch_up import CatchUp
 from ftkit.runtime.features.final_check import PATIENCE_S, FinalCheck
 from ftkit.runtime.features.frozen_sums import FrozenSums
 from ftkit.runtime.features.hyperparameter_check import HyperparameterCheck
@@ -202,6 +203,10 @@ class Engine:
             driver.add_feature(saver)
             driver.before_validation_batch = saver.before_batch
             self.opened.callback(saver.stop)
+        self.catch_up = CatchUp(step, self.state, self._healer.live)
+        driver.add_feature(self.catch_up)
+        driver.complete_state = self.catch_up.complete
+        self.opened.callback(self.catch_up.close)
         if num_ranks > 1 and self.settings.replicated_ranks is None:
             driver.add_feature(RankCheck(num_ranks, self._unsharded_weights))
 
@@ -221,7 +226,7 @@ class Engine:
         transport.move(*address)
         self.connections.move(address.bind)
         self.bootstrap.move(address, transport.address)
-        if self.step.num_copies() > 1:
+        if self.step.communicates():
             self.step.abort(0, why)
 
     def default_group(self) -> ProcessGroup:
@@ -413,6 +418,8 @@ class Engine:
         try:
             self.driver.finish_step(sys.exc_info()[1])  # The script's own update may have failed.
             if self.driver.joined and self.mailbox.fatal is None and not self.mailbox.gone:
+                if ended:
+                    self.catch_up.complete()
                 self.step.close(PATIENCE_S if ended and self.settings.digest_every else 0.0)
                 if ended or not has_crashed():
                     self._before_exit(ended=ended)

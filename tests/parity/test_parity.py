@@ -13,6 +13,8 @@ PER_KIND = 3
 """How many situations of each kind `make check` runs per framework. It runs all plain torch situations."""
 SAMPLE = 5
 """How many situations `make check` runs in each layout with several ranks per group."""
+FOLLOWED = ("with_lightning", "with_hugging_face")
+"""The modules of which `make check` runs one situation with a joiner that catches up."""
 
 
 def cases():
@@ -54,6 +56,26 @@ def test_ftkit_trains_the_same_model_as_torch(situation, killed, oracles, etcd_u
     if key not in oracles:
         oracles[key] = harness.run_oracle(situation, tmp_path / "oracle")
     replicas = harness.run_ftkit(situation, tmp_path / "ftkit", etcd_url, killed=killed)
+    harness.compare(situation, replicas, oracles[key])
+
+
+def cases_with_a_joiner():
+    found = [one for one in SITUATIONS if not one.refused]
+    sample = [
+        random.Random(module).choice([one for one in found if one.module == module]) for module in FOLLOWED
+    ]
+    for one in found:
+        mark = pytest.mark.slow if one in sample else pytest.mark.extended
+        yield pytest.param(one, id=f"{one.module}-{one.name}", marks=mark)
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("situation", [*cases_with_a_joiner()])
+def test_a_joiner_that_catches_up_changes_nothing(situation, oracles, etcd_url, tmp_path):
+    key = situation.module, situation.name, situation.layout
+    if key not in oracles:
+        oracles[key] = harness.run_oracle(situation, tmp_path / "oracle")
+    replicas = harness.run_ftkit(situation, tmp_path / "ftkit", etcd_url, killed=False, followed=True)
     harness.compare(situation, replicas, oracles[key])
 
 

@@ -331,7 +331,7 @@ class Checkpointer(Feature):
         rank, saver, connections = self._rank, self._saver, self._quorums.connections
         with self._stalling():
             try:
-                has_state = rank.plan is not None and rank.version >= rank.plan.version and self._claim.token
+                has_state = rank.plan is not None and rank.held >= rank.plan.version and self._claim.token
                 is_unfit = not has_state or rank.version.step <= 0
                 if connections.agree([is_unfit], timeout_s=self._settings.heal_timeout)[0]:
                     return False

@@ -78,6 +78,8 @@ class StepDriver:
         self.in_commit_hooks = False
         self.before_validation_batch: Callable[[], None] = lambda: None
         """An adapter calls this outside of any forward pass. A replica that wants to leave may then save."""
+        self.complete_state: Callable[[], None] = lambda: None
+        """Call this when a training loop ends. A replica that catches up then gets the rest of the state."""
         self.reports_validation = False
         """Whether an adapter reports all validation batches, and repeats the validation after a resume."""
         self._merged = self._num_buckets = 0
@@ -371,11 +373,11 @@ class StepDriver:
     @property
     def version(self) -> Version:
         """The version of this replica's state."""
-        return self._step.rank.version
+        return self._step.rank.held
 
     def is_participating(self) -> bool:
-        """Return whether this replica group is a member of a quorum."""
-        return self._step.rank.plan is not None
+        """Return whether this replica group is a member of a quorum, and does not only catch up."""
+        return self._step.rank.plan is not None and not self._step.quorums.only_listens
 
     def members(self) -> tuple[str, ...]:
         """Return the ids of the replica groups that take part in the current step, in rank order."""
@@ -391,6 +393,15 @@ class StepDriver:
         return self._step.begun_by
 
     @property
+    def acts_for(self) -> str:
+        """The member of `step_members()` whose samples this replica reads.
+
+        That is this replica itself, or its source while it catches up.
+        """
+        own, members = self._quorums.settings.replica_id, self._step.begun_by
+        return own if own in members else members[-1]
+
+    @property
     def copies(self) -> int:
         """The size of this group if each of its ranks holds a copy of the model, and otherwise 1."""
         return self._copies.number
@@ -402,13 +413,15 @@ class StepDriver:
 
     @property
     def has_peers(self) -> bool:
-        """Whether several copies of the model began the current step."""
-        return len(self._step.begun_by) > 1 or self._quorums.connections.copies > 1
+        """Whether several copies of the model began the current step, counting those that catch up."""
+        step = self._step
+        return len(step.begun_by) > 1 or self._quorums.connections.copies > 1 or bool(step.rank.behind)
 
     def place(self) -> tuple[int, int]:
         """Return the index of this rank's copy of the model in the current step, and the number of copies."""
         copies = self._quorums.connections.copies
-        index = self.participating_rank() * copies + self._quorums.settings.group_rank % copies
+        replica = min(self.participating_rank(), self._step.num_replicas() - 1)  # See `acts_for`.
+        index = replica * copies + self._quorums.settings.group_rank % copies
         return index, self._step.num_copies()
 
     def shardings_differ(self) -> bool:
@@ -428,8 +441,13 @@ class StepDriver:
         return self._step.fraction()
 
     def participating_rank(self) -> int:
-        """Return this replica group's rank in the current step."""
+        """Return this replica group's rank in the current step.
+
+        A replica that catches up gets the rank of its source, but never 0, so that it does not log or save.
+        """
         self.need_quorum()
+        if self._quorums.only_listens:
+            return max(self._step.num_replicas() - 1, 1)
         plan = self._step.rank.plan
         return 0 if plan is None else plan.replica_rank
 
@@ -441,7 +459,7 @@ class StepDriver:
         """
         if self.quorum_id:
             self._quorums.mailbox.catch_up()
-        return self._step.rank.left_out
+        return self._step.rank.left_out or (self._quorums.only_listens and self.errored() is not None)
 
     def in_state_callback(self) -> bool:
         """Return whether the script's `state_dict` or `load_state_dict` is running."""

@@ -236,6 +236,7 @@ class Loops(Feature):
 
     def end_data(self, name: str) -> None:
         """Record that the script leaves the data loop `name`."""
+        self._driver.complete_state()
         self.take_back()
         if self._driver.is_stale:
             self._dismissed.add(name)
@@ -250,6 +251,7 @@ class Loops(Feature):
 
     def leave_data(self) -> None:
         """Record that the script has broken out of a data loop, possibly after a failed step."""
+        self._driver.complete_state()
         if self._stage > Stage.START and not (self._driver.is_stale or self._skips or self._driver.closed):
             self.take_back()
             self.keep()

@@ -102,7 +102,9 @@ class BatchCheck(Feature):
             self._before = set()
         for model in self._models():
             with suppress(RuntimeError):  # TorchScript modules do not accept hooks.
-                self._handles.append(model.register_forward_pre_hook(_Hook(self._add), with_kwargs=True))
+                self._handles.append(
+                    model.register_forward_pre_hook(UncopiedHook(self._add), with_kwargs=True)
+                )
 
     def stop(self) -> None:
         """Remove the hooks."""
@@ -112,7 +114,7 @@ class BatchCheck(Feature):
         self.on_abort()
 
     def _add(self, inputs: object) -> None:
-        for tensor in _tensors_in(inputs, _DEPTH):
+        for tensor in _tensors_in(inputs, _DEPTH) if torch.is_grad_enabled() else ():
             with suppress(RuntimeError, TypeError):  # Some tensor subclasses do not expose their memory.
                 self._copies.append(HostCopy(_sample_of(tensor)))
             while self._copies and self._copies[0].is_ready():
@@ -181,8 +183,8 @@ class _Evidence:
             logger.warning("%s", self._message)
 
 
-class _Hook:
-    """A forward pre-hook that reports training inputs.
+class UncopiedHook:
+    """A hook of a module that reports its arguments, except under `torch.compile`.
 
     If the module is copied, the hook of the copy does nothing.
     """
@@ -191,7 +193,8 @@ class _Hook:
         self._report = report
 
     def __call__(self, module: torch.nn.Module, args: Any, kwargs: Any = None) -> None:
-        if not torch.compiler.is_compiling() and torch.is_grad_enabled():
+        """Report the arguments."""
+        if not torch.compiler.is_compiling():
             self._report((args, kwargs))
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -73,6 +73,11 @@ class Copy(NamedTuple):
     is_exact: bool
     """Whether the copy is a consistent snapshot of `version`."""
 
+    @property
+    def heal_s(self) -> float:
+        """An estimate of how long a heal would take."""
+        return self.seconds * self.changing_bytes / max(self.nbytes, 1)
+
 
 class CopyAhead:
     """Copies a peer's state to one rank of a new replica, before that replica joins the job."""

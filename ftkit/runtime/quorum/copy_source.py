@@ -74,7 +74,7 @@ class CopySource(Feature):
     def may_serve(self) -> bool:
         """Return whether this replica trains with a complete state (invariant I5)."""
         rank = self._rank
-        return rank.quorum is not None and rank.version >= FRESH and not self._state.beside_training
+        return rank.quorum is not None and rank.held >= FRESH and not self._state.beside_training
 
     def _step_s(self) -> float:
         return statistics.median_low(self._steps_s.copy() or [0.0])
@@ -117,7 +117,7 @@ class CopySource(Feature):
             if self._answer and self._boundary_at > self._answered_at + KEEP_S:
                 self._answer = b""
         elif rank.phase is Phase.READY and not rank.loop.place:
-            answer = self._collect() if rank.version >= FRESH else b""
+            answer = self._collect() if rank.held >= FRESH else b""
             with self._changed:
                 self._is_asked = self._is_due = False
                 self._answer, self._step, self._answered_at = answer, rank.version.step, time.monotonic()

@@ -371,6 +371,15 @@ class Healer:
             if self._over >= quorum_id:
                 raise TransportAborted(f"quorum {quorum_id} is over")
 
+    @contextmanager
+    def transferring(self, quorum_id: int, name: str) -> Iterator[None]:
+        """Mark a block that publishes or fetches `name` over HTTP, so that `abort` can cancel the fetch."""
+        try:
+            self._begin(quorum_id, name)
+            yield
+        finally:
+            self.end()
+
     def end(self) -> None:
         """Stop offering the training state to other replicas for download."""
         with self._lock:

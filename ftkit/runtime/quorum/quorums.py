@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
+import msgspec
+
 from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.model import BROKEN, Quorum, newest_quorums
@@ -137,7 +139,9 @@ class Quorums:
         clears them.
         """
         self.quorum: Quorum | None = None
-        """The quorum that this rank last connected to. These replicas take part in the current step."""
+        """The quorum that this rank last connected to. These replicas contribute to the current step."""
+        self.only_listens = False
+        """Whether this replica is missing from `quorum`, because it has been catching up."""
         self._form: Callable[[], None] | None = None
         """The postponed call that creates the process group for gradients.
 
@@ -441,7 +445,7 @@ class Quorums:
         return unreached
 
     @contextmanager
-    def _waiting(self) -> Iterator[None]:
+    def waiting(self) -> Iterator[None]:
         """Wrap a block that waits for peers, and abort the quorum if that wait fails."""
         self.blocked_since = time.monotonic()
         quorum = self.rank.quorum
@@ -470,7 +474,7 @@ class Quorums:
         assert quorum is not None, "the rank is in a quorum"
         if can_resume is None:
             self.progress.mark(StepPhase.CONFIGURING)
-        with self._waiting():
+        with self.waiting():
             self._form = partial(self.connections.form, quorum, self.offers[quorum.id].records)
             if not quorum.after:  # no member is training, and gradients may already be waiting
                 self._form_once()
@@ -483,7 +487,7 @@ class Quorums:
             greetings = self.connections.votes.highest([*more, *rank.greeting()], timeout_s=timeout)
             self.connections.close_previous()
             rank.met(greetings[len(more) :])
-            self.quorum, self._unmet = quorum, {}
+            self.quorum, self._unmet, self.only_listens = quorum, {}, False
             for feature, part in parts:
                 feature.met(quorum, self.offers[quorum.id].records, greetings[: len(part)])
                 greetings = greetings[len(part) :]
@@ -497,6 +501,20 @@ class Quorums:
                 "quorum %d with %d members: %s (%s)", quorum.id, len(quorum.members), names, quorum.reason
             )
 
+    def note_contributors(self) -> None:
+        """Leave the members that catch up out of `quorum`, and out of the results of small collectives."""
+        quorum, plan, behind = self.rank.quorum, self.rank.plan, self.rank.behind
+        assert quorum is not None and plan is not None, "the members have met"  # noqa: PT018
+        copies = self.connections.copies
+        muted = [at for at, entry in enumerate(quorum.members) if entry.replica_id in behind]
+        own = plan.replica_rank * copies + self.settings.group_rank % copies
+        self.connections.votes.mute({at * copies + copy for at in muted for copy in range(copies)}, rank=own)
+        members = tuple(entry for entry in quorum.members if entry.replica_id not in behind)
+        self.quorum, self.only_listens = (
+            msgspec.structs.replace(quorum, members=members),
+            self.rank.catches_up,
+        )
+
     def _form_once(self) -> None:
         form, self._form = self._form, None
         if form is not None:
@@ -509,7 +527,7 @@ class Quorums:
         """
         rank, own = self.rank, self.settings.replica_id
         self.progress.mark(StepPhase.HEALING)
-        with self._waiting():
+        with self.waiting():
             numbers = self.healer.compare(rank)
             plan = rank.compared(numbers)
             if plan.drifted:
@@ -532,7 +550,7 @@ class Quorums:
         self.progress.mark(StepPhase.HEALING)
         if plan.heals:
             self.record("healing", sources=list(plan.sources))
-        with self._waiting():
+        with self.waiting():
             try:
                 healed = self.healer.heal(plan, self.offers[quorum.id].records, rank)
             except JobMismatch as error:
@@ -607,7 +625,7 @@ class Quorums:
         self.progress.mark(StepPhase.LEAVING)
         self.record("left")
         self.features.call("before_goodbye")
-        version, since = self.rank.version, self.rank.trains_since or 0
+        version, since = self.rank.held, self.rank.trains_since or 0
         self._keeper.send(
             ev.Goodbye(how=how, version=version, planned=planned, finished=finished, trains_since=since)
         )

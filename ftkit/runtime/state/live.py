@@ -19,6 +19,7 @@ from transport.source.offer import OFFER
 from transport.state.destination import Destination
 from transport.state.encoded import encode
 from transport.state.manifest import Manifest, TensorEntry, dump, parse
+from transport.state.staging import wait_for_device
 from transport.state.tensors import memory_view
 
 SMALL_STATE = 16 << 20
@@ -87,6 +88,23 @@ class LiveState:
         before_write: Callable[[], None],
     ) -> object:
         """Fill the tensors of `into` from an outline and from the peer that sent it, and return the state."""
+
+        def fetch(large: Mapping[str, torch.Tensor]) -> None:
+            self.transport.fetch_offer(address, large, deadline_s=deadline_s, progress=progress, verify=False)
+
+        return self.fill(outline, before_write, into, fetch)
+
+    @staticmethod
+    def fill(
+        outline: Outline,
+        before_write: Callable[[], None],
+        into: object,
+        fetch: Callable[[Mapping[str, torch.Tensor]], None] | None = None,
+    ) -> object:
+        """Fill the tensors of `into` from an outline, and return the state.
+
+        `fetch` fills the large tensors. Without it, they keep their content.
+        """
         manifest = parse(outline.manifest)
         with closing(Destination(manifest, into)) as destination:
             present, memories = destination.memories(new=False), destination.memories(new=True)
@@ -99,12 +117,15 @@ class LiveState:
                     large[entry.name] = memory.zero_() if present[block] is None else memory
                 elif data:
                     memory.copy_(torch.frombuffer(bytearray(data), dtype=torch.uint8))
-            if large:
-                self.transport.fetch_offer(
-                    address, large, deadline_s=deadline_s, progress=progress, verify=False
-                )
+            if large and fetch is not None:
+                fetch(large)
             destination.accept_all()
             return destination.result()
+
+    def wait_for_update(self) -> None:
+        """Wait until the GPU has finished writing to the large tensors."""
+        for device in {region.device for region in self.regions.values()}:
+            wait_for_device(device)
 
     def memories(self) -> dict[str, torch.Tensor]:
         """Return the memory of each large tensor that still exists."""

@@ -29,7 +29,7 @@ from ftkit.runtime.state.structure.layout import layout_of
 from ftkit.runtime.state.structure.restore import Restoration
 from ftkit.runtime.state.structure.specs import is_plain
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, steps_in_backward
-from ftkit.runtime.state.tree import map_tensors, walk
+from ftkit.runtime.state.tree import map_tensors, tensors_in, walk
 from transport.errors import UnsupportedState
 from transport.state.boxes import Box
 from transport.state.tree import flatten
@@ -381,6 +381,17 @@ class StateRegistry:
     def optimized(self) -> list[torch.Tensor]:
         """Return the parameters of the declared optimizers."""
         return [p for optimizer in self._optimizers for p in parameters_of(optimizer)]
+
+    def optimized_models(self) -> list[torch.nn.Module]:
+        """Return the models of which an optimizer updates a parameter."""
+        optimized = set(self.optimized())
+        return [model for model in self.models() if not optimized.isdisjoint(model.parameters())]
+
+    def with_optimizer_state(self) -> Iterator[list[torch.Tensor]]:
+        """Yield each optimized parameter in a list with the tensors of its optimizer state."""
+        for optimizer in self._optimizers:
+            for parameter in parameters_of(optimizer):
+                yield [parameter, *tensors_in(optimizer.state.get(parameter))]
 
     def unsharded_weights(self) -> list[torch.Tensor]:
         """Return the trainable parameters that must be equal on all replicas, or none if any is a DTensor."""

@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from torch.distributed import Work
 
-from ftkit.core.model import Version
+from ftkit.core.model import FRESH, Version
 from ftkit.core.rank import Phase
 from ftkit.errors import Aborted, FtkitError, GroupError
 from ftkit.groups.ballots import ALL, BallotBox
@@ -51,8 +51,8 @@ class TrainingStep:
         """Whether the script has begun a step and not voted on it yet."""
         self.begun_by: tuple[str, ...] = ()
         """The ids of the replicas that began the current step. Between steps, the value is unchanged."""
-        self._begun_in = 0
-        """The id of the quorum (the set of replicas) with which the latest step began."""
+        self._begun_in = (0, 0)
+        """The id of the quorum in which the latest step began, and the number of contributing replicas."""
         self.shardings_differ = False
         """Whether the replica groups in the current step use different sharding layouts."""
         self._timer = quorums.timer
@@ -257,8 +257,8 @@ class TrainingStep:
         if self.rank.loop.is_out_of_step:
             self.collectives.fail()
             return False
-        before, self._begun_in = self._begun_in, self.quorums.quorum.id
-        if self._connections.is_postponed and self.num_copies() > 1:
+        before, self._begun_in = self._begun_in, (self.quorums.quorum.id, len(self.begun_by))
+        if self._connections.is_postponed and self.communicates():
             self.collectives.pause()
         self._computing = True
         self._progress.mark(StepPhase.COMPUTE)
@@ -273,6 +273,10 @@ class TrainingStep:
     def num_copies(self) -> int:
         """Return how many copies of the model take part in the current step."""
         return self.num_replicas() * self._connections.copies
+
+    def communicates(self) -> bool:
+        """Return whether the step's all-reduces involve another process, even one that only catches up."""
+        return self.num_copies() > 1 or bool(self.rank.behind)
 
     def num_contributors(self) -> int:
         """Return the number by which a sum over the replicas is divided to get an average.
@@ -336,7 +340,9 @@ class TrainingStep:
                 call.tensor.mul_(factor)
         if not (call.parts or self._connections.represents):
             call.tensor.zero_()  # Only each group's first rank contributes to the script's own reductions.
-        if num == 1:
+        if self.rank.catches_up:
+            call.tensor.zero_()
+        if num == 1 and not self.rank.behind:
             return None
         return self._connections.reduce(call.tensor, call.codec, call.sent, call.parts, is_bucket=call.held)
 
@@ -499,7 +505,7 @@ class TrainingStep:
             ready = self.quorums.enterable()
             own = rank.ballot(ok=fence is None, ready=ready, digest=digest, taken=ballot.position)
             self._connections.votes.reduced = self.collectives.num_begun
-            reduced = self._connections.votes.highest(own + ballot.across)
+            reduced = self._connections.votes.highest(own + ballot.across, heard=len(own))
         except GroupError as error:
             self.quorums.fail(error)
             self.quorums.abort_collectives()
@@ -518,10 +524,11 @@ class TrainingStep:
             self.rank.broke(f"{type(error).__name__}: {first_line(error)}")
             return
         self.count_batches()
+        is_behind = self.rank.catches_up
         self.rank.applied()
         if self.quorums.settled():
             self.quorums.record("commit")
-        self._progress.committed(self.rank.version)
+        self._progress.committed(FRESH if is_behind else self.rank.version)
 
     def resume(self, version: Version, batches_committed: int) -> None:
         """Continue from the counters of the script's own checkpoint. Call this before the first quorum."""
@@ -553,6 +560,8 @@ class TrainingStep:
         self.stop()
         if not self.started and self.rank.quorum is not None and not self.rank.error:
             # If a step had begun, the peers would wait for gradients and would not answer.
+            if self.rank.behind:  # A joiner may be downloading the final state.
+                wait_s = self.quorums.settings.heal_timeout
             with suppress(GroupError):
                 self._connections.votes.reduced = ALL  # Peers within a step then notice the exit quickly.
                 self._connections.votes.highest([0], timeout_s=max(wait_s, LAST_WORD_S))

@@ -1,0 +1,278 @@
+"""Let a joiner catch up during the other members' steps, so that its heal has little left to move.
+
+The joiner enters the quorum with an outdated copy of the state, and loads everything but the large tensors
+from one member, its source. It then repeats that member's steps: it reads the same batches, and receives the
+results of all collectives, but adds nothing to them (invariant I17). During each step, a `Sweep` fetches some
+of the large tensors. When all of them have arrived, an ordinary heal follows, and the joiner contributes.
+
+Each step has two more exchanges meanwhile. The one after the update tells the joiner that its source's state
+is constant. The one before the next step decides whether to heal.
+
+If the joiner's script is about to use the model for anything but a training step, the joiner first downloads
+all that still differs. The other members are not involved, and wait for it before their next step.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+
+import msgspec
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from ftkit.core.model import BROKEN, Quorum, Record
+from ftkit.core.rank import Phase
+from ftkit.errors import GroupError, HealError
+from ftkit.keeper.progress import StepPhase
+from ftkit.runtime.activity.sections import section
+from ftkit.runtime.feature import Feature
+from ftkit.runtime.features.batch_check import UncopiedHook
+from ftkit.runtime.quorum.connections import first_line
+from ftkit.runtime.quorum.transfer_report import TransferReport
+from ftkit.runtime.state.live import LiveState, Outline
+from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.sweep import Sweep
+from ftkit.runtime.step.training_step import TrainingStep
+from transport import StateMismatch, TransportError
+from transport.state.match import Examples
+
+logger = logging.getLogger(__name__)
+
+SHORT_HEAL = 0.2
+"""A joiner heals at once if that takes less than this fraction of a step."""
+WINDOW = 0.6
+"""The fraction of a step's computation that the download may take. The all-reduces need the link later."""
+ATTEMPTS = 3
+"""How many times a joiner may begin to catch up before it heals at once."""
+REPORT_S = 10.0
+
+
+class CatchUp(Feature):
+    """Postpones the heal of a joiner whose state is large. Every member takes part."""
+
+    def __init__(self, step: TrainingStep, state: StateRegistry, live: LiveState | None) -> None:
+        self._step, self._state, self._live = step, state, live
+        self._quorums, self._rank, self._settings = step.quorums, step.rank, step.quorums.settings
+        self._connections = step.quorums.connections
+        self._is_undecided = self._is_refused = self._is_on = False
+        self._attempts = 0
+        self.has_read_rank = False
+        """Whether the script asks for its rank, which a joiner shares with its source."""
+        self._sweep: Sweep | None = None
+        """The joiner's download, until it has ended."""
+        self._hooks = ExitStack()
+        self._window_s = self._began = self._reported = 0.0
+        self._num_steps = self._saved_after = 0
+
+    # -- a new quorum ----------------------------------------------------------------------------------
+
+    def greeting(self) -> list[int]:
+        """Return whether this rank objects to postponing a heal, and whether its script uses its rank."""
+        rank, copy = self._rank, self._quorums.copy_ahead.result
+        refuses = self._live is None or self._state.beside_training or self._settings.catch_up is False
+        if rank.catches_up:  # Another replica joins or leaves.
+            self._attempts = 0
+        elif not rank.joins:
+            refuses |= rank.version == BROKEN
+        elif not self._settings.catch_up:
+            refuses |= copy is None or copy.is_exact or copy.heal_s < SHORT_HEAL * copy.step_s
+        return [refuses or self._attempts >= ATTEMPTS, self.has_read_rank]
+
+    def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
+        """Record whether a member objects."""
+        self._is_undecided, self._is_on = True, False
+        refuses, reads_rank = reduced
+        # Beside a lone member, a joiner's rank would be 0 or out of range. Either may break the script.
+        is_ambiguous = reads_rank and self._rank.plan is not None and len(self._rank.plan.sources) == 1
+        self._is_refused = bool(refuses or is_ambiguous) or self._connections.shard_table is not None
+
+    def prepare(self, *, may_block: bool) -> bool:
+        """Postpone a heal, or decide between two steps whether it is due."""
+        phase = self._rank.phase
+        if not may_block or phase is Phase.READY:
+            return False
+        if self._sweep is not None:
+            self._sweep.finish(at_once=True)
+        is_undecided, self._is_undecided = self._is_undecided, False
+        if phase is Phase.CATCHING_UP:
+            self._continue()
+            return True
+        self.close()
+        if not (is_undecided and phase in (Phase.COMPARING, Phase.HEALING)):
+            return False
+        if self._agree([self._is_refused or not self._rank.may_postpone_heal()])[0]:
+            return False
+        self._quorums.progress.mark(StepPhase.HEALING)
+        with self._quorums.waiting():
+            self._begin()
+        return True
+
+    def _agree(self, numbers: list[int]) -> list[int]:
+        return self._step.in_group(lambda: self._connections.agree(numbers))
+
+    def _begin(self) -> None:
+        """Send the state without its large tensors from the source to the joiners."""
+        rank, live, quorum, plan = self._rank, self._live, self._rank.quorum, self._rank.plan
+        assert live is not None and quorum is not None and plan is not None, "no member objects"  # noqa: PT018
+        source = self._quorums.offers[quorum.id].records[plan.sources[-1]]
+        address = source.transports[self._settings.group_rank]
+        try:
+            with self._quorums.healer.transferring(quorum.id, name := f"{quorum.id}.outline"):
+                if plan.heals:
+                    self._load_outline(live, address, name)
+                elif source.replica_id == self._settings.replica_id:
+                    outline = live.outline(self._state.save())
+                    live.forget_temporaries()
+                    live.transport.publish(name, msgspec.msgpack.encode(outline))
+                self._connections.votes.highest([0], timeout_s=self._settings.heal_timeout)
+        except (GroupError, TransportError) as error:
+            raise GroupError(first_line(error)) from error
+        except Exception as error:  # The heal that follows reports the error if it persists.
+            self._attempts = ATTEMPTS
+            raise GroupError(f"could not begin to catch up: {error!r}") from error
+        rank.postpone_heal()
+        self._is_on = True
+        self._quorums.note_contributors()
+        if rank.catches_up:
+            self._sweep = Sweep(live, self._state, address, self._connections.pool)
+            self._began = self._reported = time.monotonic()
+            self._num_steps = self._saved_after = 0
+            self._watch_script()
+            self._quorums.record("catching_up", source=source.replica_id, bytes=self._sweep.total)
+            self._sweep.start(0.0, deadline_s=self._settings.timeout)
+
+    def _load_outline(self, live: LiveState, address: str, name: str) -> None:
+        self._attempts += 1
+        own, received, is_rebuild, failure = self._state.save(), None, False, None
+        try:
+            raw = live.transport.fetch([address], name, None, deadline_s=self._settings.heal_timeout)
+            assert isinstance(raw, bytes), "as published"
+            fill = partial(live.fill, msgspec.msgpack.decode(raw, type=Outline), self._rank.begin_heal)
+            try:
+                received = fill(own)
+            except StateMismatch:
+                received = fill(Examples(self._state.trained()))
+            is_rebuild = self._state.is_rebuild(received, own)
+        except Exception as error:
+            failure = error
+        failed, rebuilds = self._connections.agree([failure is not None, is_rebuild])  # H5
+        if failed:
+            raise failure or GroupError("another rank of the group has not received its state")
+        self._state.load(received, is_rebuild=bool(rebuilds))
+        live.note(self._state.save())  # Loading may have replaced tensors.
+
+    # -- the steps -------------------------------------------------------------------------------------
+
+    def before_ballot(self) -> None:
+        """End the step's download. The source does not update its state before this rank has voted."""
+        if self._sweep is not None:
+            self._window_s = WINDOW * sum(self._quorums.timer.own())
+            self._sweep.finish(at_once=self._step.collectives.failed or bool(self._rank.error))
+
+    def on_commit(self) -> None:
+        """Wait until all members have applied the update."""
+        if self._is_on:
+            self._num_steps += 1
+            assert self._live is not None, "no member objects"
+            self._live.wait_for_update()
+            self._step.ask(lambda votes: votes.highest([0]))
+
+    def on_abort(self) -> None:
+        """Stop, because the source's state will have changed before this rank sees it again."""
+        self.close()
+
+    def _continue(self) -> None:
+        """Heal if all joiners are ready or the job cannot wait for them, and otherwise fetch a portion."""
+        rank, sweep = self._rank, self._sweep
+        numbers = [int(self._has_more()), int(rank.needs_heal)]
+        if self._live is not None:
+            self._live.wait_for_update()  # The script may have updated a moving average.
+        limit_s = self._settings.heal_timeout
+        found = self._step.ask(lambda votes: votes.highest(numbers, timeout_s=limit_s, heard=len(numbers)))
+        has_more, needs_heal, failed = self._agree([*(found or numbers), found is None])
+        heals = (needs_heal or not has_more) and not (failed or rank.loop.place)
+        if heals and rank.catches_up:
+            self._quorums.record("caught_up", steps=self._num_steps, seconds=time.monotonic() - self._began)
+            self._attempts = 0
+        rank.continue_catching_up(heals=bool(heals))
+        if heals:
+            self._is_on = False
+            self._quorums.note_contributors()
+        elif sweep is not None and not failed:
+            self._report(sweep)
+            sweep.start(self._window_s, deadline_s=self._settings.timeout)
+
+    def _has_more(self) -> bool:
+        return self._sweep is not None and self._sweep.has_more
+
+    def _report(self, sweep: Sweep) -> None:
+        self._quorums.progress.transfer(sweep.done, sweep.total)
+        if time.monotonic() > self._reported + REPORT_S:
+            self._reported = time.monotonic()
+            text = "catching up while the others train: %d %% of %.0f MB after %d steps"
+            logger.warning(text, 100 * sweep.done // sweep.total, sweep.total / 1e6, self._num_steps)
+
+    # -- other uses of the model -----------------------------------------------------------------------
+
+    def _watch_script(self) -> None:
+        optimized = self._state.optimized_models()
+        for model in self._state.models():
+            evaluates = UncopiedHook(partial(self._before_forward, model, model in optimized))
+            before_save: Callable[..., RemovableHandle] = model.register_state_dict_pre_hook
+            with suppress(RuntimeError):  # TorchScript modules do not accept hooks.
+                self._hooks.enter_context(model.register_forward_pre_hook(evaluates, prepend=True))
+                self._hooks.enter_context(before_save(UncopiedHook(self._before_save)))
+
+    def _before_forward(self, model: torch.nn.Module, is_optimized: bool, _: object) -> None:
+        is_in_step = self._step.started and (model.training or not is_optimized)
+        if not (torch.is_grad_enabled() or is_in_step):
+            self.complete()
+
+    def _before_save(self, _: object) -> None:
+        """Treat `state_dict` as saving, unless it follows every step, as it does for a moving average."""
+        if not self._state.in_callback:
+            before, self._saved_after = self._saved_after, self._num_steps
+            if before < self._num_steps - 1:
+                self.complete()
+
+    def complete(self) -> None:
+        """On a replica that catches up, download the remaining tensors now, and heal before the next step.
+
+        Raises:
+            HealError: the source has disappeared, so the script must not use the model.
+        """
+        sweep, live, quorums = self._sweep, self._live, self._quorums
+        if sweep is None or live is None or self._step.committing:
+            return
+        self.close()
+        try:
+            with (
+                section(quorums.progress, quorums.timer, "catching up", self._settings.heal_timeout),
+                TransferReport("downloading the rest of the state", quorums.progress.transfer) as report,
+            ):
+                live.wait_for_update()
+                live.transport.fetch_offer(
+                    sweep.source,
+                    live.memories(),
+                    deadline_s=self._settings.heal_timeout,
+                    progress=report.update,
+                    verify=False,
+                    paced=False,
+                )
+        except TransportError as error:
+            raise HealError(
+                "the script needs the model, but this replica was still catching up, and its source has "
+                f"stopped answering ({first_line(error)}); restart this replica"
+            ) from error
+
+    def close(self) -> None:
+        """Stop the download, and remove the hooks."""
+        sweep, self._sweep = self._sweep, None
+        if sweep is not None:
+            sweep.finish(at_once=True)
+            self._hooks.close()
+            self._quorums.progress.transfer(0, 0)

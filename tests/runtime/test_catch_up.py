@@ -1,0 +1,166 @@
+"""A joiner catches up during the others' steps, and affects nothing until it has healed."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from ftkit.runtime.state.sweep import units_of
+from tests.runtime.catching_up_trainer import DEPTH, LAYER_BYTES, losses_of_plain_torch
+
+
+@pytest.fixture
+def site(cluster, etcd_url):
+    made = cluster(etcd_url, catch_up=True, lease_ttl=10)
+    made.trainer = Path(__file__).with_name("catching_up_trainer.py")
+    return made
+
+
+def start(site, name, layout="one", *args):
+    if layout == "one":
+        return [site.start(name, *args)]
+    return site.start_ranks(name, *args, *["--sharded"] * (layout == "sharded"))
+
+
+def train(site, groups, n=None):
+    before = [len(group.commits(n=n)) for group in groups]
+    site.wait(
+        lambda: all(len(g.commits(n=n)) > done + 2 for g, done in zip(groups, before, strict=True)),
+        "some steps",
+        groups,
+    )
+    return groups
+
+
+def stalled(site, *names, layout="one"):
+    """Start members, and then a joiner that stays in its catching up. Its name sorts first."""
+    members = train(site, [rank for name in names for rank in start(site, name, layout)], len(names))
+    (site.folder / "stall").touch()
+    return members, train(site, start(site, "a", layout, "--seed", 1), len(names))
+
+
+def ask(site, name, member):
+    """Name a step in the near future at which all replicas do something."""
+    for group in site.groups:
+        if group.alive:
+            group.signal(signal.SIGSTOP)
+    (site.folder / name).write_text(str(member.commits()[-1]["step"] + 4))
+    for group in site.groups:
+        if group.alive:
+            group.signal(signal.SIGCONT)
+
+
+def check(site, members):
+    """Check that the job has trained as one process does, and that its members have lost no step."""
+    site.check_versions()
+    rows = members[0].commits()
+    expected = losses_of_plain_torch(rows[-1]["step"] + 1)
+    for row in (row for group in site.groups for row in group.commits()):
+        assert row["step"] >= len(expected) or row["loss"] == pytest.approx(expected[row["step"]], rel=1e-9)
+    assert all(row["ok"] or row["rehearsed"] for member in members for row in member.steps())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["one", "sharded", pytest.param("copies", marks=pytest.mark.extended)])
+def test_the_heal_after_catching_up_moves_almost_nothing(site, layout):
+    members, joiners = stalled(site, "b", layout=layout)
+    (site.folder / "stall").unlink()
+    train(site, members + joiners, 2)
+    check(site, members)
+    for member, joiner in zip(members, joiners, strict=True):
+        assert joiner.events("catching_up")[0]["bytes"] == 4 * DEPTH * LAYER_BYTES // (
+            1 + (layout == "sharded")
+        )
+        assert [event["bytes"] < LAYER_BYTES for event in joiner.events("healed")] == [True]
+        behind = joiner.commits(n=1)
+        assert {(row["adds"], row["writes"], row["rank"]) for row in behind} == {(False, False, 1)}
+        hashes = {row["step"]: row["hash"] for row in member.commits()}
+        assert behind[0]["hash"] != hashes[behind[0]["step"]]
+        assert behind[-1]["hash"] == hashes[behind[-1]["step"]]
+
+
+@pytest.mark.slow
+def test_a_joiner_completes_its_state_before_it_evaluates(site):
+    (member,), (joiner,) = stalled(site, "b")
+    ask(site, "evaluate", member)
+    train(site, [member, joiner], 2)
+    assert member.events("evaluated") == joiner.events("evaluated") != []
+    check(site, [member])
+
+
+@pytest.mark.slow
+def test_a_joiner_ends_with_the_final_state_and_writes_no_checkpoint(site):
+    site.env |= {"FTKIT_CHECKPOINT_DIR": str(site.folder / "saved"), "FTKIT_CHECKPOINT_EVERY": "2"}
+    (member,), (joiner,) = stalled(site, "b")
+    ask(site, "last", member)
+    ours, theirs = site.wait_end([member, joiner])
+    assert ours["hash"] == theirs["hash"]
+    assert not joiner.events("checkpoint")
+    assert member.events("checkpoint")[-1]["saved"] == member.commits()[-1]["step"] + 1
+
+
+@pytest.mark.slow
+def test_the_only_source_hands_its_state_over_before_it_leaves(site):
+    (member,), (joiner,) = stalled(site, "b")
+    member.signal(signal.SIGTERM)
+    site.wait(lambda: not member.alive, "the member to leave")
+    train(site, [joiner])
+    assert joiner.commits()[-1]["writes"]
+    check(site, [joiner])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM])
+def test_the_members_go_on_when_the_joiner_ends(site, how):
+    members, (joiner,) = stalled(site, "b", "c")
+    joiner.signal(how)
+    site.wait(lambda: not joiner.alive, "the joiner to end")
+    train(site, members, 2)
+    site.check_versions()
+    assert sum(not (row["ok"] or row["rehearsed"]) for row in members[0].steps()) <= (how == signal.SIGKILL)
+
+
+@pytest.mark.extended
+def test_a_joiner_catches_up_from_another_member_when_its_source_dies(site):
+    (other, source), (joiner,) = stalled(site, "b", "c")
+    source.signal(signal.SIGKILL)
+    site.wait(lambda: len(joiner.events("catching_up")) > 1, "a new source", [other, joiner])
+    (site.folder / "stall").unlink()
+    train(site, [other, joiner], 2)
+    assert [event["source"] for event in joiner.events("catching_up")] == ["c", "b"]
+    site.check_versions()
+
+
+@pytest.mark.extended
+def test_two_joiners_catch_up_together(site):
+    members, (first,) = stalled(site, "b")
+    (second,) = train(site, start(site, "c", "one", "--seed", 2), 1)
+    (site.folder / "stall").unlink()
+    train(site, [*members, first, second], 3)
+    check(site, members)
+
+
+@pytest.mark.extended
+def test_a_joiner_does_not_train_on_after_all_sources_have_died(site):
+    site.env["FTKIT_TAKEOVER_AFTER"], site.env["FTKIT_OUTAGE_GRACE"] = "12", "11"
+    (member,), (joiner,) = stalled(site, "b")
+    member.signal(signal.SIGKILL)
+    site.wait(lambda: not joiner.alive, "the joiner to give up")
+    assert "no replica with a complete state" in joiner.stderr()
+    assert not any(row["adds"] for row in joiner.commits())
+
+
+def test_a_unit_covers_the_same_elements_of_tensors_with_different_dtypes():
+    units = list(units_of({"weight": 25, "moment": 50}, 10))
+    assert [(u.pieces["weight"], u.pieces["moment"], u.nbytes) for u in units] == [
+        (range(1), range(2), 30),
+        (range(1, 2), range(2, 4), 30),
+        (range(2, 3), range(4, 6), 15),
+    ]
+
+
+def test_a_factored_state_is_fetched_at_once():
+    (unit,) = units_of({"weight": 1000, "rows": 30}, 100)
+    assert (unit.pieces, unit.nbytes) == ({"weight": range(10), "rows": range(1)}, 1030)
