@@ -61,6 +61,9 @@ class GlooManager:
         self.collectives.pause()
         self._pg.abort()
 
+    def current_step(self) -> int:
+        return self.passes.step
+
     def data_has_ended(self) -> bool:
         return False
 
