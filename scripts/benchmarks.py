@@ -5,7 +5,7 @@ python scripts/benchmarks.py --only join,large/ftkit-default --kills 10
 python scripts/benchmarks.py --list
 
 The machine must be idle. Each row is written as soon as it is measured, and the other rows keep their
-figures. If those came from another processor or other versions, they are cleared first.
+figures. The page names one machine, so a run with another processor or other versions needs `--clear`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from benchmark_tables import TABLES
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs/benchmarks.md"
-MISSING = "not measured yet"
+MISSING, NOTHING = "not measured yet", "No figure has been measured yet."
 
 
 def machine() -> str:
@@ -85,6 +85,7 @@ def main() -> int:
         "--only", default=",".join(TABLES), metavar="NAME,...", help="tables or rows, in order"
     )
     parser.add_argument("--kills", type=int, metavar="N", help="kills per system, for a shorter run")
+    parser.add_argument("--clear", action="store_true", help="remove all figures from the page first")
     parser.add_argument("--list", action="store_true", help="only print the rows and their commands")
     args = parser.parse_args()
     rows = {
@@ -93,7 +94,12 @@ def main() -> int:
     chosen = [[name for name in rows if f"{name}/".startswith(f"{word}/")] for word in args.only.split(",")]
     if not all(chosen):
         parser.error(f"--only {args.only}: each name must be a table or a row that --list prints")
-    failed = False
+    failed, here = False, machine()
+    if args.clear:
+        PAGE.write_text(replace(render(PAGE.read_text(), {}, keep=False), "machine", NOTHING))
+    there = block(PAGE.read_text(), "machine").strip()
+    if not (args.list or there == NOTHING or there.endswith(f" on {here}.")):
+        parser.error(f"{there} This run would be on {here}. Pass --clear to remove the old figures")
     for name in (name for names in chosen for name in names):
         (table, row), began = rows[name], time.monotonic()
         command = f"{table.command} {row.flags}".strip()
@@ -103,12 +109,11 @@ def main() -> int:
             continue
         try:
             cells = table.cells(row.pick(run(command)))
-        except (ValueError, LookupError, StopIteration) as error:
+        except (ValueError, TypeError, LookupError, StopIteration) as error:
             print(f"{name} has failed, and keeps its old figures: {error!r}", file=sys.stderr)
             failed = True
             continue
-        page, here = PAGE.read_text(), machine()
-        page = render(page, {name: cells}, keep=f" {here}." in block(page, "machine"))
+        page = render(PAGE.read_text(), {name: cells})
         when = f"The figures were measured on {time.strftime('%Y-%m-%d')}, on {here}."
         PAGE.write_text(replace(page, "machine", when))
         print(f"{name} took {time.monotonic() - began:.0f} s: {' | '.join(cells)}", file=sys.stderr)

@@ -32,7 +32,7 @@ def test_every_command_of_ftkit_is_valid(script):
             parser.parse_args(f"{table.command} {row.flags}".split()[1:])
 
 
-def test_a_run_keeps_the_other_rows_only_if_they_come_from_the_same_machine(script, monkeypatch, tmp_path):
+def test_a_run_keeps_the_other_rows_and_never_mixes_two_machines(script, monkeypatch, tmp_path):
     """The page names one machine for all figures."""
     page = tmp_path / "page.md"
     page.write_text(script.PAGE.read_text())
@@ -41,11 +41,13 @@ def test_a_run_keeps_the_other_rows_only_if_they_come_from_the_same_machine(scri
     def measure(row: str, machine: str, results: object = STEADY) -> tuple[int, int]:
         monkeypatch.setattr(script, "run", lambda _: results)
         monkeypatch.setattr(script, "machine", lambda: machine)
-        monkeypatch.setattr(sys, "argv", ["benchmarks.py", "--only", row])
+        monkeypatch.setattr(sys, "argv", ["benchmarks.py", "--only", *row.split()])
         return script.main(), page.read_text().count("| 12.3 | 0.95 (0.90 to 1.10) |")
 
-    assert measure("steady/tiny", "one machine") == (0, 1)
+    assert measure("steady/tiny --clear", "one machine") == (0, 1)
     assert measure("steady/medium", "one machine") == (0, 2)
-    assert measure("steady", "another machine", results={}) == (1, 2)
-    assert measure("steady/sharded", "another machine") == (0, 1)
+    assert measure("steady", "one machine", results={}) == (1, 2)
+    with pytest.raises(SystemExit):
+        measure("steady/sharded", "another machine")
+    assert measure("steady/sharded --clear", "another machine") == (0, 1)
     assert "on another machine." in page.read_text()
