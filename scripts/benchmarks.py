@@ -34,12 +34,14 @@ def machine() -> str:
     """Describe this machine and the installed versions."""
     model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
-    names = ("ftkit", "torch", "torchft-nightly", "lightning")
+    names = ("torch", "torchft-nightly", "lightning")
     versions = {
         name: found.version for name in names for found in importlib.metadata.distributions(name=name)
     }
     cores = f"{len(os.sched_getaffinity(0))} cores ({model[1] if model else platform.machine()})"
-    software = map(" ".join, {"Python": platform.python_version(), **versions}.items())
+    # The metadata of an editable installation keeps the version that the clone had when it was installed.
+    own = re.findall(r'^version = "(.*)"', (ROOT / "pyproject.toml").read_text(), re.MULTILINE)[0]
+    software = map(" ".join, {"ftkit": own, "Python": platform.python_version(), **versions}.items())
     return f"{cores} with {gib:.0f} GiB of memory, and with {', '.join(software)}"
 
 
