@@ -32,30 +32,26 @@ def roll_out() -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor]:
     return prompts, answers, distribution.log_prob(answers), advantages
 
 
-with ftkit.Manager(state={"model": model, "old_policy": old_policy, "adam": adam}) as manager:  # ftkit
-    policy = ftkit.DistributedDataParallel(manager, model)  # ftkit
-    optimizer = ftkit.Optimizer(manager, adam)  # ftkit
+manager = ftkit.Manager(state={"old_policy": old_policy})  # ftkit
+policy, optimizer = ftkit.prepare(manager, model, adam)  # ftkit
 
-    def continues_before(end: int) -> bool:  # ftkit
-        """Begin a step unless `end` steps are committed; beginning it may heal this replica past `end`."""
-        return manager.current_step() < end and manager.start_step() < end  # ftkit
+for number in manager.epochs(ROUNDS):  # ftkit
+    # A replica that joins later in the round has received the frozen copy.
+    if manager.current_step() == number * UPDATES:  # ftkit
+        old_policy.load_state_dict(model.state_dict())
+    manager.seed(number)  # ftkit
+    prompts, answers, old_log_probs, advantages = roll_out()
 
-    while continues_before(ROUNDS * UPDATES):  # ftkit
-        number, update = divmod(manager.current_step(), UPDATES)  # ftkit
-        if update == 0:  # A replica that joins later in the round has received the frozen copy.
-            old_policy.load_state_dict(model.state_dict())
-        manager.seed(number)  # ftkit
-        prompts, answers, old_log_probs, advantages = roll_out()
+    for _ in manager.steps((number + 1) * UPDATES):  # ftkit
+        optimizer.zero_grad()
+        ratio = (Categorical(logits=policy(prompts)).log_prob(answers) - old_log_probs).exp()
+        clipped = ratio.clamp(1 - CLIP, 1 + CLIP)
+        (-torch.min(ratio * advantages, clipped * advantages).mean()).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
 
-        while continues_before((number + 1) * UPDATES):  # ftkit
-            optimizer.zero_grad()
-            ratio = (Categorical(logits=policy(prompts)).log_prob(answers) - old_log_probs).exp()
-            clipped = ratio.clamp(1 - CLIP, 1 + CLIP)
-            (-torch.min(ratio * advantages, clipped * advantages).mean()).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
-
-        digits = torch.arange(DIGITS)
+    digits = torch.arange(DIGITS)
+    with torch.no_grad():
         accuracy = (model(digits).argmax(1) == (digits + 1) % DIGITS).float().mean()
-        if manager.is_checkpoint_writer():  # ftkit
-            print(f"round {number}: accuracy {accuracy:.2f}")
+    if manager.is_checkpoint_writer():  # ftkit
+        print(f"round {number}: accuracy {accuracy:.2f}")

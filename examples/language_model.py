@@ -8,11 +8,11 @@ from pydoc_data.topics import topics
 import torch
 from torch import nn
 from torch.nn import functional
-from torch.utils.data import Dataset
+from torch.utils.data import DataLoader, Dataset
 
 import ftkit  # ftkit
 
-LENGTH, WIDTH = 32, 64
+EPOCHS, LENGTH, WIDTH = 1, 32, 64
 
 
 class Text(Dataset):
@@ -45,29 +45,21 @@ class Model(nn.Module):
         return self.head(self.layers(hidden, nn.Transformer.generate_square_subsequent_mask(LENGTH)))
 
 
-def state_dict() -> dict:  # ftkit
-    return {"model": model.state_dict(), "optimizer": optimizer.state_dict()}  # ftkit
-
-
-def load_state_dict(state: dict) -> None:  # ftkit
-    model.load_state_dict(state["model"])  # ftkit
-    optimizer.load_state_dict(state["optimizer"])  # ftkit
-
-
-manager = ftkit.Manager(load_state_dict=load_state_dict, state_dict=state_dict, min_replicas=2)  # ftkit
 data = Text("\n".join(topics.values())[:40_000])
 model = Model(len(data.letters))
-model = ftkit.DistributedDataParallel(manager, model)  # ftkit
 optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-loader = ftkit.DataLoader(manager, data, 16, epochs=1)  # ftkit
-schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, len(loader))
-optimizer = ftkit.Optimizer(manager, optimizer, [schedule])  # ftkit
+loader = DataLoader(data, 16, shuffle=True)
+manager = ftkit.Manager(min_replicas=2)  # ftkit
+model, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader)  # ftkit
+schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS * len(loader))
+ftkit.prepare(manager, schedule)  # ftkit
 
-for letters, following in loader:
-    optimizer.zero_grad()
-    loss = functional.cross_entropy(model(letters).flatten(0, 1), following.flatten())
-    loss.backward()
-    nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-    optimizer.step()
-    print("step", schedule.last_epoch, "loss", loss.item())
-manager.shutdown()  # ftkit
+for epoch in manager.epochs(EPOCHS):  # ftkit
+    for letters, following in loader:
+        optimizer.zero_grad()
+        loss = functional.cross_entropy(model(letters).flatten(0, 1), following.flatten())
+        loss.backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        schedule.step()
+        print("epoch", epoch, "step", schedule.last_epoch, "loss", loss.item())

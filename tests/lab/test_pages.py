@@ -46,11 +46,18 @@ def run_alone(script: str, folder: Path) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("which", [0, 1], ids=["before", "after"])
-def test_both_first_scripts_learn_the_same_in_one_process(which: int, tmp_path: Path) -> None:
-    printed = run_alone(snippets(FIRST)[which], tmp_path)
-    errors = [float(line.rpartition(" ")[2]) for line in printed.splitlines()]
-    assert 0 < errors[-1] < 0.015 < errors[0]
+def test_the_first_script_over_steps_learns_in_one_process(tmp_path: Path) -> None:
+    printed = run_alone(snippets(FIRST)[0], tmp_path)
+    losses = [float(line.rpartition(" ")[2]) for line in printed.splitlines()]
+    assert 0 < losses[-1] < 0.015 < losses[0]
+
+
+def test_the_first_diff_shows_the_two_examples() -> None:
+    (diff,) = snippets(FIRST, "diff")
+    for name, other in (("ddp.py", "+"), ("ddp_ported.py", "-")):
+        shown = [line[1:] for line in diff.splitlines() if line[1:] and not line.startswith(other)]
+        lines = [line for line in (DOCS.parent / "examples" / name).read_text().splitlines() if line]
+        assert shown == lines[-len(shown) :]
 
 
 @pytest.mark.slow
@@ -68,25 +75,24 @@ def test_the_first_script_is_killed_and_resumed(
     """Exactly one replica prints despite a kill, and the checkpoint has everything needed to resume."""
     monkeypatch.chdir(tmp_path)
     script = tmp_path / "train.py"
-    whole = snippets(FIRST)[1].replace("epochs=15", "epochs=8").replace("error < 0.012", "False")
-    slowed = whole.replace("steps.step()\n", "steps.step()\n        time.sleep(0.05)\n")
-    assert "epochs=8" in slowed
-    assert "if False" in slowed
+    whole = snippets(FIRST)[0]
+    slowed = whole.replace("scaler.update()\n", "scaler.update()\n    time.sleep(0.1)\n")
+    assert slowed != whole
     script.write_text("import time\n" + slowed, encoding="utf-8")
     job = chaos_job(script, groups=2, job="first")
     quorum_id = job.wait_training("trainer-0", "trainer-1")
-    job.wait(lambda _: "step 100:" in job.log.read_text(), "the first evaluation")
+    job.wait(lambda _: "step 50:" in job.log.read_text(), "an evaluation")
     job.strike("kill", "trainer-0")
     quorum_id = job.wait_training("trainer-1", after=quorum_id)
     job.wait_training("trainer-0", "trainer-1", after=quorum_id)
     job.launch.wait(100)
     printed = re.findall(r"\] step (\d+):", job.log.read_text())
-    assert printed == [str(100 * (i + 1)) for i in range(5)]
+    assert printed == [str(step) for step in range(0, 300, 50)]
 
     script.write_text(whole, encoding="utf-8")
     again = chaos_job(script, groups=2, job="first")
     again.launch.wait(100)
-    assert again.log.read_text().count("resumed at step 563 ") == 2
+    assert again.log.read_text().count("resumed at step 300 ") == 2
 
 
 TRAINS = """
