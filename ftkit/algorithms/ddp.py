@@ -24,7 +24,7 @@ from ftkit.manager import Manager, driver_of
 
 _NO_JOIN = (
     "join() is not supported, because all replicas must take part in every step. Give all replicas the "
-    "same number of steps; ftkit.DataLoader does that for any dataset"
+    "same number of steps; a prepared loader does that for any dataset"
 )
 
 
@@ -50,8 +50,8 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
             the same value. Rounding errors are not compensated. Quantization saves time over a network, but
             not within one host.
         bucket_cap_mb: the size of a gradient bucket in MiB.
-        find_unused_parameters: if True, a parameter that no replica has used in a step gets no gradient;
-            otherwise it gets zeros. A parameter that any replica has used is averaged on all replicas.
+        find_unused_parameters: set this if the replicas may leave out different parameters in a step. A
+            parameter that no replica has used then gets no gradient instead of zeros.
         ddp_kwargs: the other keyword arguments of torch's DDP.
 
     Raises:

@@ -269,7 +269,7 @@ class Optimizer(torch.optim.Optimizer):
             logger.warning(
                 "torch's GradScaler keeps a separate loss scale on each replica. After a replica restarts, "
                 "gradients with different scales would be averaged; use ftkit.GradScaler(manager, device) "
-                "instead"
+                "instead, or the result of ftkit.prepare"
             )
         if not self._vote():
             return loss
@@ -446,10 +446,15 @@ class Optimizer(torch.optim.Optimizer):
         manager.start_step()  # New replicas may join here.
         is_done = passes.by_script >= sum(parameter.numel() for parameter in left)
         if not is_done and self._driver.has_peers:
-            if not self._warned_of_averaging:
+            if not (self._warned_of_averaging or passes.has_framework):
                 self._warn_of_averaging(len(left))
             by_script = passes.by_script
+            unused = {p: number for number, p in enumerate(left) if p.grad is None}
             average_gradients(manager, left)
+            for parameter in left:
+                passes.note_used(parameter)
+            for parameter, number in unused.items():
+                passes.note_unused(parameter, f"{self._name}.{number}")
             passes.reset_averaged(by_script)
         self._averaged_in, self._averages = passes.step, {}
         self.mark_averaged()

@@ -578,8 +578,7 @@ class Replica:
         while len(running.sent) < len(running.buckets):
             self._send(running)
         missing, users = self._count_users() if self._finds_unused and self._names else ({}, None)
-        notes_unused = self._model.is_sharded and not self._finds_unused
-        unused = [p for p in self._names if p.grad is None] if notes_unused else ()
+        unused = () if self._finds_unused else [p for p in self._names if p.grad is None]
         is_flagged = hand_out(self._manager, running.buckets, running.sent, copies=self._model.has_ddp)
         for parameter in unused:
             self._driver.passes.note_unused(parameter, self._names[parameter])

@@ -120,3 +120,27 @@ def test_averaging_a_loss_does_not_count_as_averaging_the_gradients(replicas: Re
 
     first, second = replicas(2, train)
     assert first == second
+
+
+@pytest.mark.parametrize("way", ["wrapped", "unwrapped", "different"])
+def test_a_parameter_that_no_replica_uses_does_not_decay(replicas: Replicas, caplog, way: str) -> None:
+    """One process leaves it alone. If the replicas leave out different ones, a warning names the option."""
+
+    class Heads(nn.ModuleList):
+        def forward(self, x: torch.Tensor, head: int) -> torch.Tensor:
+            return self[head](x)
+
+    def train(manager: ftkit.Manager, i: int) -> bool:
+        heads = Heads(nn.Linear(1, 1) for _ in range(3))
+        nn.init.ones_(heads[2].weight)
+        manager.register_state({"model": heads})
+        model = heads if way == "unwrapped" else ftkit.prepare(manager, heads)
+        optimizer = ftkit.prepare(manager, torch.optim.AdamW(heads.parameters(), weight_decay=1.0))
+        for _ in manager.steps(2):
+            optimizer.zero_grad()
+            model(torch.ones(1) * i, i * (way == "different")).sum().backward()
+            optimizer.step()
+        return heads[2].weight.item() == 1
+
+    assert replicas(2, train) == [way != "different"] * 2
+    assert ("find_unused_parameters=True" in caplog.text) == (way == "different")

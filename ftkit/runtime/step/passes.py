@@ -125,7 +125,7 @@ class Passes:
         The value is infinite if the script averages all gradients.
         """
         self.unused: dict[torch.Tensor, tuple[str, torch.Tensor | None]] = {}
-        """The sharded parameters that no backward pass of this rank has reached in this step.
+        """The parameters that no backward pass of this rank has reached in this step.
 
         Each value holds the parameter's name and the gradient that averaging has given to it.
         """
