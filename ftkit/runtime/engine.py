@@ -389,9 +389,9 @@ class Engine:
     def exits_at_end(self) -> bool:
         """Return whether the script's `sys.exit()` call means that training is complete.
 
-        That is assumed only if all data loaders are exhausted.
+        That is assumed only if all data loaders are exhausted, or if `epochs` or `steps` has ended.
         """
-        if self.driver.data_has_ended():
+        if self.driver.data_has_ended() or self.loops.is_complete:
             return True
         if self.driver.saves and not (self.driver.closed or self.mailbox.gone):
             logger.warning(

@@ -57,6 +57,21 @@ def test_identical_batches_are_reported_once_on_each_replica(replicas, caplog, b
     assert "repeats batches" not in caplog.text
 
 
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_a_leftover_sampler_is_reported_although_augmentation_makes_the_batches_differ(
+    replicas, caplog, is_prepared
+):
+    def run(manager, i):
+        _, step = prepare(manager)
+        sampler = torch.utils.data.DistributedSampler(X[0, :4], 1, 0, shuffle=False)
+        loader = torch.utils.data.DataLoader(X[0, :4], sampler=sampler)
+        for x in ftkit.prepare(manager, loader) if is_prepared else loader:
+            step(x + i)
+
+    replicas(2, run)
+    assert caplog.text.count("Pass the loader to ftkit.prepare") == 2 * (not is_prepared)
+
+
 @pytest.mark.parametrize("repeats", [True, False])
 def test_a_restarted_replica_that_repeats_its_data_is_reported(replicas, caplog, repeats):
     gone = threading.Event()

@@ -297,3 +297,22 @@ def test_a_loop_that_breaks_early_begins_each_epoch_with_its_first_batch(tmp_pat
 def test_prepare_refuses_other_objects(script: Any, wrong: object, fix: str) -> None:
     with pytest.raises(ConfigError, match=fix):
         ftkit.prepare(script[0], wrong)
+
+
+def test_an_exit_after_the_loop_counts_as_the_end_of_training(script: Any) -> None:
+    manager, model, optimizer = script[0], *ftkit.prepare(*script)
+    for _ in manager.steps(1):
+        run(model, optimizer, [DATA])
+        assert not manager._engine.exits_at_end()
+    assert manager._engine.exits_at_end()
+
+
+def test_only_a_script_with_its_own_counter_gets_advice_after_a_resume(tmp_path: Path, caplog: Any) -> None:
+    for way in ("first", "steps", "framework", "own"):
+        model = nn.Linear(1, 1)
+        with ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
+            model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=0.1))
+            if way == "framework":
+                driver_of(manager).passes.note_framework()
+            run(model, optimizer, (DATA for _ in (manager.steps(2) if way == "steps" else range(1))))
+        assert ("local counter" in caplog.text) == (way == "own")

@@ -10,6 +10,8 @@ continue. A resume from such a checkpoint discards no step.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 
 class LoopWatch:
     """Records when the script reads the step number, begins a step and completes a step."""
@@ -17,6 +19,8 @@ class LoopWatch:
     def __init__(self) -> None:
         self._has_read = self._reads_within_steps = self._has_begun = False
         self._commits = 0
+        self.is_own: Callable[[], bool] = lambda: True
+        """Returns whether the script counts by itself, without ftkit's loops or a framework."""
         self.is_managed = False
         """Whether the loop is `manager.epochs` or `manager.steps`, which never run a step too many."""
         self.repeats_end = False

@@ -37,9 +37,7 @@ LOOK_S = 5.0
 
 A running job lists them to find out whether one is newer than the state in memory.
 """
-_ADVICE = (
-    ". End your training loop based on manager.current_step() or ftkit.DataLoader, not on a local counter"
-)
+_ADVICE = ". Count with manager.epochs() or manager.steps(), and not with a local counter"
 
 
 class Resumer:
@@ -232,7 +230,7 @@ class Resumer:
         self._quorums.record("resumed", bytes=checkpoint.nbytes, seconds=seconds)
         text = "resumed at step %d from the checkpoint %s in %s (%.1f MB in %.2f s)"
         text += ", not from resume_from" if self._source not in (None, store) else ""
-        text += _ADVICE if self._contents.local is None else ""
+        text += _ADVICE if self._contents.local is None and self._contents.loop.is_own() else ""
         logger.warning(text, checkpoint.step, checkpoint.name, store.url, checkpoint.nbytes / 1e6, seconds)
         edits, is_first = self._contents.edits, rank.plan is None or rank.plan.replica_rank == 0
         may_differ = self._agree(edits is not None and edits.adds_tensors)

@@ -234,7 +234,8 @@ class StepDriver:
         self.passes.end()
         if self._num_buckets > num_buckets and self.has_peers and not self._warned_of_clipping:
             self._warned_of_clipping = True
-            logger.warning(_AVERAGED_LATE)
+            if not self.passes.has_framework:
+                logger.warning(_AVERAGED_LATE)
         self._features.call("on_vote")
         self.need_step()
         self.committed = self._step.vote()

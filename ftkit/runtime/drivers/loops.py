@@ -96,7 +96,9 @@ class Loops(Feature):
         self._saved: Any = None
         """The small state that `save_checkpoint` has written at the end of this epoch."""
         self._has_steps = self._read_early = False
+        self._completed_at: int | None = None
         self._warned: set[str] = set()
+        watch.is_own = lambda: not (watch.is_managed or driver.passes.has_framework)
         driver.state.before_save.append(self.take_back)
         driver.state.after_load.append(self._keep_received)
 
@@ -109,6 +111,11 @@ class Loops(Feature):
     def is_in_epoch(self) -> bool:
         """Whether the innermost running loop is `epochs`."""
         return self._running[-1:] == ["epochs"]
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether a loop has run to its end, and the script has not trained since."""
+        return not self._running and self._completed_at == self._driver.current_step()
 
     @property
     def num_ended(self) -> int:
@@ -138,7 +145,8 @@ class Loops(Feature):
                     logger.warning(_REPEATS_END, self.epoch)
                 driver.saves, before = driver.participating_rank() == 0, self._num_commits
                 yield self.epoch
-                if self._num_commits > before and not (driver.has_loader() or self._has_steps):
+                has_position = driver.has_loader() or self._has_steps or driver.passes.has_framework
+                if self._num_commits > before and not has_position:
                     self.warn(_NO_POSITION)
                 if driver.is_stale:
                     self.take_back()
@@ -173,6 +181,7 @@ class Loops(Feature):
         driver.passes.note_loop()
         self._watch.is_managed = True
         if is_outermost:
+            self._completed_at = None
             if self._limit and self._stage is Stage.END:  # The script has broken out of an earlier loop.
                 self._end_epoch()
             self._join(driver.join)
@@ -190,6 +199,7 @@ class Loops(Feature):
         if is_outermost:
             with driver.channel() as channel:  # If the checkpoint writer has died, this elects another one.
                 channel.average({"ended": 1.0}, 1.0, by_all_ranks=True)
+            self._completed_at = driver.current_step()
             self._save_final()  # The rest of the script may fail or change the model. A resume repeats it.
 
     def _join(self, enter: Callable[[], object]) -> None:
@@ -281,8 +291,8 @@ class Loops(Feature):
         self.keep()
         self._rewind, self._num_commits = None, self._num_commits + 1
         driver = self._driver
-        is_plain = not (driver.passes.has_loop or driver.passes.has_framework or driver.is_local)
-        if self._read_early and is_plain and self._num_commits == 2 < driver.current_step():
+        is_own = self._watch.is_own() and not driver.is_local
+        if self._read_early and is_own and self._num_commits == 2 < driver.current_step():
             logger.warning(_READ_EARLY, driver.current_step() - 2)
 
     def on_abort(self) -> None:

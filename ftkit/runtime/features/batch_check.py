@@ -41,12 +41,12 @@ _DEPTH = 4
 _IDENTICAL = (
     "this replica and another one train on identical batches, so one of them is wasted. The likely "
     "cause is a DistributedSampler or a seed that depends on the torch.distributed rank, which is 0 of 1 in "
-    "every replica. Use ftkit.DataLoader, or call manager.seed() before you draw data (docs/porting.md)"
+    "every replica. Let ftkit divide the data, or give each replica its own seed; see docs/porting.md"
 )
 _REPEATED = (
     "this replica has started in a running job and repeats batches that the job has already trained on. The "
-    "likely cause is a data iterator or a seed that starts from the beginning after each restart. Use "
-    "ftkit.DataLoader, or seed the data with manager.seed(base + manager.start_step()) (docs/porting.md)"
+    "likely cause is a data iterator or a seed that starts from the beginning after each restart. Pass the "
+    "loader to ftkit.prepare, or call manager.seed(base + step) in each step (docs/first-script.md)"
 )
 
 

@@ -18,9 +18,10 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from ftkit.errors import ConfigError
+from ftkit.runtime.activity.loading import latest_sampler
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.step.training_step import TrainingStep
 
@@ -34,6 +35,11 @@ _WARNING = (
     "with these objects, see 'Data and loss libraries' in docs/porting.md"
 )
 
+_LEFTOVER = (
+    "the training loader has a DistributedSampler for %d rank(s), which covers only this replica group, so "
+    "all replicas train on the same samples. Pass the loader to ftkit.prepare (docs/first-script.md)"
+)
+
 _divided: weakref.WeakSet[Any] = weakref.WeakSet()
 """WebDataset's lists of archives that were found to differ between the replicas."""
 
@@ -43,10 +49,16 @@ class LibraryCheck(Feature):
 
     def __init__(self, step: TrainingStep, has_loader: Callable[[], bool]) -> None:
         self.step, self.has_loader, self.ranks = step, has_loader, step.quorums.settings.group_world_size
-        self._is_done = False
+        self._is_done = self._has_seen_sampler = False
 
     def on_commit(self) -> None:
-        """Log one warning that names the classes of the harmful objects."""
+        """Log one warning that names the classes of the harmful objects, and one for a leftover sampler."""
+        if not self._has_seen_sampler and self.step.num_replicas() > 1 and not self.step.passes.has_framework:
+            sampler = latest_sampler()
+            self._has_seen_sampler = sampler is not None
+            sampler = sampler.sampler if isinstance(sampler, BatchSampler) else sampler
+            if isinstance(sampler, DistributedSampler) and sampler.num_replicas <= self.ranks:
+                logger.warning(_LEFTOVER, sampler.num_replicas)
         if not self._is_done and self.step.num_replicas() > 1:
             self._is_done = True
             if sys.modules.keys() & _LIBRARIES and (names := set(self._harmful())):

@@ -583,7 +583,7 @@ class Quorums:
             logger.warning(
                 "another replica has finished the job, so the steps of this replica after step %d are "
                 "discarded. This can happen if a replica joins in the middle of an inner loop, and starts "
-                "that loop at 0. Compute the inner loop's counter from manager.start_step()",
+                "that loop at 0. Count with ftkit's epochs() or steps() instead of range()",
                 self.rank.version.step,
             )
 

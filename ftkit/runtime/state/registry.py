@@ -216,8 +216,8 @@ class StateRegistry:
         if any("initial_lr" in group for group in groups) and not _has_key(state, SCHEDULER_KEYS):
             logger.warning(
                 "the learning rate follows a schedule, but the scheduler is not in the replicated state. "
-                "A replica that rejoins would train with a different rate and diverge. Pass the scheduler to "
-                "ftkit.Optimizer, or add it to the manager's state"
+                "A replica that rejoins would train with a different rate and diverge. Prepare or set up the "
+                "scheduler together with the optimizer, or add it to the manager's state"
             )
 
     def is_rebuild(self, state: object, own: object = None) -> bool:
