@@ -30,7 +30,7 @@ ALLOWED = {
         "_register_atexit",
         "_run_module_as_main",
     ),  # Python
-    *("_driver", "_engine"),  # ftkit's own
+    *("_driver", "_engine", "_loops"),  # ftkit's own
     "_strip_protocol",  # fsspec
     "_distributed",  # Hugging Face datasets, which `library_check` reads for a warning
     "_metadata",  # part of the format of a state dict
