@@ -164,7 +164,8 @@ class Manager(DeprecatedManagerNames):
         current state from its peers. The call needs no communication while the quorum is unchanged.
 
         The returned number is the same on all replicas, including one that has just caught up. Compute
-        step-dependent values from this number, not from an earlier `current_step()`.
+        step-dependent values from this number, not from an earlier `current_step()`. A script may count on
+        from that number, so a replica that enters the job through this method does not rehearse.
 
         Raises:
             Left: this group was drained or has received SIGTERM; it is a SystemExit with code 0.
@@ -173,15 +174,17 @@ class Manager(DeprecatedManagerNames):
             StateDiffers: this replica diverged from its peers twice in a row.
             FtkitError: the job refuses this replica.
         """
+        self._driver.rehearsal.forgo()
         return self._driver.start_step()
 
     def join(self) -> None:
         """Join the replicas that are training, without beginning a step.
 
         If this replica is behind, it receives the current state from its peers. Calling this method again has
-        no effect. It raises the same errors as `start_step`.
+        no effect. It raises the same errors as `start_step`. The replica does not rehearse, so the script may
+        compute its position from the state.
         """
-        self._driver.join()
+        self._driver.join(may_rehearse=False)
 
     start_quorum = start_step
 
@@ -228,7 +231,7 @@ class Manager(DeprecatedManagerNames):
         Raises:
             FtkitError: `w` is negative or not finite, or all weights are zero.
         """
-        self.start_step()
+        self._driver.start_step()
         self._engine.step.set_weight(w)
 
     def should_commit(self) -> bool:

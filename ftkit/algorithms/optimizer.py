@@ -234,7 +234,7 @@ class Optimizer(torch.optim.Optimizer):
             if begins:
                 self._manager.finish_step()
         if begins and not self._driver.data_has_ended():  # A script may call this after its last step.
-            step = self._manager.start_step()
+            step = self._driver.start_step()
             self._driver.passes.drop()
             if self._averages is not None:
                 self._averages = None
@@ -301,7 +301,7 @@ class Optimizer(torch.optim.Optimizer):
         self.committed = False
         if not needs_closure(self.optimizer):  # SAM begins with the gradients of an earlier backward pass.
             passes.end()
-        self._manager.start_step()
+        self._driver.start_step()
         rollback = Rollback(self.optimizer)
         committed = False
         try:
@@ -443,7 +443,7 @@ class Optimizer(torch.optim.Optimizer):
                 return
         elif self._is_averaged_in(passes.step) and not self.has_new_gradients():
             return
-        manager.start_step()  # New replicas may join here.
+        self._driver.start_step()  # New replicas may join here.
         is_done = passes.by_script >= sum(parameter.numel() for parameter in left)
         if not is_done and self._driver.has_peers:
             if not (self._warned_of_averaging or passes.has_framework):

@@ -213,7 +213,7 @@ class Replica:
 
         The buffers are broadcast before the block, and restored if the step fails.
         """
-        self._manager.start_step()
+        self._driver.start_step()
         self._before_forward(accumulates=not self.syncs_gradients)
         before, self._redirected_in = self._redirected_in, self._driver.passes.step
         try:
@@ -269,7 +269,7 @@ class Replica:
 
         def start(module: nn.Module, _: object) -> None:
             if module.training and torch.is_grad_enabled() and not self._in_schedule:
-                self._manager.start_step()
+                self._driver.start_step()
                 accumulates = not (self.syncs_gradients and self._fsdp_averages())
                 passes.begin_forward(accumulates=accumulates)
                 self._expects_in = 0 if accumulates else passes.step
@@ -431,7 +431,7 @@ class Replica:
         """
         passes, self.pipeline = self._driver.passes, step.ranks
         if step.trains:
-            self._manager.start_step()
+            self._driver.start_step()
             accumulates = not (self.syncs_gradients and step.is_last)
             passes.begin_forward(accumulates=accumulates)
             passes.begin_backward(accumulates=accumulates)

@@ -52,6 +52,7 @@ class SettingArguments(TypedDict, total=False):
     """A number of seconds, or "off"."""
     max_retries: int | None
     init_sync: bool | None
+    rehearse: bool | None
     replicated_ranks: bool | None
     catch_up: bool | None
     digest_every: int | None

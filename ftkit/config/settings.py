@@ -246,6 +246,12 @@ class Settings(DeprecatedSettingsNames):
     init_sync: bool = _setting(
         "at step 0 all members receive the first member's state", values.read_bool, True, shown="true"
     )
+    rehearse: bool = _setting(
+        "a replica that starts into a running job runs one uncommitted step by itself before it joins",
+        values.read_bool,
+        True,
+        shown="true",
+    )
     replicated_ranks: bool | None = _setting(
         "whether the ranks of a replica group hold copies of the model, as under DDP, or parts of it",
         values.read_bool,

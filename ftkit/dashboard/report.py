@@ -216,7 +216,7 @@ def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | 
     state, reason = _state(job, view, policy, now)
     version, reported_at = dater.newest(job)
     step = None if version is None else version.step
-    members = _members(job, view, policy, step)
+    members = _members(job, view, policy, step, wall)
     rate = _rate(state, members)
     members = tuple(m if m.steps_per_s is None else _with_rate(m, rate) for m in members)
     quorum = job.quorum
@@ -380,7 +380,7 @@ def _reports(job: Job, quorum: Quorum) -> list[tuple[Version, float]]:
     return known
 
 
-def _members(job: Job, view: View, policy: Policy, step: int | None) -> tuple[Member, ...]:
+def _members(job: Job, view: View, policy: Policy, step: int | None, wall: float) -> tuple[Member, ...]:
     """Describe the quorum's members in rank order, followed by the other live groups."""
     entries = () if job.quorum is None else job.quorum.members
     # All members share one heal plan. Computing it per member would take quadratic time.
@@ -397,7 +397,7 @@ def _members(job: Job, view: View, policy: Policy, step: int | None) -> tuple[Me
         for name in sorted(job.stats.keys() - {entry.replica_id for entry in entries})
         if (note := _hang(job, name))
     ]
-    return (*inside, *(_member(job, view, replica_id, full=full) for replica_id in outside), *hung)
+    return (*inside, *(_member(job, view, replica_id, full=full, wall=wall) for replica_id in outside), *hung)
 
 
 def _member(
@@ -410,6 +410,7 @@ def _member(
     step: int | None = None,
     *,
     full: bool = False,
+    wall: float = 0.0,
 ) -> Member:
     """Return the status of one replica group.
 
@@ -437,6 +438,8 @@ def _member(
     state, note = _activity(
         job, view, replica_id, inside=entry is not None, heals=heals is not None, full=full
     )
+    if stats.rehearses_since and note == "starting":
+        note = f"rehearsing its first step for {max(0.0, wall - stats.rehearses_since):.0f} s"
     has_times = bool(stats.data_s or stats.compute_s or stats.wait_s)
     return Member(
         replica_id=replica_id,

@@ -206,8 +206,8 @@ class Cursor(Feature):
 
     @property
     def finished(self) -> bool:
-        """Whether the committed steps have used up all samples of all epochs."""
-        return self.place.ended(self.stream.total)
+        """Whether the committed steps have used up all samples of all epochs. A rehearsal cannot tell."""
+        return self.place.ended(self.stream.total) and not self._driver.rehearses
 
     def draw(self) -> Draw | None:
         """Return this rank's samples from the next global batch, and begin a step if none is in progress.
@@ -221,7 +221,7 @@ class Cursor(Feature):
         while not self.finished:
             if self._is_left_out():
                 self._give_up()
-            self._manager.start_step()
+            self._driver.start_step()
             follows = bool(self.draws) and not self._voted
             start = self.draws[-1].after if follows else self.place.skipping(self._skipped_by_all)
             if not start.ended(self.stream.total):
@@ -382,7 +382,7 @@ class Cursor(Feature):
         passes = self._driver.passes
         if not (self._gives_up and passes.watched):
             return self.lost
-        if passes.by_hand or self._accumulates:
+        if passes.by_hand or self._accumulates or self._driver.rehearses:
             return False  # the script continues to the end of its step, where the vote checks it
         # Without a forward pass the script may be reading ahead, unless it took one batch per step before.
         return self.lost or passes.num_forwards > self._num_forwards or self._habit == _ONE
@@ -535,5 +535,7 @@ class Cursor(Feature):
     def on_abort(self) -> None:
         """Forget the draws of a failed step, so that its samples are drawn again."""
         self._note_habit()
+        if self._driver.rehearses:  # The peers must not adopt anything from it.
+            self._habit, self._together, self._num_failed, self._skipped = 0, _ANY, 0, ()
         self._voted, self._after, self.lost = True, None, False
         self._skipped_by_all = ()

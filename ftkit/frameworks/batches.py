@@ -272,7 +272,7 @@ class Batches(LoaderProxy):
         """Return this rank's next batch. If no training step is running, begin one first."""
         self._manager.finish_step()  # for a script that calls `should_commit` and updates the model itself
         self._stop_at_end()  # without beginning a step, because the peers may have finished
-        self._manager.start_step()
+        self._driver.start_step()
         self._follow_framework()
         while True:
             self._stop_at_end()
@@ -474,7 +474,7 @@ class Batches(LoaderProxy):
     def _abort(self) -> None:
         reached = self._after or self._place
         self._reached = reached.within.position if reached.epoch == self._place.epoch else _FAR
-        self._num_failed += 1
+        self._num_failed += not self._driver.rehearses
         self._after, self._assigned = None, []
 
     def _move_to(self, place: _Place) -> None:

@@ -220,7 +220,7 @@ class Prepared:
     def epochs(self, number: int) -> Iterator[int]:
         """Join the job and yield the epoch numbers below `number`, starting with the job's current epoch."""
         try:
-            self.manager.__enter__().join()
+            driver_of(self.manager.__enter__()).join()
         except Overtaken:  # the peers are in a later loop of the script
             return
         yield from self._loops.epochs(number)

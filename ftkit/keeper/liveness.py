@@ -219,7 +219,8 @@ class LivenessMonitor:
         if process.busy_s >= limit_s:
             process.busy_s = -math.inf
             self.print_stacks()
-            self._on_end(rank, f"hung after step {progress.version.step} for {limit_s:g} s ({name})")
+            where = "in its rehearsal" if progress.rehearses_since else f"after step {progress.version.step}"
+            self._on_end(rank, f"hung {where} for {limit_s:g} s ({name})")
             self.kill()
 
 

@@ -24,7 +24,7 @@ from ftkit.keeper.robust_mutex import SIZE, RobustMutex
 logger = logging.getLogger(__name__)
 
 _SLOT = 256
-_RECORD = struct.Struct("<Qqqiidqqqqq??iqqd48sQ")
+_RECORD = struct.Struct("<Qqqiidqqqqq??iqqdd48sQ")
 """The binary layout of one `RankProgress` in shared memory.
 
 The write counter `mark` is stored twice, at the start and at the end. If a reader sees two different
@@ -86,6 +86,8 @@ class RankProgress(msgspec.Struct):
 
     `transfer_done` is the number of bytes that have arrived.
     """
+    rehearses_since: float = 0.0
+    """The monotonic time since which the rank has been rehearsing its first step, or 0."""
     section_s: float = 0.0
     """The time limit in seconds of the `Manager.section` block that the script is in, or 0 for none."""
     section: bytes = b""

@@ -60,6 +60,7 @@ def derive(
         behind=behind,
         drifted=after.drifted,
         drifted_at=after.drifted_at,
+        rehearses_since=after.rehearses_since and time.time() - time.monotonic() + after.rehearses_since,
     )
 
 
@@ -204,11 +205,12 @@ class StatsSchedule:
         * `urgent` differs from its value at the previous publication. It must change only with a fault or a
           membership change.
         * The rank has copied training state from a peer.
-        * The rank has committed its first step.
+        * The rank has begun or ended its rehearsal, or has committed its first step.
         * `routine` differs from its value at the previous publication. It may change in every step, so after
           `ROUTINE_BURST` changes in a row, it causes only one publication per interval.
         """
-        urgent, passed_s = (urgent, progress.bytes_healed, progress.committed > 0), now - self._at
+        urgent = urgent, progress.bytes_healed, progress.rehearses_since, progress.committed > 0
+        passed_s = now - self._at
         credit = min(ROUTINE_BURST, self._credit + passed_s / self._interval_s)
         is_urgent = urgent != self._urgent
         wait_s = min(self._interval_s, FOLLOW_UP_S) if self._follows_up else self._interval_s

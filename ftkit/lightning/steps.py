@@ -41,6 +41,10 @@ class _NotCommitted(BaseException):
     """
 
 
+class _Rehearsed(BaseException):
+    """Raised to end the batch with which a replica has rehearsed, before Lightning counts and logs it."""
+
+
 class Steps(Base):  # type: ignore[misc]  # see above
     """The methods of the strategy that run a training step."""
 
@@ -147,11 +151,19 @@ class Steps(Base):  # type: ignore[misc]  # see above
         """
         update = partial(super().optimizer_step, optimizer, model=model, **kwargs)
         automatic = self.lightning_module.automatic_optimization
+        assert self.manager is not None, "a fit is running"
+        driver = driver_of(self.manager)
         while True:
             self._accumulates = False
             try:
                 output = self._vote_and_update(optimizer, closure, update)
             except _NotCommitted:
+                if driver.rehearses and automatic:
+                    raise _Rehearsed from None
+                if driver.rehearses and self._in_training_step:
+                    if driver.passes.turns.following:
+                        return None  # the other optimizers rehearse too
+                    raise
                 if automatic:
                     self._repeat_accumulation(optimizer, closure)
                     continue
@@ -199,6 +211,24 @@ class Steps(Base):  # type: ignore[misc]  # see above
             raise
         updates.finish(optimizer, manager)
         return output
+
+    def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
+        """Call Lightning's method that runs a batch. After a rehearsal, call it again for a real batch.
+
+        That call joins the job, and so replaces the counters. Its hooks then run as on the other replicas.
+        """
+        try:
+            return advance(fetcher)
+        except _Rehearsed:
+            fetcher.done = False
+        if self._metrics_before is not None:
+            self._metrics_before.restore()
+        for optimizer in self.optimizers:
+            optimizer.zero_grad()
+        assert self.manager is not None, "a fit is running"
+        driver_of(self.manager).passes.turns.restart()
+        self._num_batches = 0
+        return advance(fetcher)
 
     # -- repeating a step ------------------------------------------------------------------------------
 
@@ -251,7 +281,8 @@ class Steps(Base):  # type: ignore[misc]  # see above
         undone, and the method runs again.
         """
         module = self.lightning_module
-        trainer, owed = module.trainer, 0
+        assert self.manager is not None, "a fit is running"
+        driver, trainer, owed = driver_of(self.manager), module.trainer, 0
         while True:
             self._stepped = []
             if self._num_batches == 1:
@@ -261,10 +292,14 @@ class Steps(Base):  # type: ignore[misc]  # see above
             except _NotCommitted:
                 trainer.profiler.stop("optimizer_step")
                 inside.untoggle(module)
+                if driver.rehearses:
+                    raise _Rehearsed from None
                 self._undo_updates()
                 owed += self._num_batches
                 self._begin_again()
             else:
+                if driver.rehearses and not driver.in_step:
+                    raise _Rehearsed
                 while self._failed:
                     self._failed.pop().restore()
                 if not owed or trainer.is_last_batch:

@@ -260,7 +260,15 @@ class ReplicaStrategy(Steps, Collectives):
             signal.signal(signal.SIGTERM, self._on_sigterm)
         if self.manager is not None:
             self._shared.attributes.observe()
-            self.manager.join()
+            driver = driver_of(self.manager)
+            driver.join()
+            if driver.rehearses:
+                self._update_rank()
+                driver.join(may_rehearse=not self._trainer.fit_loop.done)
+                loop = self._trainer.fit_loop.epoch_loop
+                self._until_teardown.enter_context(
+                    patched(loop, advance=partial(self._advance, loop.advance))
+                )
             self._unreadable.settle(recovered=self._shared.was_healed and self._trainer.global_step > 0)
             if self._shared.owes_validation:  # it needs the collectives, and a replica that writes
                 self.joined = True

@@ -6,6 +6,7 @@ Only `Manager` sees the `Engine`. Wrappers and adapters use its `StepDriver`. No
 from __future__ import annotations
 
 import atexit
+import json
 import logging
 import sys
 import threading
@@ -28,7 +29,7 @@ from ftkit.errors import (
 )
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.gloo import ProcessGroupGloo
-from ftkit.runtime.activity.compilation import mark_compilations
+from ftkit.runtime.activity.compilation import Compilations
 from ftkit.runtime.address_monitor import AddressMonitor
 from ftkit.runtime.bootstrap import Bootstrap
 from ftkit.runtime.checkpoints.checkpointer import create_checkpointer
@@ -185,6 +186,8 @@ class Engine:
             driver.add_feature(LibraryCheck(step, driver.has_loader))
         driver.add_feature(self.meter)
         driver.add_feature(self.loops)
+        self._compilations = Compilations(step.rank)
+        driver.add_feature(self._compilations)
         driver.add_feature(UnusedGradients(step.passes))
         if self.settings.digest_every:
             driver.add_feature(HyperparameterCheck(self.state, step.num_replicas))
@@ -278,6 +281,8 @@ class Engine:
                 "FTKIT_CHECKPOINT_DIR, or use `ftkit launch --checkpoint-dir`"
             )
         driver, step = self.driver, self.step
+        if driver.rehearses:
+            return False
         if not (driver.is_local or driver.in_commit_hooks):
             driver.finish_update()
             is_between_steps = not (step.started or step.committing or step.passes.turns.following)
@@ -305,7 +310,7 @@ class Engine:
         self.connections.pool.start(warm_up, "ftkit-warm-up").wait()
         welcome = self.bootstrap.join(lambda: bool(self.step.signalled))
         quorums.progress.open(welcome.progress_file, self.settings.group_rank)
-        mark_compilations(quorums.progress, quorums.timer, self.opened)
+        self._compilations.mark(quorums.progress, quorums.timer, self.opened)
         self._connect_group()
         if self.checkpoints is not None and not self.settings.alone:
             self.checkpoints.joiner.run(lambda: bool(self.step.signalled) or self.driver.closed)
@@ -340,6 +345,7 @@ class Engine:
                 "cannot send: omit `pg`, so that the manager creates a gloo group"
             )
         self.driver.train_locally(dealer)
+        self.driver.remove_feature(self._compilations)  # Nobody waits for an inner step.
         peers = Peers(self.step, self.state, self.driver.join_job, self.meter, self.checkpoints)
         self.driver.add_feature(peers)
         self._healer.settle = peers.settle
@@ -357,6 +363,7 @@ class Engine:
             "batch_hashes": self._batch_check.seen,
             "generators": self._streams.marks,
             "loops": self.loops.state_dict(),
+            "averages": json.dumps(self.step.averages),
         }
 
     def _load_counters(self, state: object) -> None:
@@ -367,6 +374,7 @@ class Engine:
         self._streams.marks = dict(state.get("generators", self._streams.marks))
         if "loops" in state:
             self.loops.load_state_dict(state["loops"])
+        self.step.averages = json.loads(state.get("averages", "{}"))
 
     def shutdown(self) -> None:
         """Leave the job gracefully, and record whether training has finished."""
@@ -375,9 +383,23 @@ class Engine:
             ended = self.exits_at_end()
         else:
             ended = error is None or self.has_reached_end(error)
+        if ended and self.driver.rehearses:
+            self._join_at_end()
         if ended and self.driver.joined and not self.driver.closed:
             self.bootstrap.end_training()
         self.leave(ended=ended)
+
+    def _join_at_end(self) -> None:
+        """Join after the script has left its loop in a rehearsal, so that it does not keep an outdated model.
+
+        If the job has finished meanwhile, this raises `AlreadyFinished`.
+        """
+        self.step.started = False
+        try:
+            self.driver.join(may_rehearse=False)
+        except BaseException:
+            self.leave(ended=False)
+            raise
 
     def has_reached_end(self, error: BaseException | None) -> bool:
         """Return whether the exception `error` means that training has ended normally.
@@ -414,6 +436,8 @@ class Engine:
         )
         tells = tells or (self.driver.committed and self.step.rank.outlasts_writer)
         finished = ended and tells and not self.driver.is_left_out()
+        where = " while rehearsing its first step" if self.driver.rehearses else ""
+        self.step.rehearsal.end()
         self.driver.close(ended=ended)
         try:
             self.driver.finish_step(sys.exc_info()[1])  # The script's own update may have failed.
@@ -423,7 +447,8 @@ class Engine:
                 self.step.close(PATIENCE_S if ended and self.settings.digest_every else 0.0)
                 if ended or not has_crashed():
                     self._before_exit(ended=ended)
-                self.step.quorums.say_goodbye(how="left" if ended else describe_exit(), finished=finished)
+                how = "left" if ended else describe_exit()
+                self.step.quorums.say_goodbye(how=how if how == "left" else how + where, finished=finished)
         finally:
             self._batch_check.stop()
             for replica in self.step.passes.replicas:  # The script may keep training without this manager.

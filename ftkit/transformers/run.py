@@ -165,7 +165,10 @@ class Run:
         No batches are returned if the job has resumed from a state in which training is complete.
         """
         if self._was_complete is None:
-            self._manager.join()
+            self._driver.join()
+            if self._driver.rehearses:
+                self._choose_writer()
+                self._driver.join(may_rehearse=not self._limits.are_reached)
             is_stopped = bool(self._parts.unfinished) and self._repeat_evaluation()
             self._was_complete = is_stopped or self._limits.are_reached
         if self._was_complete:

@@ -38,6 +38,7 @@ class ScriptedManager:
         self.passes = Passes()
         self.state = StateRegistry()
         self._driver = self
+        self.rehearses = False
         self.weight: float | None = None
         self.no_weight = False
         self.errors: list[Exception] = []

@@ -14,6 +14,7 @@ import torch
 from trainer import say  # trainer.py in this folder
 
 import ftkit
+from ftkit.manager import driver_of
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--until", default="")
@@ -104,7 +105,8 @@ with ftkit.Manager(**state) as manager:
         while manager.current_step() < args.steps and not os.path.exists(args.until):
             next(loop)
             step = manager.current_step()
-            say(t=time.monotonic(), ok=step > before, step=step, n=manager.num_participants())
+            if not driver_of(manager).rehearses:
+                say(t=time.monotonic(), ok=step > before, step=step, n=manager.num_participants())
             before = step
             if step == args.save_at:
                 with manager.section("checkpoint"):

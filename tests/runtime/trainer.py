@@ -210,6 +210,8 @@ def main() -> None:
             inner.step = real
         else:
             optimizer.step()
+        if driver_of(manager).rehearses:
+            continue
         state = [v for s in inner.state.values() for v in s.values() if torch.is_tensor(v)]
         say(
             t=time.monotonic(),

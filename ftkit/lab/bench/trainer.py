@@ -166,13 +166,12 @@ def ftkit_stepper(args: Any, device: torch.device) -> Callable[[], None]:
     manager.on_event(lambda e: log("event", kind=e.kind, **e.detail) if e.kind in kinds else None)
 
     def step() -> None:
-        before = manager.current_step()
         optimizer.zero_grad()
         loss = net(model.input).mean()
         time.sleep(args.period_ms / 1e3)  # Simulate additional computation.
         loss.backward()
         optimizer.step()
-        log("step", committed=manager.current_step() > before, **place_of(manager))
+        log("step", committed=optimizer.committed, **place_of(manager))
 
     return step
 

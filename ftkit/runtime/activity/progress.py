@@ -53,6 +53,11 @@ class ProgressReporter:
         """Record whether the script may be doing its own work, such as an evaluation, for the next write."""
         self._now.is_between_steps = is_between_steps
 
+    def rehearses(self, since: float) -> None:
+        """Record the monotonic time at which a rehearsal has begun, or 0 when it has ended."""
+        self._now.rehearses_since = since
+        self._go_on()
+
     def watched_by(self, thread_id: int) -> None:
         """Record the operating system's id of the watchdog thread, which reports the pending collectives."""
         self._now.watchdog = thread_id

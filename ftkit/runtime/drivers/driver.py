@@ -62,6 +62,7 @@ class StepDriver:
         self.state, self._copies = state, copies
         self.passes = step.passes
         """The record of the current step's forward and backward passes."""
+        self.rehearsal = step.rehearsal
         self.committed = self.saves = False
         """`committed` says whether the replicas accepted the last step.
 
@@ -128,21 +129,22 @@ class StepDriver:
         if self._step.committing:
             self.finish_step()
 
-    def join(self) -> None:
+    def join(self, *, may_rehearse: bool = True) -> None:
         """Connect to the other replicas, and download their training state if this replica is behind.
 
-        This does not begin a step.
+        This does not begin a step. With `may_rehearse`, the first call may only copy the state and begin a
+        rehearsal. The state is then replaced once more, so the caller must not keep its position.
         """
         self.refuse_in_local_training()
         self.join_job()
         if not self._timer.thread:
             self.start_timer()
         self.passes.updates.close()
-        self._step.join()
+        self._step.join(may_rehearse=may_rehearse)
         if self.state.received:
             self.state.received = self.saves = False
             self._features.call("on_heal")
-        if not self._step.started:
+        if not (self._step.started or self.rehearses):
             self._features.call("before_step")
 
     def start_timer(self) -> None:
@@ -306,6 +308,8 @@ class StepDriver:
         replica dies later in the step, the survivors repeat the step.
         """
         self.need_step()
+        if self.rehearses:  # The shapes that follow from the answer should be those of a real step.
+            return [number] * self._step.num_copies()
         return self._step.ask(lambda votes: gather_integers(votes, number), binds=True) or []
 
     @contextmanager
@@ -314,7 +318,7 @@ class StepDriver:
         self.refuse_in_local_training()
         self.finish_update()
         if not self.quorum_id:
-            self.join()
+            self.join(may_rehearse=False)
         before = self.quorum_id
         yield Channel(self._step, is_mute=self.is_stale)
         if self.quorum_id != before:  # The checkpoint writer may be among the lost replicas.
@@ -326,6 +330,11 @@ class StepDriver:
     def in_step(self) -> bool:
         """Whether the script has begun a step and not voted on it yet."""
         return self._step.started
+
+    @property
+    def rehearses(self) -> bool:
+        """Whether this replica is rehearsing, or has rehearsed and has not joined yet; see `Rehearsal`."""
+        return self.rehearsal.is_on
 
     @property
     def is_committing(self) -> bool:
@@ -345,7 +354,7 @@ class StepDriver:
     def errored(self) -> Exception | None:
         """Return the first error of the current step, or None."""
         step = self._step
-        if not (step.rank.error or step.collectives.failed):
+        if self.rehearses or not (step.rank.error or step.collectives.failed):
             return None
         return step.quorums.error or GroupError("the step is lost")
 
@@ -450,14 +459,16 @@ class StepDriver:
         if self._quorums.only_listens:
             return max(self._step.num_replicas() - 1, 1)
         plan = self._step.rank.plan
-        return 0 if plan is None else plan.replica_rank
+        return self.rehearsal.replica_rank if plan is None else plan.replica_rank
 
     def is_left_out(self) -> bool:
         """Return whether the peers have continued without this replica group.
 
-        That happens while a group is suspended or cut off from the network. The group's state is then out of
-        date. The group receives the current state from its peers at the next step.
+        That happens while a group is suspended, is cut off from the network, or rehearses. The group's state,
+        or the script's epoch, is then out of date. The group catches up with its peers at the next step.
         """
+        if self.rehearses or self.is_stale:
+            return True
         if self.quorum_id:
             self._quorums.mailbox.catch_up()
         return self._step.rank.left_out or (self._quorums.only_listens and self.errored() is not None)

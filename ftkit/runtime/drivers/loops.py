@@ -197,6 +197,8 @@ class Loops(Feature):
             self._running.pop()
             driver.is_stale &= not is_outermost
         if is_outermost:
+            if driver.rehearses:  # The rest of the script must not run on a copy.
+                self._join(lambda: driver.join(may_rehearse=False))
             with driver.channel() as channel:  # If the checkpoint writer has died, this elects another one.
                 channel.average({"ended": 1.0}, 1.0, by_all_ranks=True)
             self._completed_at = driver.current_step()

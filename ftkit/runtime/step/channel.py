@@ -18,6 +18,9 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+_REMEMBERED = 1024
+"""How many averages are kept for a replica that rehearses. A script may use new names in every step."""
+
 
 class Channel:
     """Sums and all-gathers over the connections that carry the votes.
@@ -98,6 +101,8 @@ class Channel:
         if by_all_ranks and (self._step.started or self._step.committing):
             totals = self._add_planes(totals, len(values))
         if totals is None:
+            if self._is_mute or self._step.rehearsal.is_on:  # The script should decide as its peers have.
+                return {name: self._step.averages.get(name, own) for name, own in metrics.items()}
             if not self._step.started:
                 logger.warning(
                     "could not average the metrics %s, because the other replicas are not averaging them "
@@ -113,4 +118,8 @@ class Channel:
             )
             return dict(metrics)
         sums = dict(zip(names, totals[3:], strict=True))
-        return {name: sums[name] / totals[2] if totals[2] else math.nan for name in metrics}
+        averages = {name: sums[name] / totals[2] if totals[2] else math.nan for name in metrics}
+        if len(self._step.averages) > _REMEMBERED:
+            self._step.averages.clear()
+        self._step.averages.update(averages)
+        return averages

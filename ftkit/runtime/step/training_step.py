@@ -26,6 +26,7 @@ from ftkit.runtime.state.digest import WRAP
 from ftkit.runtime.step.ballot import FeatureBallot
 from ftkit.runtime.step.collectives import Collective, Collectives
 from ftkit.runtime.step.passes import Passes
+from ftkit.runtime.step.rehearsal import Rehearsal
 from ftkit.runtime.step.salvager import Salvager
 
 logger = logging.getLogger(__name__)
@@ -57,6 +58,9 @@ class TrainingStep:
         """Whether the replica groups in the current step use different sharding layouts."""
         self._timer = quorums.timer
         self.passes = Passes(self._timer)
+        self.rehearsal = Rehearsal(quorums)
+        self.averages: dict[str, float] = {}
+        """The latest results of `Channel.average`, by name. A joining replica receives them."""
         self.signalled = ""
         """The name of the signal that asks this process to leave the job.
 
@@ -197,13 +201,25 @@ class TrainingStep:
 
     # -- the step ----------------------------------------------------------------------------------
 
-    def join(self) -> None:
+    def join(self, *, may_rehearse: bool = False) -> None:
         """Join a quorum and fetch the peers' state if necessary, without beginning a step.
 
-        The call is cheap if the quorum has not changed.
+        The call is cheap if the quorum has not changed. With `may_rehearse`, a replica that starts into a
+        running job stays outside until it has rehearsed one iteration of the training loop.
         """
         if self.started:
             return
+        rehearsal = self.rehearsal
+        if may_rehearse:
+            rehearsal.begin()
+        if rehearsal.is_on:
+            if may_rehearse and (not rehearsal.num_votes or self.passes.turns.following):
+                return
+            rehearsal.end()
+            self.passes.turns.restart()
+            self._advance()
+            rehearsal.refuse_outdated_result()
+        rehearsal.forgo()
         if self.committing:
             self.finish()
         self._salvager.wait_idle()
@@ -251,6 +267,11 @@ class TrainingStep:
         self.shardings_differ = self._connections.shard_table is not None
         self._bound, self._weight = False, None
         self._num_questions, self._is_behind = 0, False
+        if self.rehearsal.is_on:
+            self.started = True
+            self.collectives.fail()  # The all-reduces of a failed step return at once.
+            self._progress.mark(StepPhase.COMPUTE)
+            return not self.rehearsal.num_votes
         self.rank.loop.has_top = self.passes.turns.has_top
         self.rank.begin()
         self.started = True
@@ -376,9 +397,13 @@ class TrainingStep:
     def _owes_heal(self) -> bool:
         """Whether the replicas have regrouped, and still have to compare or copy their training state.
 
-        No other collective may run before that.
+        No other collective may run before that. A replica that rehearses has not even connected.
         """
-        return self.rank.phase in (Phase.COMPARING, Phase.HEALING) or self.quorums.is_owed
+        return (
+            self.rehearsal.is_on
+            or self.rank.phase in (Phase.COMPARING, Phase.HEALING)
+            or self.quorums.is_owed
+        )
 
     def ask_survivors(self, question: Callable[[BallotBox], T]) -> T | None:
         """Run a small collective between two steps, for example to average metrics.
@@ -442,6 +467,10 @@ class TrainingStep:
 
         If the result is True, the caller must apply the optimizer update.
         """
+        if self.rehearsal.is_on:
+            self.started = False
+            self.rehearsal.num_votes += 1
+            return False
         self._progress.mark(StepPhase.VOTING)
         waiting = self._timer.begin_wait()
         try:
@@ -541,6 +570,8 @@ class TrainingStep:
     @property
     def current_step(self) -> int:
         """The number of committed steps, including one whose update is being applied."""
+        if self.rehearsal.is_on:
+            return self.rehearsal.step
         return max(self.rank.version.step, 0) + int(self.committing)
 
     # -- shutdown -----------------------------------------------------------------------------------
