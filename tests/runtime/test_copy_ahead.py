@@ -19,7 +19,8 @@ SMALL = 40_000
 
 @pytest.fixture
 def site(cluster, etcd_url):
-    made = cluster(etcd_url, digest_every=0, lease_ttl=10)  # a digest must not be what repairs a stale copy
+    # Neither a digest nor catching up must be what repairs a stale copy.
+    made = cluster(etcd_url, digest_every=0, lease_ttl=10, catch_up=0)
     made.trainer = Path(__file__).with_name("frozen_trainer.py")
     return made
 
