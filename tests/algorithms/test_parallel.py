@@ -53,7 +53,7 @@ def test_a_group_heals_and_another_dies_without_a_lost_step(live: Live, way: str
 @pytest.mark.parametrize(
     ("way", "ranks"),
     [
-        ("whole", (1, 1, 1)),
+        pytest.param("whole", (1, 1, 1), marks=pytest.mark.extended),
         ("fsdp", (2, 2, 1)),
         pytest.param("Interleaved1F1B+fsdp", (4, 4), marks=pytest.mark.extended),
     ],

@@ -202,6 +202,7 @@ def difference(
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_with_a_global_batch_size_the_weights_do_not_depend_on_the_membership(
     tmp_path: Path, etcd_url: str, job: str
 ) -> None:

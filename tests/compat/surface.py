@@ -154,6 +154,13 @@ def transport_routes():
                 yield from fields("manifest", json.loads(body)) if route == "manifest" else ()
 
 
+def output_here(*words):
+    """Like `output`, but without a new process, which would import torch again."""
+    with contextlib.redirect_stdout(io.StringIO()) as out:
+        importlib.import_module("ftkit.cli.main").main([*words, "--json"])
+    return json.loads(out.getvalue())
+
+
 def output(*words):
     ran = subprocess.run([*FTKIT, *words, "--json"], capture_output=True, text=True, timeout=600)
     assert ran.stdout, ran.stderr
@@ -199,7 +206,7 @@ def job_outputs():
         running(sys.executable, "-c", TRAINER, etcd.url),
     ):
         job = ("--etcd", etcd.url, "--job", "surface")
-        until(lambda: (status := output("status", *job))["step"] and status.get("goodput", True))
+        until(lambda: (status := output_here("status", *job))["step"] and status.get("goodput", True))
         yield from fields("status", output("status", *job))
         yield from fields("doctor", output("doctor", "--no-torch", *job))
         yield from fields("chaos", output("chaos", "--dry-run", *job))
@@ -224,8 +231,10 @@ def job_outputs():
         if "flag ftkit checkpoint list --json" in offered:
             stored = str(Path(__file__).parent / "checkpoint_formats/1")
             for action, *more in (("list",), ("verify",), ("export", f"{folder}/model")):
-                yield from fields(f"checkpoint-{action}", output("checkpoint", action, stored, *more))
-    yield from fields("verify", output("verify", str(Path(__file__).parent / "released/b0f53a6/journal")))
+                yield from fields(f"checkpoint-{action}", output_here("checkpoint", action, stored, *more))
+    yield from fields(
+        "verify", output_here("verify", str(Path(__file__).parent / "released/b0f53a6/journal"))
+    )
 
 
 def long_outputs():

@@ -68,7 +68,7 @@ def release(request, tmp_path):
 
 
 @pytest.fixture
-def start(tmp_path, etcd_url, job):
+def start(tmp_path, etcd_url, job, fork_server):
     with contextlib.ExitStack() as stack:
 
         def start(name, code, script=TRAINER):
@@ -78,10 +78,12 @@ def start(tmp_path, etcd_url, job):
                 "FTKIT_REPLICA_ID": name,
                 "FTKIT_LEASE_TTL": "20",
             }
+            if code != ROOT:  # The fork server has imported this checkout, and starts no other release.
+                env["PYTHONPATH"] = str(code)
             process = subprocess.Popen(
                 [sys.executable, "-c", script],
                 cwd=tmp_path,
-                env={**os.environ, **env, "PYTHONPATH": str(code)},
+                env={**os.environ, **env},
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 text=True,

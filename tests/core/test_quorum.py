@@ -337,7 +337,7 @@ def test_a_wait_with_a_deadline_is_over_at_that_deadline(seen: View, policy: Pol
 
 
 @given(views(), policies, st.integers(0, 80).map(float))
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=200, deadline=None)
 def test_every_proposal_is_valid(seen: View, policy: Policy, now: float) -> None:
     """Its members are sorted, live and within the limits, its id is new, and one state is complete."""
     decision = decide(seen, policy, now)

@@ -80,7 +80,14 @@ def samples(groups: list[Group], until: int = 10**6) -> list[int]:
     return [sample for row in rows if row["step"] <= until for sample in row["samples"]]
 
 
-@each_framework
+@pytest.mark.parametrize(
+    "framework",
+    [
+        "lightning",
+        "trainer",
+        *(pytest.param(name, marks=pytest.mark.extended) for name in ("fabric", "accelerate")),
+    ],
+)
 def test_a_job_that_is_terminated_and_killed_ends_like_an_undisturbed_one(job: Script) -> None:
     """The framework's own checkpoints are written too. They are older than ftkit's, or of the same step."""
     _, expected = job.finish(2, checkpoint_dir="")

@@ -18,6 +18,7 @@ PATIENCE_S = 180.0
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
+@pytest.mark.extended
 def test_killed_replicas_end_with_the_result_of_one_process(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
 ) -> None:

@@ -19,6 +19,7 @@ PATIENCE_S = 120.0
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("framework", ["fabric", "accelerate"])
+@pytest.mark.extended
 def test_killed_replicas_end_with_the_result_of_one_process(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path, framework: str
 ) -> None:

@@ -152,9 +152,8 @@ def compare_with_torchrun(folder, *arguments):
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(
-    "words", [(), pytest.param(("lora",), marks=pytest.mark.extended)], ids=["whole", "lora"]
-)
+@pytest.mark.parametrize("words", [(), ("lora",)], ids=["whole", "lora"])
+@pytest.mark.extended
 def test_a_tiny_model_survives_the_loss_of_one_node_and_of_both(etcd_url, job, tmp_path, words):
     train_through_faults(Nodes(tmp_path, {"FTKIT_ETCD": etcd_url, "FTKIT_JOB": job}), "tiny", *words)
     compare_with_torchrun(tmp_path, "tiny", *words)

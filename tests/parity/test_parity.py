@@ -11,10 +11,14 @@ from tests.parity.catalog import KINDS, Situation, situations
 SITUATIONS = situations()
 PER_KIND = 3
 """How many situations of each kind `make check` runs per framework. It runs all plain torch situations."""
-SAMPLE = 5
+SAMPLE = 3
 """How many situations `make check` runs in each layout with several ranks per group."""
 FOLLOWED = ("with_lightning", "with_hugging_face")
 """The modules of which `make check` runs one situation with a joiner that catches up."""
+REPEATS = """
+    dataloader_drop_last shuffled_stream_over_three_epochs drop_last_with_a_remainder short_last_batch
+    sync_batchnorm_flag strategy_finds_unused_parameters"""
+"""The situations that repeat `test_batches.py` and `test_lightning_options.py` in tests/frameworks."""
 
 
 def cases():
@@ -23,6 +27,7 @@ def cases():
         if not one.refused:
             seen[one.module, one.kind] += one.module.startswith("with_") and not one.extended
             is_extended = one.extended or seen[one.module, one.kind] > PER_KIND
+            is_extended |= one.name in REPEATS.split() or one.starts_late  # Its steady run stays.
             mark = pytest.mark.extended if is_extended else pytest.mark.slow
             yield pytest.param(one, True, id=f"{one.module}-{one.name}-kill", marks=mark)
         # A run with a kill begins as a run without a fault, so `make check` leaves most of those out.

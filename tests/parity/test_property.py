@@ -12,6 +12,9 @@ from tests.parity import harness
 from tests.parity.catalog import MOMENTS, Situation
 
 SEEDS = range(*map(int, os.environ.get("PARITY_SEEDS", "0:8").split(":")))
+IN_CHECK = (0, 2, 5, 7)
+"""The seeds that `make check` runs. They cover each moment and each victim."""
+
 LAYERS = ["checkpoint", "complex", "dropout", "experts", "frozen", "spectral_norm", "tied", "transposed"]
 LAYERS += ["batch_norm", "codebook", "growing_buffer"]
 HABITS = [
@@ -45,7 +48,9 @@ def draw(seed):
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=() if seed in IN_CHECK else pytest.mark.extended) for seed in SEEDS]
+)
 def test_a_random_script_survives_a_kill_with_the_result_of_ddp(seed, etcd_url, tmp_path):
     situation = draw(seed)
     print(situation)

@@ -126,7 +126,7 @@ def test_killing_everything_and_resuming_equals_an_undisturbed_run(run: Job, kin
     assert len(run.steps()) <= 3
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["plain", "diloco", pytest.param("hsdp", marks=pytest.mark.extended), *RARE])
 def test_sigterm_to_all_replicas_loses_no_committed_step(run: Job, kind: str) -> None:
     groups = run.start(2, "--kind", kind, *ENDLESS)
     run.wait_step(groups, 3)

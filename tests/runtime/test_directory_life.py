@@ -222,7 +222,7 @@ def live(examples: int) -> None:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("examples", [5, pytest.param(30, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("examples", [3, pytest.param(30, marks=pytest.mark.extended)])
 def test_no_life_of_a_directory_loses_the_best_state_or_starts_silently(examples: int) -> None:
     live(examples)
 

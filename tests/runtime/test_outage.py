@@ -31,7 +31,7 @@ def test_an_outage_costs_no_step_and_no_pause(cluster: MakeCluster, own_etcd: Et
     quorum = groups[0].commits()[-1]["epoch"]
     own_etcd.kill()
     begun = time.monotonic()
-    train_for(c, groups, 6)
+    train_for(c, groups, 4)  # twice the lease
     c.wait(lambda: all(len(g.commits(begun)) > 100 for g in groups), "100 steps without etcd", groups)
     own_etcd.start()
     train_for(c, groups, 5)

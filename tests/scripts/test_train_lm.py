@@ -58,6 +58,7 @@ def hashes(running: Running) -> list[tuple[str, str]]:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_two_groups_end_with_identical_state_and_use_each_sample_once(launch, tmp_path: Path) -> None:
     log = ("--log-jsonl", tmp_path / "log", "--log-samples")
     running = launch("--steps", 12, *log, min_replicas=2)

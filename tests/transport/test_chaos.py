@@ -52,7 +52,7 @@ def unsound(rng: random.Random) -> Callable[..., bytes | None]:
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.extended) for n in range(6, 40))]
+    "seed", [*range(2), *(pytest.param(n, marks=pytest.mark.extended) for n in range(2, 40))]
 )
 @pytest.mark.slow
 def test_one_healthy_source_is_enough(

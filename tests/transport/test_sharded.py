@@ -75,7 +75,7 @@ def shards(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[list[str]]
 
 @pytest.mark.parametrize(
     ("there", "here", "trainer"),
-    [(2, 4, False), (4, 2, True)],
+    [pytest.param(2, 4, False, marks=pytest.mark.extended), (4, 2, True)],
     ids=["dtensors on more ranks", "fsdp2 on fewer ranks"],
 )
 @pytest.mark.slow
