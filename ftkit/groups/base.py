@@ -309,6 +309,10 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
             session = self._usable()
             return session if isinstance(session, FailedWork) else session.launch(start, tracked=tracked)
 
+    def call_backend(self, collective: str, /, *args: Any, **named: Any) -> Work:
+        """Launch the collective of this name with the arguments of torch's own process groups."""
+        return self._launch(lambda backend: getattr(backend, collective)(*args, **named))
+
     def allreduce(
         self, tensors: Tensors, op: ReduceOp.RedOpType = ReduceOp.SUM, *, timeout_s: float | None = None
     ) -> Work:

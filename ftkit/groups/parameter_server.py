@@ -61,9 +61,7 @@ class SessionGroup:
         return self._group.barrier()
 
     def __getattr__(self, name: str) -> Any:
-        if name in _AS_IN_TORCH:
-            return lambda *args, **kw: self._group._launch(lambda inner: getattr(inner, name)(*args, **kw))
-        return getattr(self._group, name)
+        return partial(self._group.call_backend, name) if name in _AS_IN_TORCH else getattr(self._group, name)
 
 
 class ParameterServer(ABC):
