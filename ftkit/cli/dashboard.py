@@ -22,8 +22,9 @@ import msgspec
 from ftkit.cli.connect import add_connection, open_etcd, settle
 from ftkit.cli.flags import add_json
 from ftkit.config import add_arguments as add_settings
+from ftkit.config.values import is_loopback
 from ftkit.dashboard.feed import Feed
-from ftkit.dashboard.guard import DEFAULT_HOST, DEFAULT_PORT, is_loopback, parse_listen
+from ftkit.dashboard.guard import DEFAULT_HOST, DEFAULT_PORT, parse_listen
 from ftkit.errors import ConfigError, EtcdUnavailable
 
 EXAMPLES = """\

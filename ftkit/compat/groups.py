@@ -17,8 +17,7 @@ class DeprecatedGroupNames:
     def alltoall(self: Any, outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor]) -> dist.Work:
         """Send `inputs[r]` to each rank r, and receive `outputs[r]` from it."""
         deprecated("ProcessGroup.alltoall", "use alltoall_single")
-        arguments = list(outputs), list(inputs), dist.AllToAllOptions()
-        work: dist.Work = self._launch(lambda backend: backend.alltoall(*arguments))
+        work: dist.Work = self.call_backend("alltoall", list(outputs), list(inputs), dist.AllToAllOptions())
         return work
 
     @property

@@ -45,11 +45,6 @@ def is_address(host: str) -> bool:
     return True
 
 
-def is_loopback(host: str) -> bool:
-    """Return True if `host` is reachable only from this machine."""
-    return host == "localhost" or (is_address(host) and ipaddress.ip_address(host).is_loopback)
-
-
 def host_of(header: str) -> str | None:
     """Return the host in a Host header, or None if the header is malformed."""
     found = _HOST.fullmatch(header)

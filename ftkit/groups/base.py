@@ -321,8 +321,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         if timeout_s is not None:
             options.timeout = timedelta(seconds=timeout_s)
         options.reduceOp = op  # type: ignore[assignment]
-        many = _many(tensors)
-        return self._launch(lambda backend: backend.allreduce(many, options))
+        return self.call_backend("allreduce", _many(tensors), options)
 
     def allgather(self, outputs: Sequence[Any], inputs: Tensors) -> Work:
         """Gather the inputs of all ranks into `outputs`.
@@ -331,8 +330,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         `outputs` holds one such list per input.
         """
         lists = [list(outputs)] if outputs and isinstance(outputs[0], torch.Tensor) else list(outputs)
-        many = _many(inputs)
-        return self._launch(lambda backend: backend.allgather(lists, many, AllgatherOptions()))
+        return self.call_backend("allgather", lists, _many(inputs), AllgatherOptions())
 
     def allgather_into_tensor(self, output: torch.Tensor, input: torch.Tensor) -> Work:
         """Gather each rank's input into one tensor, in rank order."""
@@ -343,8 +341,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         options = dist.BroadcastOptions()
         options.rootRank = root
         options.rootTensor = 0
-        many = _many(tensors)
-        return self._launch(lambda backend: backend.broadcast(many, options))
+        return self.call_backend("broadcast", _many(tensors), options)
 
     def reduce_scatter(
         self, output: torch.Tensor, inputs: Sequence[torch.Tensor], op: ReduceOp.RedOpType = ReduceOp.SUM
@@ -352,8 +349,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         """Reduce `inputs` (one tensor per rank) across all ranks; rank r gets result r in `output`."""
         options = dist.ReduceScatterOptions()
         options.reduceOp = op  # type: ignore[assignment]
-        many = list(inputs)
-        return self._launch(lambda backend: backend.reduce_scatter([output], [many], options))
+        return self.call_backend("reduce_scatter", [output], [list(inputs)], options)
 
     def reduce_scatter_tensor(
         self, output: torch.Tensor, input: torch.Tensor, op: ReduceOp.RedOpType = ReduceOp.SUM
@@ -372,11 +368,11 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         with `received[r]` rows from rank r.
         """
         sizes, options = (list(received), list(sent)), dist.AllToAllOptions()
-        return self._launch(lambda backend: backend.alltoall_base(output, input, *sizes, options))
+        return self.call_backend("alltoall_base", output, input, *sizes, options)
 
     def barrier(self) -> Work:
         """Start a barrier, which completes when all ranks have reached it."""
-        return self._launch(lambda backend: backend.barrier(dist.BarrierOptions()))
+        return self.call_backend("barrier", dist.BarrierOptions())
 
     def send(self, tensors: Tensors, dst: int, tag: int = 0) -> Work:
         """Send a tensor to rank `dst`."""

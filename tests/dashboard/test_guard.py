@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from ftkit.dashboard.guard import DEFAULT_PORT, Guard, host_of, is_loopback, parse_listen
+from ftkit.config.values import is_loopback
+from ftkit.dashboard.guard import DEFAULT_PORT, Guard, host_of, parse_listen
 from ftkit.errors import ConfigError
 
 
