@@ -28,14 +28,15 @@ def test_a_replica_joins_before_a_step_of_its_first_optimizer(replicas: Replicas
         while end is None or manager.current_step() < end:
             for place, (model, steps) in enumerate(zip(models, optimizers, strict=True)):
                 step = steps.zero_grad()
-                if end is None and len(manager.members()) == 2:
+                if end is None and manager.is_participating() and len(manager.members()) == 2:
                     end = step + 6
                 if i == 0 and place == 0 and step >= 4 and len(manager.members()) == 1:
                     begun.set()
                     time.sleep(0.05)  # The peer then arrives during the first optimizer's step.
                 model(torch.ones(1, 2)).sum().backward()
                 steps.step()
-                seen.add((step % 2, place))
+                if manager.is_participating():  # The step number stands still in a rehearsal.
+                    seen.add((step % 2, place))
 
     replicas(2, run, min_replicas=1)
     assert seen == {(0, 0), (1, 1)}
