@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, cast
 
 import torch
@@ -219,11 +219,9 @@ class Prepared:
 
     def epochs(self, number: int) -> Iterator[int]:
         """Join the job and yield the epoch numbers below `number`, starting with the job's current epoch."""
-        try:
-            driver_of(self.manager.__enter__()).join()
-        except Overtaken:  # the peers are in a later loop of the script
-            return
-        yield from self._loops.epochs(number)
+        self.manager.__enter__()
+        with suppress(Overtaken):  # the peers are in a later loop of the script
+            yield from self._loops.epochs(number)
 
     def is_training(self) -> bool:
         """Return whether the script is training: gradients are enabled and a model is in training mode."""

@@ -141,6 +141,15 @@ def test_a_replica_that_receives_a_later_state_continues_in_that_epoch(source: s
     assert train(once(target, do=lambda manager: driver_of(manager).state.load(states[0]))) == train()
 
 
+def test_a_change_in_a_heal_hook_is_not_undone() -> None:
+    def receive(manager: Any) -> None:
+        state = driver_of(manager).state
+        manager.on_heal(lambda: state.objects.by_name["optimizer"].param_groups[0].update(lr=0.0))
+        state.load(copy.deepcopy(state.save()))
+
+    assert train(once("after 1", do=receive))[2] == 0
+
+
 def test_a_checkpoint_before_the_end_of_the_epochs_code_gets_a_warning(tmp_path: Path, caplog: Any) -> None:
     train(once("end 0", do=ftkit.Manager.save_checkpoint), checkpoint_dir=tmp_path / "a")
     assert "save_checkpoint" not in caplog.text

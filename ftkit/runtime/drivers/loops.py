@@ -137,7 +137,6 @@ class Loops(Feature):
             while runs and self.epoch < number:
                 driver.join()
                 driver.is_stale, self._dismissed = False, set()
-                self.take_back()
                 if self.epoch >= number:
                     break
                 self._undo = None if self._stage is Stage.START else self.small.copy()
@@ -207,6 +206,8 @@ class Loops(Feature):
     def _join(self, enter: Callable[[], object]) -> None:
         """Call `enter`, and choose a checkpoint writer even if no step was committed since a resume."""
         enter()
+        if self._undo is not None:  # The script's `on_heal` hooks may have changed the received state.
+            self._undo = self.small.copy()
         self._driver.saves = self._driver.participating_rank() == 0 and not self._driver.is_stale
 
     # -- what the data loops call ----------------------------------------------------------------------
