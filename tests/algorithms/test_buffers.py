@@ -282,7 +282,7 @@ def test_a_joiner_notices_that_forward_writes_a_large_frozen_weight(replicas, st
             optimizer.step()
             if step > 3:
                 has_trained.set()
-            if len(manager.members()) == 2:
+            if manager.is_participating() and len(manager.members()) == 2:
                 together.append(optimizer.committed)
         return together
 
