@@ -14,7 +14,7 @@ from pathlib import Path
 
 import torch
 
-from ftkit.manager import Manager
+from ftkit.runtime.drivers.driver import StepDriver
 
 
 def say(**row: object) -> None:
@@ -30,13 +30,13 @@ def main() -> None:
     args = parser.parse_args()
     sys.argv, sys.stdout = [args.script], sys.stderr
     torch.set_num_threads(1)
-    managers: list[Manager] = []
-    begin = Manager.start_step
+    drivers: list[StepDriver] = []
+    begin = StepDriver.start_step
 
-    def start_step(manager: Manager) -> int:
-        step = begin(manager)
-        if manager not in managers:
-            managers.append(manager)
+    def start_step(driver: StepDriver) -> int:
+        step = begin(driver)
+        if driver not in drivers:
+            drivers.append(driver)
             say(first=step)
         if step == args.die_at:
             while args.after and not any(Path().glob(args.after)):
@@ -44,13 +44,13 @@ def main() -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         return step
 
-    Manager.start_step = start_step
+    StepDriver.start_step = start_step
     found = runpy.run_path(args.script, run_name="__main__")
     weights = torch.cat([p.detach().flatten() for p in found["model"].parameters()])
     trainer = found.get("trainer")
     counted = getattr(trainer, "state", None) if hasattr(trainer, "state") else None
     step = getattr(trainer, "global_step", getattr(counted, "global_step", None))
-    committed = managers[0].current_step() if managers else None
+    committed = drivers[0].current_step() if drivers else None
     say(
         done=True,
         weights=hashlib.sha256(weights.numpy().tobytes()).hexdigest(),

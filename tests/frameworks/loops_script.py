@@ -59,7 +59,7 @@ def main() -> None:
             if is_last:
                 optimizer.step()
                 optimizer.zero_grad()
-                if optimizer.committed:
+                if optimizer.committed and manager.is_participating():
                     say(epoch=epoch, samples=torch.cat(pending).tolist(), n=manager.num_participants())
                 pending = []
                 time.sleep(0.02)

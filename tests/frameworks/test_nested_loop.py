@@ -13,11 +13,12 @@ SCRIPT = """
 import json, os, runpy, signal, sys
 import torch
 import ftkit
+from ftkit.runtime.drivers.driver import StepDriver
 
-begin, vote = ftkit.Manager.start_step, ftkit.Manager.should_commit
+begin, vote = StepDriver.start_step, ftkit.Manager.should_commit
 
-def start_step(manager):
-    step = begin(manager)
+def start_step(driver):
+    step = begin(driver)
     if str(step) == sys.argv[-1]:
         os.kill(os.getpid(), signal.SIGKILL)
     return step
@@ -28,7 +29,7 @@ def should_commit(manager):
         print(json.dumps({"committed": manager.current_step()}), file=sys.__stdout__, flush=True)
     return committed
 
-ftkit.Manager.start_step, ftkit.Manager.should_commit, sys.stdout = start_step, should_commit, sys.stderr
+StepDriver.start_step, ftkit.Manager.should_commit, sys.stdout = start_step, should_commit, sys.stderr
 torch.manual_seed(0)
 found = runpy.run_path(EXAMPLE)
 weights = [p.tolist() for p in found["model"].parameters()]
