@@ -103,6 +103,9 @@ class GlooManager:
         """All replicas hold whole models here."""
         return False
 
+    def catches_up(self) -> bool:
+        return False
+
     def compares_states(self) -> bool:
         return False
 

@@ -355,3 +355,21 @@ def test_a_weight_that_changes_outside_forward_is_reported_by_name(replicas):
                 optimizer.step()
 
     replicas(2, train, digest_every=2, min_replicas=1, expected_replicas=2, join_timeout=60, **PATIENT)
+
+
+@pytest.mark.parametrize("catches_up", [False, True])
+def test_a_download_during_the_forward_pass_is_not_a_write_of_the_model(monkeypatch, catches_up):
+    """The joiner alone would leave the weight out of its digest, so the next comparison would fail a step."""
+    model = nn.Linear(2, 2)
+
+    def download(*_):
+        model.weight.data.add_(1.0)
+
+    model.register_forward_pre_hook(download)
+    with ftkit.Manager(state={"model": model}, alone=True) as manager:
+        net, driver = ftkit.DistributedDataParallel(manager, model), driver_of(manager)
+        manager.start_step()
+        with monkeypatch.context() as patch:
+            patch.setattr(driver, "catches_up", lambda: catches_up)
+            net(torch.ones(1, 2))
+        assert len(driver.state.divergence.exempt) == (not catches_up)

@@ -385,6 +385,10 @@ class StepDriver:
         """The version of this replica's state."""
         return self._step.rank.held
 
+    def catches_up(self) -> bool:
+        """Return whether this replica receives its state during the steps, so that its tensors may change."""
+        return self._step.quorums.only_listens
+
     def is_participating(self) -> bool:
         """Return whether this replica group is a member of a quorum, and does not only catch up."""
         return self._step.rank.plan is not None and not self._step.quorums.only_listens
