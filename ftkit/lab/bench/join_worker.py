@@ -113,10 +113,9 @@ def train(args: Any) -> None:
     prefix, _, index = manager.replica_id.rpartition("-")
     while True:
         optimizer.zero_grad()
-        before = manager.current_step()
         net(int(index)).backward()
         optimizer.step()
-        if manager.current_step() > before and model.marks.grad is not None:
+        if optimizer.committed and model.marks.grad is not None:
             if model.dense:
                 ema.update_parameters(model.dense)
             members = [f"{prefix}-{n}" for n, mark in enumerate(model.marks.grad.tolist()) if mark]

@@ -13,9 +13,8 @@ def main() -> None:
         model = ftkit.DistributedDataParallel(manager, work.model)
         optimizer = ftkit.Optimizer(manager, work.optimizer)
         for batch in ftkit.DataLoader(manager, work.dataset, work.flags["batch_size"], epochs=None):
-            step = manager.current_step()
             loss = work.train(model, optimizer, batch)
-            if manager.current_step() > step:
+            if optimizer.committed:
                 work.log(manager.current_step(), manager.num_participants(), loss)
 
 
