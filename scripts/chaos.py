@@ -61,6 +61,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--min-replicas", type=int, default=1, help="fewest groups that may commit (default: 1)")
     add("--step-time", type=float, default=0.1, metavar="S", help="minimum step duration (default: 0.1)")
     add("--default-settings", action="store_true", help="use ftkit's default time limits, not shorter ones")
+    add("--catch-up", action="store_true", help="let joiners catch up, as they do with a large state")
     add("--lease-ttl", type=int, metavar="S", help="lease TTL in seconds (default: 2)")
     add("--etcd-servers", type=int, default=1, metavar="N", help="etcd cluster size, 1 or 3 (default: 1)")
     add("--etcd-auth", action="store_true", help="enable etcd authentication; tokens expire after 2 s")
@@ -151,7 +152,7 @@ def main(argv: list[str] | None = None) -> int:
         min_replicas=args.min_replicas,
         lease_ttl=args.lease_ttl,
         timeout=args.timeout,
-        settings=saves if "kill-in-save" in kinds else {},
+        settings={**(saves if "kill-in-save" in kinds else {}), "catch_up": args.catch_up or None},
         etcd_servers=args.etcd_servers,
         etcd_auth=args.etcd_auth,
     )

@@ -123,7 +123,9 @@ def _decode(text: bytes) -> Line:
     except msgspec.DecodeError:
         # Python's json module writes NaN for a NaN loss, although that is not valid JSON.
         line = msgspec.convert(json.loads(text), Line)
-    _ = line.state  # This raises ValueError if the version is malformed.
+    # `state` raises ValueError if the version is malformed.
+    if line.state.epoch < 0 and line.replica not in line.members:  # The replica was catching up.
+        line.committed = False
     return line
 
 

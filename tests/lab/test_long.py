@@ -77,6 +77,15 @@ def test_sharded_groups_survive_kills(tmp_path: Path, groups: int, sizes: str) -
     check(run(tmp_path, *words, "--every", 2, "--faults", ",".join(kinds), "--max-pause", 60), len(kinds))
 
 
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_joiners_that_catch_up_survive_kills(tmp_path: Path, ranks: int) -> None:
+    kinds = ["kill", "kill-joiner", "kill-source", "kill-in-closing", "kill-in-meeting", "drain", "freeze"]
+    words = ("--groups", 3, "--nproc-per-group", ranks, *["--train=--shard"] * (ranks > 1), "--count", 7)
+    words += ("--catch-up",)
+    check(run(tmp_path, *words, "--every", 2, "--faults", ",".join(kinds), "--max-pause", 60), len(kinds))
+    assert any('"caught_up"' in path.read_text() for path in (tmp_path / "journal").glob("*.jsonl"))
+
+
 def test_a_job_survives_a_random_fault_plan(tmp_path: Path) -> None:
     """Random faults are injected for 90 seconds, including in the middle of a recovery."""
     done = chaos("--seconds", 90, "--seed", 1, "--out", tmp_path, timeout_s=LONG_S)

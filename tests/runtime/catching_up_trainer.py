@@ -76,11 +76,19 @@ def main():
     start = sweep.Sweep.start  # The sweep makes no progress while the file `stall` exists.
     sweep.Sweep.start = lambda *a, **k: None if (folder / "stall").exists() else start(*a, **k)
 
+    def after_download(*_):
+        """Make the step's tensors arrive within the forward pass."""
+        found = manager._engine.catch_up._sweep
+        if found is not None and found._task is not None:
+            found._task.wait()
+
     def asked(name):
         path = folder / name
         return path.exists() and manager.current_step() == int(path.read_text() or -1)
 
+    os.environ["NCCL_HOSTID"] = os.environ["FTKIT_REPLICA_ID"]  # The replicas share one GPU.
     model = net = build(args.seed).to(args.device)
+    model[-1].register_forward_hook(after_download)
     manager = ftkit.Manager()
     manager.on_event(lambda event: say(event=event.kind, step=event.step, **event.detail))
     if args.sharded:
@@ -116,6 +124,7 @@ def main():
         row = {"version": f"{manager.version}/{rank}", "step": step, "hash": digest(model, average)}
         row |= {
             "writes": manager.is_checkpoint_writer(),
+            "exempt": len(driver_of(manager).state.divergence.exempt),
             "rank": driver_of(manager).participating_rank(),
             **metrics,
         }

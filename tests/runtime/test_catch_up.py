@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from ftkit.runtime.state.sweep import units_of
+from tests.emulator.control import emulated
 from tests.runtime.catching_up_trainer import DEPTH, LAYER_BYTES, losses_of_plain_torch
 
 
@@ -55,6 +56,7 @@ def ask(site, name, member):
 def check(site, members):
     """Check that the job has trained as one process does, and that its members have lost no step."""
     site.check_versions()
+    assert not any(row["exempt"] for group in site.groups for row in group.commits())
     rows = members[0].commits()
     expected = losses_of_plain_torch(rows[-1]["step"] + 1)
     for row in (row for group in site.groups for row in group.commits()):
@@ -79,6 +81,18 @@ def test_the_heal_after_catching_up_moves_almost_nothing(site, layout):
         hashes = {row["step"]: row["hash"] for row in member.commits()}
         assert behind[0]["hash"] != hashes[behind[0]["step"]]
         assert behind[-1]["hash"] == hashes[behind[-1]["step"]]
+
+
+@pytest.mark.gpu
+@pytest.mark.slow
+@emulated
+def test_a_joiner_catches_up_on_a_gpu(site):
+    (member,) = train(site, start(site, "b", "one", "--device", "cuda"))
+    (joiner,) = start(site, "a", "one", "--device", "cuda", "--seed", 1)
+    train(site, [member, joiner], 2)
+    check(site, [member])
+    assert joiner.events("caught_up")[0]["steps"] > 1
+    assert [event["bytes"] < LAYER_BYTES for event in joiner.events("healed")] == [True]
 
 
 @pytest.mark.slow
