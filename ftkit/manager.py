@@ -305,9 +305,9 @@ class Manager(DeprecatedManagerNames):
     def quorum_id(self) -> int:
         """The id of the current quorum, which is the set of replicas that train this step together.
 
-        The id is 0 until this replica has joined a quorum.
+        The id is 0 until this replica has joined a quorum. A joiner changes it when it begins to contribute.
         """
-        return self._driver.quorum_id
+        return self._engine.catch_up.shown_id
 
     @property
     def epoch(self) -> int:

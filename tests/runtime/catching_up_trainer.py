@@ -128,6 +128,7 @@ def main():
             "rank": driver_of(manager).participating_rank(),
             **metrics,
         }
+        row["quorum"] = manager.quorum_id
         say(t=time.monotonic(), ok=True, n=manager.num_participants(), adds=manager.is_participating(), **row)
     manager.shutdown()
     say(done=True, hash=digest(model, average))

@@ -78,6 +78,7 @@ def test_the_heal_after_catching_up_moves_almost_nothing(site, layout):
         assert [event["bytes"] < LAYER_BYTES for event in joiner.events("healed")] == [True]
         behind = joiner.commits(n=1)
         assert {(row["adds"], row["writes"], row["rank"]) for row in behind} == {(False, False, 1)}
+        assert {(row["quorum"], row["n"]) for row in member.commits() + joiner.commits()} == {(1, 1), (2, 2)}
         hashes = {row["step"]: row["hash"] for row in member.commits()}
         assert behind[0]["hash"] != hashes[behind[0]["step"]]
         assert behind[-1]["hash"] == hashes[behind[-1]["step"]]
@@ -137,13 +138,14 @@ def test_the_members_go_on_when_the_joiner_ends(site, how):
 
 
 @pytest.mark.extended
-def test_a_joiner_catches_up_from_another_member_when_its_source_dies(site):
+def test_a_joiner_gets_the_state_from_another_member_when_its_source_dies(site):
     (other, source), (joiner,) = stalled(site, "b", "c")
     source.signal(signal.SIGKILL)
-    site.wait(lambda: len(joiner.events("catching_up")) > 1, "a new source", [other, joiner])
     (site.folder / "stall").unlink()
+    site.wait(lambda: joiner.events("healed"), "the heal", [other, joiner])
     train(site, [other, joiner], 2)
-    assert [event["source"] for event in joiner.events("catching_up")] == ["c", "b"]
+    assert joiner.events("catching_up")[0]["source"] == "c"
+    assert joiner.events("healing")[-1]["sources"] == ["b"]
     site.check_versions()
 
 

@@ -111,6 +111,7 @@ def steps_rise_by_one(history: History) -> Outcome:
     check = Check("committed steps rise by one")
     for life in history.lives:
         at: int | None = None
+        epoch = 0
         for line in life.lines:
             if line.kind in ("healed", "settled", "resumed"):
                 # In local training, the step of an event counts votes, and not every vote is a round.
@@ -118,10 +119,12 @@ def steps_rise_by_one(history: History) -> Outcome:
             elif line.committed:
                 if at is not None and line.step != at + 1:
                     check.complain(line, f"{life.name} commits step {line.step} directly after step {at}")
-                if line.state != (line.epoch, line.step):
+                # While a joiner catches up, the versions already name the next quorum.
+                is_ahead = line.epoch == epoch and line.state > (line.epoch, line.step)
+                if line.state.step != line.step or (line.state.epoch != line.epoch and not is_ahead):
                     text = f"step {line.step} of quorum {line.epoch} leads to version {line.version}"
                     check.complain(line, f"{life.name}: {text}")
-                at = line.step
+                at, epoch = line.step, line.epoch
     lineage = history.lineage()
     for before, after in itertools.pairwise(lineage):
         if after.step != before.step + 1:
@@ -143,11 +146,13 @@ def quorums_rise(history: History) -> Outcome:
     for life in history.lives:
         logged = [line for line in life.lines if line.epoch > 0 and line.type in types]
         count += len(logged)
-        for before, line in itertools.pairwise(logged):
-            if line.epoch < before.epoch:
-                check.complain(
-                    line, f"{life.name} went back to quorum {line.epoch} after quorum {before.epoch}"
-                )
+        latest: dict[bool, int] = {}
+        for line in logged:
+            # While a joiner catches up, the events already name the next quorum, and the steps do not.
+            before = max(latest.values(), default=0) if line.type == "event" else latest.get(False, 0)
+            if line.epoch < before:
+                check.complain(line, f"{life.name} went back to quorum {line.epoch} after quorum {before}")
+            latest[line.type == "event"] = line.epoch
         if life.commits:
             first, former = life.commits[0], last.get((life.replica, life.rank))
             if former is not None and first.epoch <= former.epoch:

@@ -59,7 +59,7 @@ class CatchUp(Feature):
         self._quorums, self._rank, self._settings = step.quorums, step.rank, step.quorums.settings
         self._connections = step.quorums.connections
         self._is_undecided = self._is_refused = self._is_on = False
-        self._attempts = 0
+        self._attempts = self._former_id = 0
         self.has_read_rank = False
         """Whether the script asks for its rank, which a joiner shares with its source."""
         self._sweep: Sweep | None = None
@@ -68,10 +68,19 @@ class CatchUp(Feature):
         self._window_s = self._began = self._reported = 0.0
         self._num_steps = self._saved_after = 0
 
+    @property
+    def shown_id(self) -> int:
+        """The quorum id for the script, which may rely on a new id whenever the contributors change.
+
+        While joiners catch up, this is the id of the previous quorum, which had the same contributors.
+        """
+        quorum = self._quorums.quorum
+        return self._former_id if self._is_on else 0 if quorum is None else quorum.id
+
     # -- a new quorum ----------------------------------------------------------------------------------
 
     def greeting(self) -> list[int]:
-        """Return whether this rank objects to postponing a heal, and whether its script uses its rank."""
+        """Return whether this rank objects to postponing a heal, and what its script knows of the members."""
         rank, copy = self._rank, self._quorums.copy_ahead.result
         refuses = self._live is None or self._state.beside_training or self._settings.catch_up is False
         if rank.catches_up:  # Another replica joins or leaves.
@@ -80,15 +89,18 @@ class CatchUp(Feature):
             refuses |= rank.version == BROKEN
         elif not self._settings.catch_up:
             refuses |= copy is None or copy.is_exact or copy.heal_s < SHORT_HEAL * copy.step_s
-        return [refuses or self._attempts >= ATTEMPTS, self.has_read_rank]
+        before = [0, 0] if rank.joins else [self.shown_id, self._step.num_replicas()]
+        return [refuses or self._attempts >= ATTEMPTS, self.has_read_rank, *before]
 
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
         """Record whether a member objects."""
         self._is_undecided, self._is_on = True, False
-        refuses, reads_rank = reduced
+        refuses, reads_rank, self._former_id, num_before = reduced
         # Beside a lone member, a joiner's rank would be 0 or out of range. Either may break the script.
-        is_ambiguous = reads_rank and self._rank.plan is not None and len(self._rank.plan.sources) == 1
-        self._is_refused = bool(refuses or is_ambiguous) or self._connections.shard_table is not None
+        is_ambiguous = reads_rank and num_before == 1
+        has_shrunk = self._rank.plan is None or len(self._rank.plan.sources) != num_before  # See `shown_id`.
+        self._is_refused = bool(refuses or is_ambiguous or has_shrunk)
+        self._is_refused |= self._connections.shard_table is not None
 
     def prepare(self, *, may_block: bool) -> bool:
         """Postpone a heal, or decide between two steps whether it is due."""
