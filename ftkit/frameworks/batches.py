@@ -552,7 +552,11 @@ class Batches(LoaderProxy):
             self._move_to(_Place(state["epoch"], msgspec.convert(state["batches"], StreamPosition)))
             self._first_epoch, self._framework_epoch = state["first_epoch"], state["framework_epoch"]
             self._next_loop, self._begun = state["loop"], dict(state["begun"])
-            if not self._place.within.position and state["order"] != self._source.state_dict():
+            theirs, own = state["order"], self._source.state_dict()
+            # In a rehearsal, this replica may have shuffled an epoch before its peers did.
+            if theirs != own and (
+                not self._place.within.position or theirs.get("starts") != own.get("starts")
+            ):
                 self._open.clear()
             self._source.load_state_dict(state["order"])
         self._loop, self._received = None, (self._source, self._source.state_dict())

@@ -325,3 +325,22 @@ def test_only_a_script_with_its_own_counter_gets_advice_after_a_resume(tmp_path:
                 driver_of(manager).passes.note_framework()
             run(model, optimizer, (DATA for _ in (manager.steps(2) if way == "steps" else range(1))))
         assert ("local counter" in caplog.text) == (way == "own")
+
+
+def test_an_epoch_that_was_shuffled_before_a_heal_gets_the_order_of_the_peers() -> None:
+    """A joiner may rehearse the first step of an epoch that its peers shuffle only later."""
+    batches, state = [], None
+    for seed in (0, 1):
+        torch.manual_seed(seed)
+        with ftkit.Manager(alone=True) as manager:
+            loader = ftkit.prepare(manager, DataLoader(range(64), 8, shuffle=True))
+            reading = iter(loader)
+            next(reading)
+            assert manager.should_commit()
+            manager.finish_step()
+            if state is None:
+                state = copy.deepcopy(driver_of(manager).state.save())
+            else:
+                driver_of(manager).state.load(state)
+            batches.append(next(reading).tolist())
+    assert batches[0] == batches[1]
