@@ -30,7 +30,7 @@ class ScriptedManager:
     def __init__(self, world: World) -> None:
         self._world = world
         self.settings = Settings.resolve({})
-        self.replica_id = self.acts_for = f"replica-{next(_names):06d}"
+        self.replica_id = f"replica-{next(_names):06d}"
         self.step = 0
         self.in_step = False
         self._begun_by: tuple[str, ...] = ()
@@ -62,6 +62,10 @@ class ScriptedManager:
 
     def on_abort(self, fn: Callable[[], None]) -> None:
         self._on_abort.append(fn)
+
+    @property
+    def acts_for(self) -> str:
+        return self.replica_id
 
     def complete_state(self) -> None:
         """No replica catches up here."""
