@@ -374,10 +374,12 @@ class Manager(DeprecatedManagerNames):
     def is_checkpoint_writer(self) -> bool:
         """Return whether this rank should write checkpoints.
 
-        Among all the replicas that train together, only one rank gets True.
+        Among all the replicas that train together, only one rank gets True. If its replica dies, for example
+        during a validation, another one takes over.
         """
         self._driver.finish_update()
-        return self.settings.group_rank == 0 and self._driver.saves and not self._driver.is_left_out()
+        is_chosen = self.settings.group_rank == 0 and (self._driver.saves or self._engine.succeeds_writer())
+        return is_chosen and not self._driver.is_left_out()
 
     def is_checkpoint_group(self) -> bool:
         """Return whether this replica group is the one that should write checkpoints.

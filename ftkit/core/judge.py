@@ -64,6 +64,11 @@ def end_of(
     return None
 
 
+def is_graceful_exit(why: str) -> bool:
+    """Return whether `why`, the reason for a quorum's end, says that a member has left gracefully."""
+    return why.endswith(" is gone: left")
+
+
 def is_over(seen: Seen, abort: Abort) -> bool:
     """Return whether announcing a quorum's failure in etcd (the key `abort`) has become unnecessary.
 

@@ -11,7 +11,7 @@ import logging
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from types import FrameType
@@ -20,6 +20,8 @@ import torch
 
 from ftkit.config import Settings
 from ftkit.config.addresses import Address
+from ftkit.core.judge import is_graceful_exit
+from ftkit.core.model import FRESH
 from ftkit.errors import (
     AlreadyFinished,
     ConfigError,
@@ -35,6 +37,7 @@ from ftkit.runtime.bootstrap import Bootstrap
 from ftkit.runtime.checkpoints.checkpointer import create_checkpointer
 from ftkit.runtime.checkpoints.contents import Reason
 from ftkit.runtime.checkpoints.loop import LoopWatch
+from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.loops import Loops
 from ftkit.runtime.drivers.peers import Peers
@@ -161,6 +164,7 @@ class Engine:
         """The checkpoints in `checkpoint_dir`, or None if that setting is not given."""
         if self.checkpoints is not None:
             opened.callback(self.checkpoints.close)
+        self._membership = Membership(quorums) if self.checkpoints is None else self.checkpoints.membership
         self.step = TrainingStep(quorums)
         loop = LoopWatch() if self.checkpoints is None else self.checkpoints.contents.loop
         self._copies = Copies(settings, self.state, self.connections, self._connect_group)
@@ -290,6 +294,22 @@ class Engine:
                 return self.checkpoints.save(Reason.REQUESTED)
         self.checkpoints.schedule.requested = True
         return False
+
+    def succeeds_writer(self) -> bool:
+        """Return whether the writer has died since it was chosen, and this replica is the next in line.
+
+        No collective may follow before the script saves, for example after a validation.
+        """
+        driver, step, quorum = self.driver, self.step, self.step.quorums.quorum
+        is_current = (driver.committed or self.loops.is_running) and driver.version >= FRESH
+        if quorum is None or not is_current or driver.is_stale or driver.is_local or driver.closed:
+            return False
+        chosen = step.begun_by if step.started else driver.members()
+        names: Sequence[str] = driver.members()  # The survivors may have regrouped within the step.
+        # A writer that has left gracefully has saved before.
+        if (error := driver.errored()) is not None and not is_graceful_exit(str(error)):
+            names = [entry.replica_id for entry in self._membership.remaining(quorum, quorum.members)]
+        return next((name for name in chosen if name in names), "") == self.settings.replica_id != chosen[0]
 
     def save_final_checkpoint(self) -> None:
         """Write the final checkpoint now instead of at shutdown. Do nothing without `checkpoint_dir`."""

@@ -33,6 +33,7 @@ def main() -> None:
     parser.add_argument("--until", type=Path)
     parser.add_argument("--data")
     parser.add_argument("--die-in-validation", type=int)
+    parser.add_argument("--outlive-in-validation", type=int)
     args = parser.parse_args()
     torch.manual_seed(os.getpid())
     model = torch.nn.Sequential(torch.nn.Dropout(0.1), torch.nn.Linear(1, 1))
@@ -66,6 +67,10 @@ def main() -> None:
         schedule.step()
         if epoch == args.die_in_validation:
             os.kill(os.getpid(), signal.SIGKILL)
+        if epoch == args.outlive_in_validation:
+            while manager.settings.group_rank == 0 and not manager.is_checkpoint_writer():
+                time.sleep(0.01)
+            say(event="survived", writes=manager.is_checkpoint_writer())
         metrics = manager.average_metrics({"loss": torch.rand(()), "stop": args.until.exists()})
         stats["ended"].append(epoch)
         stats["losses"].append(metrics["loss"])

@@ -72,8 +72,8 @@ class Checkpointer(Feature):
         self._quorums = quorums
         self._rank = quorums.rank
         self._claim = Claim(store, settings.job)
-        self._membership = Membership(quorums)
-        directory = Directory(settings, store, self._claim, self._membership, training)
+        self.membership = Membership(quorums)
+        directory = Directory(settings, store, self._claim, self.membership, training)
         self._origin = directory.origin
         self.joiner = JoinerCheck(directory, quorums)
         self.schedule = Schedule(settings.checkpoint_every, settings.checkpoint_interval, time.monotonic())
@@ -198,7 +198,7 @@ class Checkpointer(Feature):
     def _keep_claim(self) -> None:
         quorum = self._quorums.quorum
         if quorum is not None and self._leads and self._claim.token:
-            self._claim.keep(lambda: self._membership.is_proven(quorum, is_last=True))
+            self._claim.keep(lambda: self.membership.is_proven(quorum, is_last=True))
         else:
             self._claim.keep(None)
 
@@ -316,7 +316,7 @@ class Checkpointer(Feature):
 
         `reduced` is the all-reduced result of the lists that their `ballot` methods returned.
         """
-        self._membership.voted_at = self._voting_since
+        self.membership.voted_at = self._voting_since
         self.contents.loop.commit()
         if self.schedule.count(reduced.job):
             self._saver.stop(has_failed=True)
@@ -381,7 +381,7 @@ class Checkpointer(Feature):
     def _wait_for_successors(self, quorum: Quorum) -> None:
         until = time.monotonic() + HAND_OVER_S
         while time.monotonic() < until:
-            names = [entry.replica_id for entry in self._membership.remaining(quorum, quorum.members)]
+            names = [entry.replica_id for entry in self.membership.remaining(quorum, quorum.members)]
             if len(names) < 2 or self._settings.replica_id not in names:
                 return
             time.sleep(HAND_OVER_S / 10)
