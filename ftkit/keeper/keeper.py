@@ -380,7 +380,10 @@ class Keeper:
 
     def _tell_sources(self, peer: Peer, rank: int) -> None:
         if self._core.seen.is_complete():
-            tell(peer, choose_sources(self._core.seen, self._group.ready().record, rank))
+            found = choose_sources(self._core.seen, self._group.ready().record, rank)
+            if found.sources and not self._group.asks:
+                self._launcher.waiting("preparing to join: it copies the state and rehearses a step")
+            tell(peer, found)
         elif self._rank_of(peer) is not None:
             self._loop.call_later(_LISTING_S, self._tell_sources, peer, rank)
 

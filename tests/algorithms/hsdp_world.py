@@ -114,6 +114,7 @@ class World:
                 "master_port": ports[place.group],
                 "min_replicas": place.groups,
                 "timeout": 20,
+                "rehearse": False,  # The cases time their faults by the number of members in a step.
             }
             pipe.send((case, own | settings, arguments))
         return self.hear()
