@@ -105,17 +105,5 @@ def test_opposite_bit_flips_in_a_weight_and_a_moment_do_not_cancel_out() -> None
 
 def test_checksums_of_many_tensors_equal_the_checksum_of_each() -> None:
     """The sums are read together, and each must return to its own tensor."""
-    known = torch.ones(5)
-    tensors = [
-        torch.arange(3),
-        torch.empty(0),
-        torch.eye(2).to_sparse(),
-        known,
-        torch.zeros(2),
-        torch.rand(7),
-    ]
-
-    def known_sum(tensor: torch.Tensor) -> int | None:
-        return 7 if tensor.data_ptr() == known.data_ptr() else None
-
-    assert checksums(tensors, known_sum) == [checksum([tensor], known_sum) for tensor in tensors]
+    tensors = [torch.arange(3), torch.empty(0), torch.eye(2).to_sparse(), torch.zeros(2), torch.rand(7)]
+    assert checksums(tensors) == [checksum([tensor]) for tensor in tensors]

@@ -80,7 +80,7 @@ def test_the_state_of_the_replica_that_has_trained_longer_wins_a_tie(
     c = cluster(etcd_url, digest_every=10**6)
     first = c.start("trainer-1")
     c.wait(lambda: len(first.commits()) >= 5, "the first to train", [first])
-    groups = [c.start("trainer-0", "--decay-at", 0), first]
+    groups = [c.start("trainer-0", "--decay-at", 0, rehearse=False), first]
     c.wait(lambda: all(g.events("drifted") for g in groups), "the difference to be noticed", groups)
     [event] = groups[0].events("drifted")
     assert event["detail"] == {"members": ["trainer-0"], "kept": ["trainer-1"]}
