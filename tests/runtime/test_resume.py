@@ -146,7 +146,7 @@ def test_a_checkpoint_from_the_middle_of_a_loop_is_read_once(
         train(tmp_path, 5, within=lambda manager, _: crash_after_checkpoint(manager), checkpoint_every=3)
     torch.testing.assert_close(train(tmp_path, 5), plain_torch(5), rtol=0, atol=0)
     assert caplog.text.count("resumed at step 3") == 1
-    assert "training loop based on manager.current_step() or ftkit.DataLoader" in caplog.text
+    assert "Count with manager.epochs() or manager.steps()" in caplog.text
 
 
 def test_a_damaged_checkpoint_is_skipped_with_a_warning(
