@@ -65,12 +65,15 @@ def resumed(resume: Resume) -> Claim:
     return Claim(name=name, ok=first == saved + 1, detail=detail)
 
 
-def learned(losses: Sequence[float]) -> Claim:
-    """Check that the loss of the last steps is well below the loss of the first steps."""
-    name = "the model learns"
-    if len(losses) < 20:
+def learned(losses: Sequence[float], *, by_rounds: bool = False) -> Claim:
+    """Check that the loss of the last steps is well below the loss of the first steps.
+
+    A round of local training has several steps, so fewer rounds than steps are needed.
+    """
+    name, size = "the model learns", 2 if by_rounds else 5
+    if len(losses) < (6 if by_rounds else 20):
         return Claim(name=name, ok=False, detail=f"only {len(losses)} steps")
-    first, last = sum(losses[:5]) / 5, sum(losses[-5:]) / 5
+    first, last = sum(losses[:size]) / size, sum(losses[-size:]) / size
     return Claim(name=name, ok=last < first - 0.5, detail=f"loss {first:.2f} to {last:.2f} nats per byte")
 
 
@@ -144,7 +147,7 @@ def make_report(
             if history.trains_locally
             else (proven("each sample is used exactly once", samples_once(history)),)
         ),
-        learned([loss for _, loss in losses(history)]),
+        learned([loss for _, loss in losses(history)], by_rounds=history.trains_locally),
     )
     usual, lineage = usual_step_s(history), history.lineage()
     marks = [mark(recovery) for recovery in recoveries]
