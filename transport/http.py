@@ -9,7 +9,7 @@ import secrets
 import ssl
 import threading
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -118,6 +118,11 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         """An optional function that looks up cached checksums of tensors.
 
         A fetch with `reuse` then does not have to hash those tensors.
+        """
+        self.current: Container[tuple[int, int]] = ()
+        """The address and the size of each local tensor that the caller has found equal to the source's.
+
+        A fetch with `reuse` keeps such a tensor if a few of its bytes are equal.
         """
         self._spare: torch.Tensor | None = None
         """A buffer that is left over from the last `publish(..., snapshot=True)`.
@@ -358,6 +363,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
             stall_s=self._stall_s,
             min_rate=self._min_rate,
             known=self.known,
+            current=self.current,
             deadline_s=deadline_s,
             progress=progress,
             reuse=reuse,

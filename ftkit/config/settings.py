@@ -258,7 +258,8 @@ class Settings(DeprecatedSettingsNames):
         shown="detected",
     )
     catch_up: bool | None = _setting(
-        "whether a joiner receives its state during the others' steps; by default, if a heal would be long",
+        "whether a joiner receives its state during the others' steps; by default, if a heal would be long; "
+        "true also makes a spare hot",
         values.read_bool,
         shown="detected",
     )

@@ -300,6 +300,7 @@ class Member:
             shrink_only=want.shrink_only,
             salvages=want.salvages,
             few_will_do=want.few_will_do,
+            is_hot=want.is_hot,
             unreached=want.unreached,
             stood_still=self._yields > 0,
             trains_since=want.trains_since,

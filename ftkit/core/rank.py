@@ -80,6 +80,7 @@ class Rank:
         replica_id: str,
         *,
         min_replicas: int = 1,
+        max_replicas: int = 0,
         max_retries: int = 10,
         init_sync: bool = True,
         digest_every: int = 0,
@@ -91,7 +92,7 @@ class Rank:
         after a step has run for `patience_s` seconds, the failure is blamed on slowness and not on an error.
         """
         self.replica_id = replica_id
-        self._min_replicas = min_replicas
+        self._min_replicas, self._max_replicas = min_replicas, max_replicas
         self._max_retries = max_retries
         self._init_sync = init_sync
         self._patience_s = patience_s
@@ -131,6 +132,8 @@ class Rank:
 
         Their `version` counts the steps, but does not identify their state. `plan` omits these members.
         """
+        self.is_hot = False
+        """Whether this replica asks to become a hot spare if the quorum is full; see `Ticket.is_hot`."""
         self.error = ""
         """The reason why the current quorum has ended; empty while the quorum is healthy."""
         self.error_is_own = False
@@ -413,6 +416,7 @@ class Rank:
             left=self._left,
             shrink_only=self.resumes or self._is_in_the_middle or self._cannot_serve,
             few_will_do=(self._is_in_the_middle or unsaved) and not self.resumes,
+            is_hot=self.is_hot,
             unreached=unreached,
             trains_since=self.trains_since,
             resumed=self._resumed,
@@ -444,7 +448,7 @@ class Rank:
         self.joins = self._resumed = False
         self._stop_catching_up()
         lost, differ, last, first, *numbers = greetings
-        self.drift.found = bool(differ)
+        self.drift.found, self.drift.is_checked = bool(differ), False
         self.all_ask = last == -first > 0
         self.loop.met(numbers[:2])
         versions = [Version(*pair) for pair in zip(numbers[2::3], numbers[3::3], strict=True)]
@@ -622,6 +626,16 @@ class Rank:
         self.plan = without_healing(self.plan, self.replica_id)
         if self.catches_up:
             self.trains_since = None
+
+    @property
+    def has_room(self) -> bool:
+        """Whether a member that catches up may heal when it is ready. Otherwise it is a hot spare."""
+        return self.plan is None or not 0 < self._max_replicas <= len(self.plan.sources)
+
+    @property
+    def is_overfull(self) -> bool:
+        """Whether the quorum must end instead of healing, because too many members would contribute."""
+        return self.quorum is not None and 0 < self._max_replicas < len(self.quorum.members)
 
     @property
     def needs_heal(self) -> bool:

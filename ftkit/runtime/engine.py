@@ -195,7 +195,7 @@ class Engine:
         driver.add_feature(UnusedGradients(step.passes))
         if self.settings.digest_every:
             driver.add_feature(HyperparameterCheck(self.state, step.num_replicas))
-            driver.add_feature(FrozenSums(self.state, step.rank, self.connections.pool))
+            driver.add_feature(FrozenSums(self.state, step))
             driver.add_feature(FinalCheck(step.quorums, self.state))
         self._streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
         driver.add_feature(self._streams)

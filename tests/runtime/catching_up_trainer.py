@@ -69,6 +69,8 @@ def main():
     parser.add_argument("--until", type=Path)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--sharded", action="store_true")
+    parser.add_argument("--weighted", action="store_true")
+    parser.add_argument("--swaps", action="store_true", help="swap two weights in each step before the heal")
     parser.add_argument("--device", default="cpu")
     args = parser.parse_args()
     folder, ranks, rank = args.until.parent, int(os.getenv("WORLD_SIZE", "1")), int(os.getenv("RANK", "0"))
@@ -81,6 +83,9 @@ def main():
         found = manager._engine.catch_up._sweep
         if found is not None and found._task is not None:
             found._task.wait()
+        if found is not None and (folder / "die").exists():
+            time.sleep(0.01)  # The members have received the total weight by then.
+            os._exit(1)
 
     def asked(name):
         path = folder / name
@@ -106,6 +111,8 @@ def main():
     while not asked("last"):
         step = optimizer.zero_grad()
         index, count = driver_of(manager).place()
+        if args.weighted:
+            manager.set_weight(1.0)
         rows = batch(step)[index::count][rank::ranks] if args.sharded else batch(step)[index::count]
         loss = (net(rows.to(args.device)) - 1).square().mean()
         time.sleep(0.02)
@@ -117,6 +124,9 @@ def main():
             continue
         for mean, parameter in zip(average, model.parameters(), strict=True):
             mean.data.lerp_(local(parameter), 0.1)
+        if args.swaps and not manager.is_participating():
+            first = model[0].weight.data.view(-1)
+            first[:3] = first[:3].roll(1)
         metrics = manager.average_metrics({"loss": loss}, by_all_ranks=True)
         if asked("evaluate"):
             with torch.no_grad():

@@ -35,11 +35,11 @@ def train(site, groups, n=None):
     return groups
 
 
-def stalled(site, *names, layout="one"):
+def stalled(site, *names, layout="one", args=()):
     """Start members, and then a joiner that stays in its catching up. Its name sorts first."""
-    members = train(site, [rank for name in names for rank in start(site, name, layout)], len(names))
+    members = train(site, [rank for name in names for rank in start(site, name, layout, *args)], len(names))
     (site.folder / "stall").touch()
-    return members, train(site, start(site, "a", layout, "--seed", 1), len(names))
+    return members, train(site, start(site, "a", layout, "--seed", 1, *args), len(names))
 
 
 def ask(site, name, member):
@@ -76,12 +76,75 @@ def test_the_heal_after_catching_up_moves_almost_nothing(site, layout):
             1 + (layout == "sharded")
         )
         assert [event["bytes"] < LAYER_BYTES for event in joiner.events("healed")] == [True]
+        assert joiner.events("caught_up")[0]["is_equal"]
         behind = joiner.commits(n=1)
         assert {(row["adds"], row["writes"], row["rank"]) for row in behind} == {(False, False, 1)}
         assert {(row["quorum"], row["n"]) for row in member.commits() + joiner.commits()} == {(1, 1), (2, 2)}
         hashes = {row["step"]: row["hash"] for row in member.commits()}
         assert behind[0]["hash"] != hashes[behind[0]["step"]]
         assert behind[-1]["hash"] == hashes[behind[-1]["step"]]
+
+
+@pytest.mark.slow
+def test_the_heal_compares_every_byte_if_the_hashes_of_the_last_step_differ(site):
+    (member,), (joiner,) = stalled(site, "b", args=["--swaps"])
+    (site.folder / "stall").unlink()
+    train(site, [member, joiner], 2)
+    assert not joiner.events("caught_up")[0]["is_equal"]
+    assert joiner.events("healed")[0]["bytes"] >= LAYER_BYTES
+    hashes = {row["step"]: row["hash"] for row in member.commits()}
+    assert all(row["hash"] == hashes.get(row["step"], row["hash"]) for row in joiner.commits(n=2))
+    check(site, [member])
+
+
+@pytest.mark.slow
+def test_a_joiner_that_dies_costs_no_step_even_if_the_members_have_weights(site):
+    (member,), (joiner,) = stalled(site, "b", args=["--weighted"])
+    (site.folder / "die").touch()
+    site.wait(lambda: not joiner.alive, "the joiner to die", [member])
+    train(site, [member])
+    assert member.events("salvaged")
+    check(site, [member])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("how", "least"),
+    [
+        (signal.SIGKILL, 1),
+        *(pytest.param(how, 2, marks=pytest.mark.extended) for how in (signal.SIGKILL, signal.SIGTERM)),
+        pytest.param(signal.SIGTERM, 1, marks=pytest.mark.extended),
+    ],
+)
+def test_a_hot_spare_replaces_a_member_without_a_download(site, how, least):
+    site.env |= {"FTKIT_MAX_REPLICAS": "2", "FTKIT_MIN_REPLICAS": str(least)}
+    (stays, ends), (spare,) = stalled(site, "b", "c")
+    (site.folder / "stall").unlink()
+    since = len(spare.commits())
+    site.wait(lambda: len(spare.commits()) > since + 60, "the spare to follow", [stays, ends, spare])
+    assert {(row["adds"], row["n"]) for row in spare.commits()} == {(False, 2)}
+    check(site, [stays, ends])
+    ends.signal(how)
+    site.wait(lambda: spare.commits()[-1]["adds"], "the spare to contribute", [stays, spare])
+    train(site, [stays, spare], 2)
+    assert len(spare.events("catching_up")) == 1
+    assert [event["bytes"] < LAYER_BYTES for event in spare.events("healed")] == [True]
+    assert not stays.commits(n=3)
+    site.check_versions()
+
+
+@pytest.mark.extended
+def test_a_spare_that_cannot_catch_up_waits_outside_the_quorum(site):
+    site.env |= {"FTKIT_MAX_REPLICAS": "2", "FTKIT_CATCH_UP": "0"}
+    members = train(site, [*start(site, "b"), *start(site, "c")], 2)
+    site.env["FTKIT_CATCH_UP"] = "1"
+    (spare,) = start(site, "a")
+    site.wait(lambda: spare.stderr().count("cannot catch up") == 3, "the spare to give up", [*members, spare])
+    train(site, members, 2)
+    assert not spare.commits()
+    check(site, members)
+    members[1].signal(signal.SIGKILL)
+    train(site, [members[0], spare], 2)
 
 
 @pytest.mark.gpu
@@ -93,6 +156,7 @@ def test_a_joiner_catches_up_on_a_gpu(site):
     train(site, [member, joiner], 2)
     check(site, [member])
     assert joiner.events("caught_up")[0]["steps"] > 1
+    assert joiner.events("caught_up")[0]["is_equal"]
     assert [event["bytes"] < LAYER_BYTES for event in joiner.events("healed")] == [True]
 
 

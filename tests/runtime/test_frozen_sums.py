@@ -1,6 +1,8 @@
-"""Sums from a background thread shorten the vote's digest, and never hide a change."""
+"""The votes compare large frozen parameters in slices, which together miss no change."""
 
 from __future__ import annotations
+
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,30 +13,44 @@ from ftkit.core.rank import Phase, Rank
 from ftkit.runtime.features.frozen_sums import FrozenSums
 from ftkit.runtime.state import digest
 from ftkit.runtime.state.registry import StateRegistry
-from transport.threadpool import ThreadPool
+
+EVERY = 7
 
 
-@pytest.mark.parametrize("phase", [Phase.COMPUTING, Phase.COMPARING])
-def test_only_the_vote_uses_the_sums_and_only_for_tensors_that_never_changed(monkeypatch, phase):
+@pytest.fixture
+def member(monkeypatch):
     monkeypatch.setattr(digest, "_LARGE_TOTAL", 0)
-    model, state = nn.ParameterList(torch.randn(1 << 18) for _ in range(3)), StateRegistry()
+    model, state = nn.ParameterList([torch.randn(1 << 18), torch.randn(513, 517).t()]), StateRegistry()
     state.declare_model(model.requires_grad_(False))
-    rank = Rank("a", digest_every=1)
+    rank = Rank("a", digest_every=EVERY)
     rank.offer(Quorum(id=1, members=tuple(QuorumMember(name, "i", FRESH) for name in "ab")))
     rank.met([max(number, 0) for number in rank.greeting()])
-    summed, original = [], digest._sum
-    monkeypatch.setattr(digest, "_sum", lambda tensor: summed.append(1) or original(tensor))
-    with ThreadPool() as pool:
-        feature = FrozenSums(state, rank, pool)
-        for step, changed in enumerate([3, 0, 1, 1]):
-            rank.version, rank.phase = Version(1, step), phase
-            if step == 2:
-                model[1].data[5] += 1
-            feature.before_step()
-            feature._task.wait()
-            if step == 3:  # The thread has already read this tensor.
-                model[1].data[5] += 1
-            expected = digest.digest(model, [])
-            summed.clear()
-            assert state.digest() == expected
-            assert len(summed) == (changed if phase is Phase.COMPUTING else 3)
+    collectives = SimpleNamespace(finite=True)
+    step = SimpleNamespace(rank=rank, shardings_differ=False, num_copies=lambda: 2, collectives=collectives)
+    feature = FrozenSums(state, step)
+
+    def hashes():
+        found = []
+        for number in range(EVERY, 2 * EVERY):
+            rank.version = Version(1, number)
+            found.append(feature.ballot().digest)
+        return found
+
+    return SimpleNamespace(model=model, state=state, rank=rank, collectives=collectives, hashes=hashes)
+
+
+@pytest.mark.parametrize(("tensor", "index"), [(0, 0), (0, -1), (0, 37449), (1, (0, 0)), (1, (-1, -1))])
+def test_a_change_shows_in_one_vote_of_each_period(member, tensor, index):
+    before = member.hashes()
+    member.model[tensor].data[index] += 1
+    assert sum(old != new for old, new in zip(before, member.hashes(), strict=True)) == 1
+
+
+@pytest.mark.parametrize(
+    ("phase", "finite", "is_whole"),
+    [(Phase.COMPUTING, True, False), (Phase.COMPUTING, False, True), (Phase.COMPARING, True, True)],
+)
+def test_only_the_digest_of_a_periodic_vote_omits_them(member, phase, finite, is_whole):
+    member.hashes()
+    member.rank.phase, member.collectives.finite = phase, finite
+    assert member.state.digest() == digest.digest(member.model if is_whole else [], [])

@@ -27,6 +27,7 @@ class CatchingUpProcess(Process):
         self._is_undecided = self._is_refused = False
         self._attempts = 0
         self._steps_left = self.world.rng.choice((1, 3, 12))
+        self.rank.is_hot = self.replica.job.policy.max_replicas > 1
 
     def _greet(self) -> None:
         self._met = True
@@ -49,12 +50,22 @@ class CatchingUpProcess(Process):
             numbers = [rank.catches_up and self._steps_left > 0, rank.needs_heal]
             self._collect(("progress", rank.version.step), COLLECTIVE_S, numbers)
         else:
+            self._heal_if_there_is_room()
+
+    def _heal_if_there_is_room(self) -> None:
+        rank = self.rank
+        if rank.phase in (Phase.COMPARING, Phase.HEALING) and rank.is_overfull:
+            self._attempts += rank.plan.heals
+            rank.is_hot &= self._attempts < ATTEMPTS
+            rank.fail("the quorum has no room for its spare")
+            self.boundary()
+        else:
             super()._perform()
 
     def _decide_on_heal(self, words: list[int]) -> None:
         assert self.rank.plan is not None
         if words[0]:
-            super()._perform()
+            self._heal_if_there_is_room()
             return
         if self.rank.plan.heals:
             self._attempts += 1
@@ -86,5 +97,6 @@ class CatchingUpProcess(Process):
 
     def _continue(self, numbers: list[int]) -> None:
         has_more, needs_heal = numbers
-        self.rank.continue_catching_up(heals=(needs_heal or not has_more) and not self.rank.loop.place)
+        is_ready = self.rank.has_room and not has_more
+        self.rank.continue_catching_up(heals=(needs_heal or is_ready) and not self.rank.loop.place)
         self.boundary()

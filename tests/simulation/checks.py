@@ -296,6 +296,8 @@ class Checks:
 
     def has_contributors(self, behind: tuple[str, ...], *quorums: Quorum | None) -> None:
         """Check I17: members that catch up neither count for `min_replicas` nor are left on their own."""
+        if 0 < self.job.policy.max_replicas < len(quorums[0].members) - len(behind):
+            raise Violation("I17", f"a spare contributes to quorum {quorums[0].id}")
         if not behind:
             return
         self.num_catching_up += 1

@@ -82,6 +82,12 @@ def the_sources_leave_a_member_that_catches_up(patch: pytest.MonkeyPatch) -> Non
     patch.setattr(Rank, "needs_heal", False)
 
 
+def a_hot_spare_heals_without_room(patch: pytest.MonkeyPatch) -> None:
+    """A hot spare heals when it has caught up, so more than `max_replicas` members contribute."""
+    patch.setattr(Rank, "has_room", True)
+    patch.setattr(Rank, "is_overfull", False)
+
+
 def hangs_are_not_detected(patch: pytest.MonkeyPatch) -> None:
     """No keeper learns that the peers wait, so the salvager of a hung member joins every quorum."""
     patch.setattr(Member, "complaint", lambda self: 0)
@@ -661,6 +667,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
         "I17",
         lambda: (draw_catching_up(seed) for seed in range(1, MOST_SEEDS, 16)),
     ),
+    (a_hot_spare_heals_without_room, "I17", several(draw_catching_up)),
     (hangs_are_not_detected, "I6", HANGS),
     (failures_of_peers_count, "I13", CRASH_LOOP),
     (any_abort_is_a_complaint, "I13", HANGS),

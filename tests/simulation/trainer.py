@@ -189,6 +189,7 @@ class Process:
         self.rank = Rank(
             self.name,
             min_replicas=job.policy.min_replicas,
+            max_replicas=job.policy.max_replicas,
             max_retries=job.max_retries,
             digest_every=DIGEST_EVERY,
             patience_s=PATIENCE_S,

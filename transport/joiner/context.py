@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Container, Generator, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -120,6 +120,8 @@ class Settings:
     """Whether the receiving function in the field `stream` can write directly to GPU memory."""
     known: Known | None = None
     """An optional function that looks up cached checksums of the local tensors, so they need no hashing."""
+    current: Container[tuple[int, int]] = ()
+    """See `HTTPTransport.current`."""
     paced: bool = False
     """Whether to download from other hosts on one connection and in short bursts; see `paced.py`."""
     verifies: bool = True

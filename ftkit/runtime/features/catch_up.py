@@ -3,7 +3,9 @@
 The joiner enters the quorum with an outdated copy of the state, and loads everything but the large tensors
 from one member, its source. It then repeats that member's steps: it reads the same batches, and receives the
 results of all collectives, but adds nothing to them (invariant I17). During each step, a `Sweep` fetches some
-of the large tensors. When all of them have arrived, an ordinary heal follows, and the joiner contributes.
+of the large tensors. When all of them have arrived, a heal follows, and the joiner contributes. If that
+heal would hash for long, the members first run a `StateCheck` during one more step. A hot spare stays in the
+quorum without healing.
 
 Each step has two more exchanges meanwhile. The one after the update tells the joiner that its source's state
 is constant. The one before the next step decides whether to heal.
@@ -35,10 +37,12 @@ from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.transfer_report import TransferReport
 from ftkit.runtime.state.live import LiveState, Outline
 from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.state_check import StateCheck
 from ftkit.runtime.state.sweep import Sweep
 from ftkit.runtime.step.training_step import TrainingStep
 from transport import StateMismatch, TransportError
 from transport.state.match import Examples
+from transport.state.staging import wait_for_device
 
 logger = logging.getLogger(__name__)
 
@@ -49,6 +53,8 @@ WINDOW = 0.6
 ATTEMPTS = 3
 """How many times a joiner may begin to catch up before it heals at once."""
 REPORT_S = 10.0
+HEAL, CHECK, FETCH = range(3)
+"""What a member wants next. The highest value of all members counts."""
 
 
 class CatchUp(Feature):
@@ -64,6 +70,7 @@ class CatchUp(Feature):
         """Whether the script asks for its rank, which a joiner shares with its source."""
         self._sweep: Sweep | None = None
         """The joiner's download, until it has ended."""
+        self._check: StateCheck | None = None
         self._hooks = ExitStack()
         self._window_s = self._began = self._reported = 0.0
         self._num_steps = self._saved_after = 0
@@ -77,20 +84,30 @@ class CatchUp(Feature):
         quorum = self._quorums.quorum
         return self._former_id if self._is_on else 0 if quorum is None else quorum.id
 
+    @property
+    def _is_possible(self) -> bool:
+        return not (self._live is None or self._state.beside_training or self._settings.catch_up is False)
+
     # -- a new quorum ----------------------------------------------------------------------------------
 
     def greeting(self) -> list[int]:
         """Return whether this rank objects to postponing a heal, and what its script knows of the members."""
         rank, copy = self._rank, self._quorums.copy_ahead.result
-        refuses = self._live is None or self._state.beside_training or self._settings.catch_up is False
+        refuses = not self._is_possible
         if rank.catches_up:  # Another replica joins or leaves.
             self._attempts = 0
         elif not rank.joins:
             refuses |= rank.version == BROKEN
         elif not self._settings.catch_up:
-            refuses |= copy is None or copy.is_exact or copy.heal_s < SHORT_HEAL * copy.step_s
+            refuses |= copy is None or copy.is_exact or self._is_heal_short(copy.changing_bytes)
         before = [0, 0] if rank.joins else [self.shown_id, self._step.num_replicas()]
         return [refuses or self._attempts >= ATTEMPTS, self.has_read_rank, *before]
+
+    def _is_heal_short(self, changed_bytes: int) -> bool:
+        copy = self._quorums.copy_ahead.result
+        if copy is None or self._settings.catch_up:
+            return False
+        return copy.heal_s(changed_bytes, on_gpu=self._state.gpu() is not None) < SHORT_HEAL * copy.step_s
 
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
         """Record whether a member objects."""
@@ -104,7 +121,7 @@ class CatchUp(Feature):
 
     def prepare(self, *, may_block: bool) -> bool:
         """Postpone a heal, or decide between two steps whether it is due."""
-        phase = self._rank.phase
+        rank, phase, settings = self._rank, self._rank.phase, self._settings
         if not may_block or phase is Phase.READY:
             return False
         if self._sweep is not None:
@@ -114,14 +131,22 @@ class CatchUp(Feature):
             self._continue()
             return True
         self.close()
-        if not (is_undecided and phase in (Phase.COMPARING, Phase.HEALING)):
+        wants_it = bool(settings.catch_up) and self._is_possible
+        rank.is_hot = wants_it and settings.max_replicas > 1 and self._attempts < ATTEMPTS
+        if phase not in (Phase.COMPARING, Phase.HEALING):
             return False
-        if self._agree([self._is_refused or not self._rank.may_postpone_heal()])[0]:
-            return False
-        self._quorums.progress.mark(StepPhase.HEALING)
-        with self._quorums.waiting():
-            self._begin()
-        return True
+        if is_undecided and not self._agree([self._is_refused or not rank.may_postpone_heal()])[0]:
+            self._quorums.progress.mark(StepPhase.HEALING)
+            with self._quorums.waiting():
+                self._begin()
+            return True
+        is_overruled = is_undecided and rank.plan is not None and rank.plan.heals and rank.plan.version.step
+        if is_overruled and settings.catch_up:
+            logger.warning("catch_up is set, but this replica cannot catch up now; see docs/joining.md")
+        if rank.is_overfull:  # The next quorum has at most `max_replicas` members.
+            self._attempts += bool(is_overruled)
+            self._quorums.fail(GroupError("the quorum has no room for its spare"))
+        return rank.is_overfull
 
     def _agree(self, numbers: list[int]) -> list[int]:
         return self._step.in_group(lambda: self._connections.agree(numbers))
@@ -180,10 +205,13 @@ class CatchUp(Feature):
     # -- the steps -------------------------------------------------------------------------------------
 
     def before_ballot(self) -> None:
-        """End the step's download. The source does not update its state before this rank has voted."""
-        if self._sweep is not None:
+        """End the step's download or check. No member updates its state before this rank has voted."""
+        if self._sweep is not None or self._check is not None:
+            is_over = self._step.collectives.failed or bool(self._rank.error) or not self._is_on
             self._window_s = WINDOW * sum(self._quorums.timer.own())
-            self._sweep.finish(at_once=self._step.collectives.failed or bool(self._rank.error))
+            for task in (self._sweep, self._check):
+                if task is not None:
+                    task.finish(at_once=is_over)
 
     def on_commit(self) -> None:
         """Wait until all members have applied the update."""
@@ -199,31 +227,41 @@ class CatchUp(Feature):
 
     def _continue(self) -> None:
         """Heal if all joiners are ready or the job cannot wait for them, and otherwise fetch a portion."""
-        rank, sweep = self._rank, self._sweep
-        numbers = [int(self._has_more()), int(rank.needs_heal)]
+        rank, sweep, check, self._check = self._rank, self._sweep, self._check, None
+        own = 0 if check is None else check.finish()
+        wish = FETCH
+        if sweep is None or not sweep.has_more:
+            wish = HEAL if sweep is None or self._is_heal_short(0) else CHECK
+        numbers = [wish, int(rank.needs_heal), own, -own]
         if self._live is not None:
             self._live.wait_for_update()  # The script may have updated a moving average.
         limit_s = self._settings.heal_timeout
         found = self._step.ask(lambda votes: votes.highest(numbers, timeout_s=limit_s, heard=len(numbers)))
-        has_more, needs_heal, failed = self._agree([*(found or numbers), found is None])
-        heals = (needs_heal or not has_more) and not (failed or rank.loop.place)
+        differs = found is None or not own or found[2:] != [own, -own]
+        wish, needs_heal, failed, differ = self._agree([*(found or numbers)[:2], found is None, differs])
+        is_ready = rank.has_room and (wish == HEAL or check is not None)
+        heals = (needs_heal or is_ready) and not (failed or rank.loop.place)
         if heals and rank.catches_up:
-            self._quorums.record("caught_up", steps=self._num_steps, seconds=time.monotonic() - self._began)
+            seconds = time.monotonic() - self._began
+            self._quorums.record("caught_up", steps=self._num_steps, seconds=seconds, is_equal=not differ)
+        if heals or wish != FETCH:
             self._attempts = 0
         rank.continue_catching_up(heals=bool(heals))
         if heals:
-            self._is_on = False
+            self._is_on, rank.drift.is_checked = False, not differ
             self._quorums.note_contributors()
+        elif wish == CHECK and rank.has_room and not failed:
+            small, large = self._quorums.digest(skips_large=True), self._state.large_memories()
+            for device in {memory.device for memory in large}:
+                wait_for_device(device)
+            self._check = StateCheck(small, large, self._connections.pool)
         elif sweep is not None and not failed:
             self._report(sweep)
             sweep.start(self._window_s, deadline_s=self._settings.timeout)
 
-    def _has_more(self) -> bool:
-        return self._sweep is not None and self._sweep.has_more
-
     def _report(self, sweep: Sweep) -> None:
-        self._quorums.progress.transfer(sweep.done, sweep.total)
-        if time.monotonic() > self._reported + REPORT_S:
+        self._quorums.progress.transfer(*((sweep.done, sweep.total) if sweep.has_more else (0, 0)))
+        if sweep.has_more and time.monotonic() > self._reported + REPORT_S:
             self._reported = time.monotonic()
             text = "catching up while the others train: %d %% of %.0f MB after %d steps"
             logger.warning(text, 100 * sweep.done // sweep.total, sweep.total / 1e6, self._num_steps)
@@ -260,7 +298,7 @@ class CatchUp(Feature):
         sweep, live, quorums = self._sweep, self._live, self._quorums
         if sweep is None or live is None or self._step.committing:
             return
-        self.close()
+        self._end_sweep()
         try:
             with (
                 section(quorums.progress, quorums.timer, "catching up", self._settings.heal_timeout),
@@ -282,7 +320,13 @@ class CatchUp(Feature):
             ) from error
 
     def close(self) -> None:
-        """Stop the download, and remove the hooks."""
+        """Stop the download and the check, and remove the hooks."""
+        check, self._check = self._check, None
+        if check is not None:
+            check.finish(at_once=True)
+        self._end_sweep()
+
+    def _end_sweep(self) -> None:
         sweep, self._sweep = self._sweep, None
         if sweep is not None:
             sweep.finish(at_once=True)

@@ -1,69 +1,56 @@
-"""Hash large frozen CPU parameters during the forward and backward passes, instead of at the vote.
+"""Compare a slice of the large frozen CPU parameters in each vote, instead of all of them in one step.
 
-The sums serve only the digest in the vote of the same step. A sum may race with a write by the script, so it
-is used only if the tensor had the same sum at each earlier time. Other tensors are hashed at the vote.
+Every byte is still compared once in `digest_every` steps, but no step takes much longer than the others.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import partial
+from collections.abc import Mapping, Sequence
 
-import numpy as np
 import torch
 
-from ftkit.core.model import Version
-from ftkit.core.rank import Phase, Rank
-from ftkit.runtime.feature import Feature
-from ftkit.runtime.state.digest import Place, large_frozen, plain_tensors
+from ftkit.core.model import Quorum, Record
+from ftkit.core.rank import Phase
+from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.state.digest import checksum, large_frozen, plain_tensors
 from ftkit.runtime.state.registry import StateRegistry
-from transport.state.tensors import memory_of, memory_view
-from transport.threadpool import Task, ThreadPool
+from ftkit.runtime.step.training_step import TrainingStep
 
 
 class FrozenSums(Feature):
-    """Computes the frozen parameters' part of the digest on a background thread."""
+    """Takes the large frozen parameters out of the periodic digest, and hashes them in slices."""
 
-    def __init__(self, state: StateRegistry, rank: Rank, pool: ThreadPool) -> None:
-        self._state, self._rank, self._pool = state, rank, pool
-        self._task: Task | None = None
-        self._version: Version | None = None
-        """The version whose step the task belongs to, or None if the sums must not be used."""
-        self._last: dict[Place, int | None] = {}
-        """The sum of each tensor, or None if the tensor has ever changed."""
-        self._sums: dict[Place, int | None] = {}
-        """The same without the tensors that were hashed only once."""
-        state.sums_ahead = self._take
+    def __init__(self, state: StateRegistry, step: TrainingStep) -> None:
+        self._state, self._step, self._rank = state, step, step.rank
+        self._frozen: list[torch.Tensor] | None = None
+        """The parameters, which all members look up in the same steps."""
+        state.compared_in_slices = self._omitted
 
-    def before_step(self) -> None:
-        """Start to hash in the first step, and in each step that ends with a comparison."""
-        is_due = self._task is None or self._rank.compares()
-        if is_due and self._version != self._rank.version and not self._state.beside_training:
-            tensors = plain_tensors(large_frozen(self._state.declared_parameters()))
-            memories = [memory_of(t) for t in tensors if t.is_contiguous() and not t.nbytes % 8]
-            self._version = self._rank.version
-            self._task = self._pool.start(partial(self._hash, memories, self._task), "ftkit-frozen-sums")
+    def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
+        """Look the parameters up again in the next vote, as a new member does."""
+        self._frozen = None
 
-    def _hash(self, memories: list[torch.Tensor], earlier: Task | None) -> None:
-        if earlier is not None:
-            earlier.wait()
-        before, self._last = self._last, {}
-        for memory in memories:
-            place = memory.data_ptr(), len(memory)
-            # Unlike torch, numpy uses only this thread.
-            found = int(np.frombuffer(memory_view(memory), np.int64).sum())
-            self._last[place] = found if before.get(place, found) == found else None
-        self._sums = {place: total for place, total in self._last.items() if place in before}
+    def on_heal(self) -> None:
+        """Forget the parameters, because loading a state may have replaced them."""
+        self._frozen = None
 
-    def on_abort(self) -> None:
-        """Discard this step's sums."""
-        self._version = None
+    def ballot(self) -> Numbers | None:
+        """Return the hash of this step's slice."""
+        state, count = self._state, self._rank.drift.every
+        index = self._rank.version.step % count
+        if self._frozen is None or not index:
+            is_off = state.beside_training or self._step.shardings_differ
+            self._frozen = [] if is_off else large_frozen(state.stored_parameters())
+        if not self._frozen or self._step.num_copies() < 2:
+            return None
+        tensors = plain_tensors(p for p in self._frozen if p not in state.divergence.exempt)
+        rows = (tensor.view(-1) if tensor.is_contiguous() else tensor for tensor in tensors)
+        slices = (one[len(one) * index // count : len(one) * (index + 1) // count] for one in rows)
+        return Numbers(digest=checksum(slices))
 
-    on_heal = on_abort
-
-    def _take(self) -> Mapping[Place, int | None]:
-        is_vote = self._version == self._rank.version and self._rank.phase is Phase.COMPUTING
-        if self._task is None or not is_vote:
-            return {}
-        self._task.wait()
-        return self._sums
+    def _omitted(self) -> list[torch.Tensor]:
+        """Return the parameters that a digest omits. Only that of a periodic vote omits any."""
+        rank = self._rank
+        if rank.phase is not Phase.COMPUTING or not self._step.collectives.finite or rank.plan is None:
+            return []
+        return [] if rank.drift.follows_heal(rank.version.step, rank.plan) else self._frozen or []

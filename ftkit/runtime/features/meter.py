@@ -128,12 +128,12 @@ class Meter(Feature):
         votes = quorums.connections.votes
         if votes is not self._channel:
             self._channel, self._votes_left = votes, _FIRST_EXCHANGE
-        self._votes_left -= not quorums.rank.behind
+        self._votes_left -= not (quorums.rank.behind and quorums.rank.has_room)  # A join is no usual step.
         if self._votes_left:
             return []
         self._votes_left = WINDOW if self._inner is None else 1
         self._catch_up()
-        quorum, plan = quorums.rank.quorum, quorums.rank.plan
+        quorum, plan = quorums.quorum, quorums.rank.plan
         assert quorum is not None, "a vote needs a quorum"
         assert plan is not None, "the rendezvous has made a plan"
         drains = self._settings.drain_stragglers and self._detector.holds_up and not quorums.rank.leaving
@@ -159,7 +159,7 @@ class Meter(Feature):
         """Record the time of a step that the replicas have just voted to commit."""
         sent, of_group = self._sent, reduced.group
         rank, inner, timer = self._quorums.rank, self._inner, self._timer
-        quorum, previous, self._change = rank.quorum, self._change, None
+        quorum, previous, self._change = self._quorums.quorum, self._change, None
         if inner is None and quorum is self._quorum and not sent:
             # Counting several ordinary steps at once is cheaper, because the code is then in the CPU's cache.
             self._uncounted.append((timer.take(), of_group))

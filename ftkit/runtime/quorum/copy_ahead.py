@@ -54,6 +54,9 @@ REFRESH_S = 2.0
 REST = 50
 """The ratio of a spare's waiting time to its time for refreshing, for which the peer hashes its tensors."""
 
+COMPARED_ON_CPU, COMPARED_ON_GPU = 4e9, 1e11
+"""The assumed bytes per second at which a heal compares tensors."""
+
 
 class Copy(NamedTuple):
     """A copy that a new replica has loaded. All ranks of the replica group have the same values."""
@@ -73,10 +76,10 @@ class Copy(NamedTuple):
     is_exact: bool
     """Whether the copy is a consistent snapshot of `version`."""
 
-    @property
-    def heal_s(self) -> float:
-        """An estimate of how long a heal would take."""
-        return self.seconds * self.changing_bytes / max(self.nbytes, 1)
+    def heal_s(self, changed_bytes: int, *, on_gpu: bool) -> float:
+        """Estimate how long a heal takes that sends `changed_bytes`, and finds the rest equal."""
+        compare_s = (self.nbytes - changed_bytes) / (COMPARED_ON_GPU if on_gpu else COMPARED_ON_CPU)
+        return compare_s + self.seconds * changed_bytes / max(self.nbytes, 1)
 
 
 class CopyAhead:
@@ -146,8 +149,11 @@ class CopyAhead:
         except Exception as error:  # A heal reports the error if it persists.
             logger.debug("could not collect the training state, so this replica copies nothing: %r", error)
             own = None
-        failed, own_bytes = self._agree([own is None, live.nbytes])
-        if failed or (only_large and own_bytes <= SMALL_STATE):
+        useful = live.nbytes
+        if self._settings.catch_up is False:  # The heal sends the trained tensors again.
+            useful -= sum(tensor.nbytes for tensor in plain_tensors(self._state.learned()))
+        failed, useful = self._agree([own is None, useful])
+        if failed or (only_large and useful <= SMALL_STATE):
             return True
         source = self._choose_source()
         name = zlib.crc32(source.replica_id.encode()) if source and source.shards_alike else -1
@@ -267,11 +273,12 @@ class CopyAhead:
             self._rank.version = version
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def running(self, *, in_step: bool) -> Iterator[None]:
         """Copy a large state unless that was tried before, and refresh the copy while the block runs."""
         self.copy(only_large=True)
         live, rank = self._healer.live, self._rank
-        if live is None or rank.version != BROKEN or rank.plan is not None:
+        may_be_spare = rank.plan is None or (self._settings.max_replicas and not in_step)
+        if live is None or rank.version != BROKEN or not may_be_spare:
             yield
             return
         self._stopping, self._trained = False, {t.data_ptr() for t in plain_tensors(self._state.learned())}

@@ -128,11 +128,12 @@ class Healer:
             isinstance(self._transport, DistributedTransport) or not self._connections.data.takes_host_tensors
         )
 
-    def digest(self) -> int:
+    def digest(self, *, skips_large: bool = False) -> int:
         """Return a hash of this rank's tensors and hyperparameters; see `digest_tensors`."""
         if self._state.beside_training:
             return self.digest_tensors()
-        return (self.digest_tensors() + self._state.hash_hyperparameters(may_wait=True)) % WRAP or 1
+        tensors = self._state.digest(skips_large=True) if skips_large else self.digest_tensors()
+        return (tensors + self._state.hash_hyperparameters(may_wait=True)) % WRAP or 1
 
     def digest_tensors(self) -> int:
         """Return a hash of this rank's part of the parameters and optimizer state.
@@ -251,7 +252,8 @@ class Healer:
         if self._connections.shard_table is not None:
             digest = self.digest() * rank.is_up_to_date
         elif rank.is_up_to_date:
-            digest = digest_of(self._connections.gather(self.digest()))
+            own = self.digest(skips_large=rank.drift.is_checked and not differ)
+            digest = digest_of(self._connections.gather(own))
         return self._connections.votes.highest(rank.holding(digest, finite=finite), timeout_s=self._timeout_s)
 
     def heal(self, plan: Plan, records: Mapping[str, Record], rank: Rank) -> Progress | None:
@@ -317,6 +319,8 @@ class Healer:
             if plan.version.step == 0:
                 flatten(state)  # every member, not only the source, must find what cannot be sent
             self._begin(plan.quorum_id, name)
+            if rank.drift.is_checked and plan.heals and isinstance(self._transport, HTTPTransport):
+                self._transport.current = {(m.data_ptr(), len(m)) for m in self._state.large_memories()}
             if not plan.heals:
                 changes = self._others_failed and self._state.beside_training and self.can_lend
                 self._transport.publish(name, state, **({"snapshot": True} if changes else {}))
@@ -385,6 +389,7 @@ class Healer:
         with self._lock:
             self._name = ""
         if isinstance(self._transport, HTTPTransport):
+            self._transport.current = ()
             self._transport.withdraw(keep=False)  # all have healed, or will in another quorum
         else:
             self._transport.withdraw()

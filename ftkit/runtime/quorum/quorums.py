@@ -104,6 +104,7 @@ class Quorums:
         self.rank = LockedRank(
             settings.replica_id,
             min_replicas=settings.min_replicas,
+            max_replicas=settings.max_replicas,
             max_retries=settings.max_retries,
             init_sync=settings.init_sync,
             digest_every=settings.digest_every,
@@ -307,7 +308,7 @@ class Quorums:
                 if until is not None and not rank.resumes:  # the ranks have just agreed that the step is lost
                     return
                 began = time.monotonic()
-                with self.timer.spend(Use.QUORUM), self.copy_ahead.running():
+                with self.timer.spend(Use.QUORUM), self.copy_ahead.running(in_step=until is not None):
                     self._ask(until)
                 if until is not None:
                     self._salvage_wait_s += time.monotonic() - began

@@ -8,12 +8,13 @@ the CPU waits for only one result.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator
 
 import torch
 
 from ftkit.core.drift import digest_of
 from ftkit.runtime.state.tree import tensors_in
+from transport.state.tensors import memory_of
 
 _SMALL = 1 << 16
 """The size in bytes below which tensors are concatenated before they are summed.
@@ -32,9 +33,6 @@ An 8-byte element is read as two 32-bit halves. Otherwise its top bits would be 
 
 _LARGE, _LARGE_TOTAL = 1 << 20, 64 << 20
 
-Place = tuple[int, int]
-"""The address and the size of a contiguous CPU tensor."""
-
 WRAP = 1 << 62
 """The modulus of the numbers that `total` returns."""
 
@@ -43,12 +41,13 @@ def digest(
     parameters: Iterable[torch.Tensor],
     optimizers: Iterable[torch.optim.Optimizer],
     exempt: Container[torch.Tensor] = frozenset(),
-    ahead: Mapping[Place, int | None] | None = None,
+    *,
+    skips_large: bool = False,
 ) -> int:
     """Return a hash of the parameters and their optimizer state.
 
     Parameters in `exempt` are left out, and so is their state. Missing optimizer state has the same hash as a
-    state of zeros. `ahead` has sums that were computed earlier in the same step.
+    state of zeros. `skips_large` also leaves out the tensors of `large_memories`.
     """
     # Parameters and state are summed separately, or opposite bit flips in the two would cancel out.
     small: dict[tuple[torch.device, torch.dtype, bool], list[torch.Tensor]] = defaultdict(list)
@@ -59,15 +58,27 @@ def digest(
                 if tensor.nbytes < _SMALL:
                     kind = tensor.device, tensor.dtype, whole is parameter
                     small[kind].append(tensor.reshape(-1))
-                elif ahead and tensor.is_contiguous() and (found := ahead.get(_place(tensor))) is not None:
-                    sums[tensor.device].append(torch.tensor(found, device=tensor.device))
-                else:
+                elif not (skips_large and _is_dense(tensor)):
                     sums[tensor.device].append(_sum(tensor))
         for (device, dtype, _), tensors in small.items():
             # Summing by element means that an extra tensor of zeros does not shift the other tensors' bytes.
             sums[device].append(torch.cat(tensors).view(_INTEGERS.get(dtype.itemsize, torch.uint8)).sum())
         # The CPU waits once for each device.
         return digest_of(n for parts in sums.values() for n in torch.stack(parts).tolist() if n)
+
+
+def large_memories(
+    parameters: Iterable[torch.Tensor],
+    optimizers: Iterable[torch.optim.Optimizer],
+    exempt: Container[torch.Tensor],
+) -> list[torch.Tensor]:
+    """Return the memory of the large tensors that `digest` covers, as flat uint8 tensors."""
+    tensors = plain_tensors(tensor for _, tensor in _replicated(parameters, optimizers, exempt))
+    return [memory_of(tensor) for tensor in tensors if tensor.nbytes >= _SMALL and _is_dense(tensor)]
+
+
+def _is_dense(tensor: torch.Tensor) -> bool:
+    return tensor.is_contiguous() or tensor.is_contiguous(memory_format=torch.channels_last)
 
 
 def checksum(tensors: Iterable[torch.Tensor]) -> int:
@@ -116,10 +127,6 @@ def total(
 
 def _sum_elements(tensor: torch.Tensor) -> int:
     return int(_flat(tensor).view(_HALVES.get(tensor.dtype.itemsize, torch.uint8)).sum())
-
-
-def _place(tensor: torch.Tensor) -> Place:
-    return tensor.data_ptr(), tensor.nbytes
 
 
 def large_frozen(parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:

@@ -2,7 +2,7 @@
 
 A copy has two parts. The `Outline` is taken at a step boundary, and has the state's structure, numbers and
 small tensors. The large tensors are read from the sender's live memory afterwards, so they may be outdated or
-torn. Nothing verifies them, because a heal later compares every byte (invariant I14).
+torn. Nothing verifies them, because every byte is compared later (invariant I14).
 """
 
 from __future__ import annotations

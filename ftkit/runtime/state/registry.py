@@ -17,7 +17,7 @@ from torch.distributed.tensor import DTensor
 
 from ftkit.errors import ConfigError, FtkitError, JobMismatch
 from ftkit.groups.mixed_sharding import Part, ShardTable
-from ftkit.runtime.state.digest import Place, digest, total
+from ftkit.runtime.state.digest import digest, large_memories, total
 from ftkit.runtime.state.divergence import Divergence, Highest
 from ftkit.runtime.state.generators import RandomGenerator, find_generators
 from ftkit.runtime.state.hyperparameters import Hyperparameters
@@ -104,8 +104,8 @@ class StateRegistry:
         """The offset and shape of this rank's shard of each parameter, in the order of `_numbers`."""
         self.divergence = Divergence()
         self.hyperparameters = Hyperparameters()
-        self.sums_ahead: Callable[[], Mapping[Place, int | None]] = dict
-        """A function that returns the sums of tensors that were hashed during the current step."""
+        self.compared_in_slices: Callable[[], list[torch.Tensor]] = list
+        """A function that returns the parameters that the next digest omits; see `FrozenSums`."""
         self._has_looked = False
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
         self.before_save: list[Callable[[], None]] = []
@@ -356,9 +356,14 @@ class StateRegistry:
         # A replacement keeps the position, because a joiner matches its optimizers by position.
         self._optimizers.insert(replaced[0] if replaced else len(self._optimizers), optimizer)
 
-    def digest(self) -> int:
-        """Return a hash of all declared state that must be equal on all replicas."""
-        return digest(self._parameters(), self._optimizers, self.divergence.exempt, self.sums_ahead())
+    def digest(self, *, skips_large: bool = False) -> int:
+        """Return a hash of all declared state that must be equal on all replicas, or of its small tensors."""
+        exempt = self.divergence.exempt.union(self.compared_in_slices())
+        return digest(self.stored_parameters(), self._optimizers, exempt, skips_large=skips_large)
+
+    def large_memories(self) -> list[torch.Tensor]:
+        """Return the memory of the tensors that `digest` omits with `skips_large`."""
+        return large_memories(self.stored_parameters(), self._optimizers, self.divergence.exempt)
 
     def hash_hyperparameters(self, *, may_wait: bool) -> int:
         """Return a hash of the optimizers' hyperparameters; see `Hyperparameters.hash`."""
@@ -368,7 +373,7 @@ class StateRegistry:
         """Find out which tensors differ between the replicas. All replicas must call this together."""
         self.divergence.examine(self._models, self._optimizers, highest, is_up_to_date=is_up_to_date)
 
-    def _parameters(self) -> list[torch.Tensor]:
+    def stored_parameters(self) -> list[torch.Tensor]:
         """Return the parameters of all models, after freeing any weights that FSDP2 has gathered."""
         for model in self._models.values():
             reshard(model)
@@ -395,12 +400,14 @@ class StateRegistry:
 
     def unsharded_weights(self) -> list[torch.Tensor]:
         """Return the trainable parameters that must be equal on all replicas, or none if any is a DTensor."""
-        found = () if self.is_sharded() else dict.fromkeys([*self._parameters(), *self.optimized()])
+        found = () if self.is_sharded() else dict.fromkeys([*self.stored_parameters(), *self.optimized()])
         return [p for p in found if p.requires_grad and p not in self.divergence.exempt]
 
     def is_sharded(self) -> bool:
         """Return whether any declared parameter is a DTensor."""
-        return any(isinstance(parameter, DTensor) for parameter in (*self._parameters(), *self.optimized()))
+        return any(
+            isinstance(parameter, DTensor) for parameter in (*self.stored_parameters(), *self.optimized())
+        )
 
     def declare_copies(self) -> None:
         """Record that the ranks of this group hold copies of the model, which all groups must then do."""
@@ -413,7 +420,7 @@ class StateRegistry:
         """Return the parameters and optimizer state, which normally change only in an optimizer step."""
         states = (state for optimizer in self._optimizers for state in optimizer.state.values())
         values = (value for state in states if isinstance(state, Mapping) for value in state.values())
-        return [*self._parameters(), *(value for value in values if isinstance(value, torch.Tensor))]
+        return [*self.stored_parameters(), *(value for value in values if isinstance(value, torch.Tensor))]
 
     def learned(self) -> list[torch.Tensor]:
         """Return the trainable parameters and the optimizer state."""
@@ -434,7 +441,7 @@ class StateRegistry:
         """
         if self._sharding is None:
             known = self._optimizers and all(map(is_elementwise, self._optimizers))
-            parameters = self._parameters() if self._any_sharding and known else []
+            parameters = self.stored_parameters() if self._any_sharding and known else []
             self._numbers = {parameter: number for number, parameter in enumerate(parameters)}
             self._sharding = sharding_of(parameters, alone=ranks == 1) if parameters else ""
             self.boxes = boxes_of(parameters) if self._sharding else []
@@ -461,7 +468,7 @@ class StateRegistry:
                 shard_table.represents(self._numbers[parameter]) if divided else shard_table.plane.represents
             )
 
-        return total(self._parameters(), self._optimizers, counts, self.divergence.exempt)
+        return total(self.stored_parameters(), self._optimizers, counts, self.divergence.exempt)
 
     def gpu(self) -> torch.device | None:
         """Return the GPU that holds all trainable parameters, or None if some are not on a GPU.

@@ -4,7 +4,7 @@ The state is constant during a step's forward and backward passes. A parameter t
 its optimizer state in that time is therefore equal to the peer's. It stays equal, because both ranks apply
 the same averaged gradients. Other tensors, such as a moving average, depend on the parameters and come last.
 
-Nothing here is needed for correctness, because a heal compares every byte afterwards (invariant I14).
+Nothing here is needed for correctness, because every byte is compared afterwards (invariant I14).
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from ftkit.runtime.state.live import LiveState
 from ftkit.runtime.state.registry import StateRegistry
 from transport.threadpool import Task, ThreadPool
 
-GROWTH = 4
-"""The largest factor by which a step's portion exceeds the previous one."""
+GROWTH, BACK_OFF = 16, 4
+"""The largest factor by which a portion exceeds the previous one, and its divisor after a late portion."""
 
 
 class Unit(NamedTuple):
@@ -107,7 +107,7 @@ class Sweep:
         is_whole = self._live.fetch(self.source, pieces, deadline_s=deadline_s, stop=lambda: self._stops)
         self._last_s = time.monotonic() - began
         if self._stops and not is_whole:
-            self._last_bytes = nbytes // GROWTH
+            self._last_bytes = nbytes // BACK_OFF
             self._units.extendleft(reversed(portion))
         else:  # The heal brings the tensors that the peer could not serve.
             self._last_bytes = nbytes

@@ -32,11 +32,21 @@ class Salvager:
     computing meanwhile.
     """
 
-    def __init__(self, quorums: Quorums, collectives: Collectives, may_salvage: Callable[[], bool]) -> None:
-        """Start the thread. `may_salvage` returns True if the current step's all-reduce can be redone."""
+    def __init__(
+        self,
+        quorums: Quorums,
+        collectives: Collectives,
+        may_salvage: Callable[[], bool],
+        can_resume: Callable[[], bool],
+    ) -> None:
+        """Start the thread.
+
+        `may_salvage` returns whether the current step's all-reduce can be redone. `can_resume` answers the
+        same question once the new members are known.
+        """
         self._quorums = quorums
         self._collectives = collectives
-        self._may_salvage = may_salvage
+        self._may_salvage, self._can_resume = may_salvage, can_resume
         self._requests: Queue[bool] = Queue()
         """The thread's work queue.
 
@@ -98,7 +108,7 @@ class Salvager:
                     quorums.agree(can_salvage=self._may_salvage())
                 if not rank.resumes:
                     break
-                quorums.advance(can_resume=collectives.can_salvage)
+                quorums.advance(can_resume=self._can_resume)
                 if rank.phase is not Phase.COMPUTING:
                     break
                 quorums.record("salvaged")

@@ -82,8 +82,11 @@ class TrainingStep:
         self._bound = False
         """Whether this step has used a value that depends on all replicas, such as their total weight.
 
-        If a replica dies, that value is wrong for the remaining ones. They must then repeat the whole step.
+        If a replica dies, that value is wrong for the remaining ones. They must then repeat the whole step,
+        unless that replica was only catching up.
         """
+        self._is_answered = True
+        """False while a small collective is running, and after one has failed."""
         self._num_questions = 0
         """How many collectives the script has run between steps, counted since the last step began."""
         self._is_behind = False
@@ -94,7 +97,7 @@ class TrainingStep:
         self._weight: float | None = None
         """This replica's weight in the averages, or None if `set_weight` was not used in this step."""
         self.collectives = Collectives(self._launch, self.fail, self._gate, self._timer)
-        self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
+        self._salvager = Salvager(quorums, self.collectives, self._may_salvage, self._can_resume)
         self._mailbox.on_abort = lambda message: self.abort(
             message.quorum_id, message.why, left_out=message.left_out
         )
@@ -129,7 +132,14 @@ class TrainingStep:
             self._mailbox.wake()
 
     def _may_salvage(self) -> bool:
-        return self._computing and not (self._bound or self.in_background) and self.collectives.can_salvage()
+        is_bound = self._bound and not (self._is_answered and self.rank.behind)
+        return self._computing and not (is_bound or self.in_background) and self.collectives.can_salvage()
+
+    def _can_resume(self) -> bool:
+        """Return whether the step can continue in the quorum that this rank has just entered."""
+        members = () if self.rank.quorum is None else self.rank.quorum.members
+        is_same = tuple(entry.replica_id for entry in members) == self.begun_by
+        return (not self._bound or (is_same and self._is_answered)) and self.collectives.can_salvage()
 
     def _gate(self, current: Callable[[], bool] = lambda: True) -> bool:
         """Return whether the script may use the averaged gradients of a backward pass.
@@ -265,7 +275,7 @@ class TrainingStep:
         self.passes.begin()
         self.begun_by = self.quorums.members()
         self.shardings_differ = self._connections.shard_table is not None
-        self._bound, self._weight = False, None
+        self._bound, self._is_answered, self._weight = False, True, None
         self._num_questions, self._is_behind = 0, False
         if self.rehearsal.is_on:
             self.started = True
@@ -377,6 +387,7 @@ class TrainingStep:
         join.
         """
         self._salvager.wait_idle()
+        self._is_answered = False
         before, self._bound = self._bound, True  # If it fails, some members may have the answer.
         self._salvager.wait_idle()  # The salvager may have started just before.
         if self._owes_heal or (self.started and (self.rank.error or self.collectives.failed)):
@@ -390,7 +401,7 @@ class TrainingStep:
             return None
         finally:
             self._timer.end_wait(waiting)
-        self._bound = before or binds
+        self._bound, self._is_answered = before or binds, True
         return answer
 
     @property
