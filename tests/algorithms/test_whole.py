@@ -101,7 +101,15 @@ class Job:
         """Train to the end of the data, and return the final report, which all replicas share."""
         self.hurry.touch()
         running = self.running
-        wait_for(lambda: all(t.process.poll() is not None for t in running), "the end of the data")
+
+        def has_ended() -> bool:
+            return all(t.process.poll() is not None for t in running)
+
+        while not has_ended():  # The deadline applies to each 64 KiB of output, and not to the whole run.
+            due = running[0].log.stat().st_size + (64 << 10)
+            wait_for(
+                lambda due=due: has_ended() or running[0].log.stat().st_size > due, "the end of the data"
+            )
         assert [t.process.returncode for t in running] == [0, 0, 0]
         ends = [t.rows("finished")[0] for t in running]
         assert ends[0] == ends[1] == ends[2]

@@ -37,10 +37,11 @@ class FrozenSums(Feature):
     def ballot(self) -> Numbers | None:
         """Return the hash of this step's slice."""
         state, count = self._state, self._rank.drift.every
+        if state.beside_training:
+            return None
         index = self._rank.version.step % count
         if self._frozen is None or not index:
-            is_off = state.beside_training or self._step.shardings_differ
-            self._frozen = [] if is_off else large_frozen(state.stored_parameters())
+            self._frozen = [] if self._step.shardings_differ else large_frozen(state.stored_parameters())
         if not self._frozen or self._step.num_copies() < 2:
             return None
         tensors = plain_tensors(p for p in self._frozen if p not in state.divergence.exempt)
