@@ -80,9 +80,6 @@ TABLES = {
         _LOSSES,
         _SYSTEMS,
     ),
-    "small": Table(
-        f"{_GOODPUT} --failure both --kills 20 --undisturbed 3", "System, settings", _LOSSES, _SYSTEMS
-    ),
     "restart": Table(
         f"{_GOODPUT} --kills 5 --undisturbed 3",
         "Restart",
@@ -110,7 +107,7 @@ TABLES = {
             "compiling": Row("Trained, slow first pass", f"{_TRAINED} 1024 --compile-s 8", _join),
             "frozen": Row("Frozen", "--frozen-mib 1024 --period-ms 90", _join),
             "huge": Row("Trained", f"{_TRAINED} 4096 --groups 2", _join),
-            "link": Row("Trained, slow link", f"{_TRAINED} 1024 --link 1000mbit", _join),
+            "link": Row("Trained, slow link", f"{_TRAINED} 1024 --groups 2 --link 1000mbit", _join),
         },
     ),
     "recovery": Table(
@@ -188,7 +185,7 @@ TABLES = {
         {"float": Row("Every 50 steps", "--sync-every 50")},
     ),
     "far": Table(
-        "ftkit bench local --sync-every 50 --quantize int8 --steps 600",
+        "ftkit bench local --sync-every 50 --quantize int8 --steps 300",
         "Link",
         {
             "Tokens per second": "{tokens_per_s:,.0f}",

@@ -140,7 +140,8 @@ class CatchUp(Feature):
             with self._quorums.waiting():
                 self._begin()
             return True
-        is_overruled = is_undecided and rank.plan is not None and rank.plan.heals and rank.plan.version.step
+        is_planned = is_undecided and rank.quorum is not None and rank.quorum.after
+        is_overruled = is_planned and rank.plan is not None and rank.plan.heals
         if is_overruled and settings.catch_up:
             logger.warning("catch_up is set, but this replica cannot catch up now; see docs/joining.md")
         if rank.is_overfull:  # The next quorum has at most `max_replicas` members.

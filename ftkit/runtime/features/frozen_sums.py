@@ -37,7 +37,7 @@ class FrozenSums(Feature):
     def ballot(self) -> Numbers | None:
         """Return the hash of this step's slice."""
         state, count = self._state, self._rank.drift.every
-        if state.beside_training:
+        if not count:  # Local training has turned the comparisons off.
             return None
         index = self._rank.version.step % count
         if self._frozen is None or not index:

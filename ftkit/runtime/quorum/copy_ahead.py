@@ -277,7 +277,8 @@ class CopyAhead:
         """Copy a large state unless that was tried before, and refresh the copy while the block runs."""
         self.copy(only_large=True)
         live, rank = self._healer.live, self._rank
-        may_be_spare = rank.plan is None or (self._settings.max_replicas and not in_step)
+        was_hot = self._settings.catch_up and self._settings.max_replicas and not self._state.beside_training
+        may_be_spare = rank.plan is None or (was_hot and not in_step)
         if live is None or rank.version != BROKEN or not may_be_spare:
             yield
             return
