@@ -53,6 +53,7 @@ WINDOW = 0.6
 ATTEMPTS = 3
 """How many times a joiner may begin to catch up before it heals at once."""
 REPORT_S = 10.0
+BEFORE_HEAL = (Phase.COMPARING, Phase.HEALING)
 HEAL, CHECK, FETCH = range(3)
 """What a member wants next. The highest value of all members counts."""
 
@@ -65,7 +66,7 @@ class CatchUp(Feature):
         self._quorums, self._rank, self._settings = step.quorums, step.rank, step.quorums.settings
         self._connections = step.quorums.connections
         self._is_undecided = self._is_refused = self._is_on = False
-        self._attempts = self._former_id = 0
+        self._attempts = self._former_id = self._id_before = 0
         self.has_read_rank = False
         """Whether the script asks for its rank, which a joiner shares with its source."""
         self._sweep: Sweep | None = None
@@ -80,8 +81,11 @@ class CatchUp(Feature):
         """The quorum id for the script, which may rely on a new id whenever the contributors change.
 
         While joiners catch up, this is the id of the previous quorum, which had the same contributors.
+        A rank that enters a quorum during a failed step keeps its id until that is decided, so ids only rise.
         """
         quorum = self._quorums.quorum
+        if self._is_undecided and quorum is not None and quorum.after and self._rank.phase in BEFORE_HEAL:
+            return self._id_before
         return self._former_id if self._is_on else 0 if quorum is None else quorum.id
 
     @property
@@ -100,7 +104,8 @@ class CatchUp(Feature):
             refuses |= rank.version == BROKEN
         elif not self._settings.catch_up:
             refuses |= copy is None or copy.is_exact or self._is_heal_short(copy.changing_bytes)
-        before = [0, 0] if rank.joins else [self.shown_id, self._step.num_replicas()]
+        self._id_before = self.shown_id
+        before = [0, 0] if rank.joins else [self._id_before, self._step.num_replicas()]
         return [refuses or self._attempts >= ATTEMPTS, self.has_read_rank, *before]
 
     def _is_heal_short(self, changed_bytes: int) -> bool:
@@ -133,7 +138,7 @@ class CatchUp(Feature):
         self.close()
         wants_it = bool(settings.catch_up) and self._is_possible
         rank.is_hot = wants_it and settings.max_replicas > 1 and self._attempts < ATTEMPTS
-        if phase not in (Phase.COMPARING, Phase.HEALING):
+        if phase not in BEFORE_HEAL:
             return False
         if is_undecided and not self._agree([self._is_refused or not rank.may_postpone_heal()])[0]:
             self._quorums.progress.mark(StepPhase.HEALING)
