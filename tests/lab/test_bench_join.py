@@ -19,7 +19,7 @@ def test_only_the_trained_state_is_sent_while_the_others_wait():
     lacks, has = found["rows"]
     assert lacks["bytes_ahead"] - has["bytes_ahead"] == pytest.approx(32 * 2**20, rel=0.01)
     assert lacks["bytes_healed"] == has["bytes_healed"]
-    assert 1.9 < has["moved_over_trained"] < 2.1  # once in the early copy, and once in the heal
+    assert 1.9 < has["moved_over_trained"] < 2.1  # once in the early copy, and once after it
 
 
 @pytest.mark.slow

@@ -101,9 +101,9 @@ def _trial(job: ChaosJob, steps: int, usual_peaks: dict[int, int], limit_s: floa
     longest_s = max(pause.seconds for pause in others if life.since < pause.until <= settled)
     # One more member makes the all-reduce slower, so the usual step is the one that the join leads to.
     usual_s = median([pause.seconds for pause in others if pause.until > settled])
-    ahead, healed, (trained,), (state,) = (
+    ahead, swept, healed, (trained,), (state,) = (
         [line.bytes for line in life.lines if line.kind == kind]
-        for kind in ("copied_ahead", "healed", "trained", "state")
+        for kind in ("copied_ahead", "catching_up", "healed", "trained", "state")
     )
     return {
         "step_before_ms": round(1e3 * before_s, 1),
@@ -114,6 +114,6 @@ def _trial(job: ChaosJob, steps: int, usual_peaks: dict[int, int], limit_s: floa
         "extra_memory_percent": round(100 * max(0, extra) / state, 1),
         "bytes_ahead": sum(ahead),
         "bytes_healed": sum(healed[-1:]),
-        "moved_over_trained": round(sum(ahead + healed) / trained, 3),
+        "moved_over_trained": round(sum(ahead + swept + healed) / trained, 3),
         "rejoin_s": round(commits(job, victim, life.since, groups)[0] - life.since, 2),
     }
