@@ -137,9 +137,9 @@ class ParameterServer(ABC):
             while poll.poll() and not self.__is_closed:
                 if (sock := net.accept(self.__listener)) is not None:
                     self.__strangers[sock] = None
+                    for oldest in list(self.__strangers)[: -net.MOST_STRANGERS]:
+                        net.shut_down(oldest)
                     TorchThread(partial(self.__serve, sock), "ftkit-parameter-session").start()
-                for oldest in list(self.__strangers)[: -net.MOST_STRANGERS]:
-                    net.shut_down(oldest)
 
     def __answer(self, sock: socket.socket, session_id: str) -> bool:
         """Read a client's request, respond to it, and return whether the client has got a session."""
