@@ -68,9 +68,10 @@ def flatten(value: object, name: str = "") -> dict[str, dict]:
 
 def keep_joiner_behind(*, is_joiner: bool) -> None:
     """Let a further replica join after the second step, and catch up for as long as the job lasts."""
+    from ftkit.core.rank import Rank
     from ftkit.runtime.features.catch_up import CatchUp
 
-    after_commit, CatchUp._has_more = CatchUp.on_commit, lambda self: True
+    after_commit, Rank.has_room = CatchUp.on_commit, False  # as for a hot spare
 
     def on_commit(self: CatchUp) -> None:
         after_commit(self)
