@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 
@@ -37,14 +38,25 @@ def _where(part: str, key: str, value: object) -> Callable[[Any], Any]:
     return lambda results: next(row for row in results[part] if row[key] == value)
 
 
+def _spread(values: list[float]) -> str:
+    return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
+
+
+def _restarts(system: str, results: Any) -> Any:
+    return {
+        "back_after_s": _spread(
+            [kill["back_after_s"] for kill in results["each"] if kill["system"] == system]
+        )
+    }
+
+
 def _losses(results: Any) -> Any:
     """Return the results of a system, with its losses for each kind of failure."""
     (row,), kills = results["rows"], results["each"]
     if "error" in row:
         raise ValueError(row["error"])
     for failure in {kill["failure"] for kill in kills}:
-        lost = [kill["lost_s"] for kill in kills if kill["failure"] == failure]
-        row[failure] = f"{statistics.median(lost):.2f} ({min(lost):.2f} to {max(lost):.2f})"
+        row[failure] = _spread([kill["lost_s"] for kill in kills if kill["failure"] == failure])
     step_ms = 1e3 * results["groups"] * results["batch_size"] / row["undisturbed_samples_per_s"]
     return {**row, "kills": len(kills), "step_ms": step_ms}
 
@@ -60,6 +72,12 @@ _SYSTEMS = {
     f"{system}{suffix}": Row(f"{system}, {settings}", f"--systems {system}{suffix}", _losses)
     for suffix, settings in (("-default", "default"), ("", "best"))
     for system in ("ftkit", "torchft", "torchrun")
+}
+_RESTARTS = {
+    "ftkit-cold": "ftkit, new process",
+    "torchft-cold": "torchft, new process",
+    "ftkit": "ftkit, standby",
+    "torchft": "torchft, preloaded imports",
 }
 _LOSSES = {
     "Kills": "{kills}",
@@ -81,15 +99,10 @@ TABLES = {
         _SYSTEMS,
     ),
     "restart": Table(
-        f"{_GOODPUT} --kills 5 --undisturbed 3",
+        f"{_GOODPUT} --kills 9 --undisturbed 3 --systems {','.join(_RESTARTS)}",
         "Restart",
-        {"Kills": "{kills}", "Time to the first step, s": "{back_after_s:.2f}"},
-        {
-            "ftkit-cold": Row("ftkit, new process", "--systems ftkit-cold", _losses),
-            "torchft-cold": Row("torchft, new process", "--systems torchft-cold", _losses),
-            "ftkit": Row("ftkit, standby", "--systems ftkit", _losses),
-            "torchft": Row("torchft, preloaded imports", "--systems torchft", _losses),
-        },
+        {"Time to the first step, s": "{back_after_s}"},
+        {system: Row(label, pick=partial(_restarts, system)) for system, label in _RESTARTS.items()},
     ),
     "join": Table(
         "ftkit bench join --trials 5",

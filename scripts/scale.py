@@ -105,11 +105,11 @@ class Workers:
             process.start()
             its.close()
 
-    def order(self, worker: int | None = None, **words: Any) -> None:
+    def order(self, worker: int | None = None, **command: Any) -> None:
         """Send a command to one worker, or to all workers if `worker` is None."""
         for index, pipe in enumerate(self._pipes):
             if worker in (None, index):
-                pipe.send(words)
+                pipe.send(command)
 
     def start(self, names: list[str]) -> None:
         """Start members, spread over the workers."""
@@ -132,35 +132,35 @@ class Workers:
             if left <= 0:
                 raise SystemExit(f"timed out after {timeout_s:g} s; {self.trouble[-3:]} {self._last()}")
             for pipe in multiprocessing.connection.wait(self._pipes, left):
-                index, news = self._pipes.index(pipe), pipe.recv()
-                self._note(index, news)
-                if kind in news:
-                    yield index, news
+                index, message = self._pipes.index(pipe), pipe.recv()
+                self._note(index, message)
+                if kind in message:
+                    yield index, message
 
     def _last(self) -> str:
         return str({at: sum(n for n, _ in by.values()) for at, by in list(self._quorums.items())[-3:]})
 
-    def _note(self, index: int, news: dict[str, Any]) -> None:
-        if "trouble" in news:
-            self.trouble.append(news["trouble"])
-        elif "epoch" in news:
-            by = self._quorums.setdefault((news["epoch"], news["size"]), {})
+    def _note(self, index: int, message: dict[str, Any]) -> None:
+        if "trouble" in message:
+            self.trouble.append(message["trouble"])
+        elif "epoch" in message:
+            by = self._quorums.setdefault((message["epoch"], message["size"]), {})
             count, at = by.get(index, (0, 0.0))
-            by[index] = (max(count, news["members"]), max(at, news["at"]))
-            ready = sum(count for count, _ in by.values()) == news["size"]
-            if ready and news["epoch"] > self._switched:
+            by[index] = (max(count, message["members"]), max(at, message["at"]))
+            ready = sum(count for count, _ in by.values()) == message["size"]
+            if ready and message["epoch"] > self._switched:
                 # Emulate the trainers' vote: all members learn at the same step boundary that they can enter
                 # the quorum.
-                self._switched = news["epoch"]
+                self._switched = message["epoch"]
                 self.order(boundary=self._switched)
 
     def wait_together(self, timeout_s: float) -> tuple[int, float]:
         """Wait until one quorum has all members. Return its id and when the last member learned of it."""
         wanted = sum(len(names) for names in self.members)
-        for _, news in self.wait("epoch", timeout_s):
-            by = self._quorums[(news["epoch"], news["size"])]
-            if news["size"] == wanted == sum(count for count, _ in by.values()):
-                return news["epoch"], max(at for _, at in by.values())
+        for _, message in self.wait("epoch", timeout_s):
+            by = self._quorums[(message["epoch"], message["size"])]
+            if message["size"] == wanted == sum(count for count, _ in by.values()):
+                return message["epoch"], max(at for _, at in by.values())
         raise AssertionError("unreachable")
 
     def newest_quorum(self) -> int:
@@ -169,8 +169,8 @@ class Workers:
 
     def wait_held(self, num: int, timeout_s: float) -> None:
         """Wait until `num` member keys exist in etcd."""
-        for index, news in self.wait("held", timeout_s):
-            self._held[index] = news["held"]
+        for index, message in self.wait("held", timeout_s):
+            self._held[index] = message["held"]
             if sum(self._held.values()) >= num:
                 return
 
@@ -178,8 +178,8 @@ class Workers:
         """Return the processor seconds that all workers have used."""
         self.order(cpu=1)
         used: dict[int, float] = {}
-        for index, news in self.wait("cpu", 60.0):
-            used[index] = news["cpu"]
+        for index, message in self.wait("cpu", 60.0):
+            used[index] = message["cpu"]
             if len(used) == len(self._processes):
                 break
         return sum(used.values())
@@ -257,7 +257,7 @@ def deaths(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.
     for victim in victims:
         before, used = figures(etcd), workers.cpu()
         workers.kill(victim)
-        at = next(news["at"] for _, news in workers.wait("killed", 60.0))
+        at = next(message["at"] for _, message in workers.wait("killed", 60.0))
         _, known = workers.wait_together(120.0)
         say(f"  {victim}: {known - at:.3f} s")
         times.append(known - at)

@@ -71,10 +71,10 @@ class Crowd:
         """For each quorum, the number of its members in this process."""
         self._held = 0
 
-    def tell(self, **news: Any) -> None:
+    def tell(self, **message: Any) -> None:
         """Send a message to the measuring process."""
         with self._lock:
-            self._pipe.send(news)
+            self._pipe.send(message)
 
     def connection(self) -> Etcd:
         """Return an etcd connection that at most `per_connection` members share."""

@@ -23,7 +23,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import torch
-from torch.distributed import Work
+from torch.distributed import BarrierOptions, Work
 
 from ftkit.config import Settings
 from ftkit.config.settings import given
@@ -56,9 +56,9 @@ class SessionGroup:
         """Copy the tensor of rank `root` to the other rank."""
         return self._group.broadcast(tensor, root)
 
-    def barrier(self, opts: object = None) -> Work:
-        """Start a barrier, which the group's timeout limits."""
-        return self._group.barrier()
+    def barrier(self, opts: BarrierOptions | None = None) -> Work:
+        """Start a barrier. Without a timeout in `opts`, the group's timeout limits it."""
+        return self._group.call_backend("barrier", opts or BarrierOptions())
 
     def __getattr__(self, name: str) -> Any:
         return partial(self._group.call_backend, name) if name in _AS_IN_TORCH else getattr(self._group, name)

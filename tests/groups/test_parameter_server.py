@@ -12,6 +12,7 @@ import threading
 import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -234,3 +235,14 @@ def test_incomplete_requests_are_limited_in_number_and_in_time(start, monkeypatc
         if limit == "MOST_STRANGERS":
             assert double(server, 1.0) == 2
         assert oldest.recv(1) == b""
+
+
+def test_a_barrier_keeps_the_timeout_of_its_options(start) -> None:
+    server, has_failed = start(), threading.Event()
+    server.serve = lambda _: has_failed.wait(30)
+    pg, options = server.new_session(server.address()), dist.BarrierOptions()
+    options.timeout = timedelta(milliseconds=50)
+    with pytest.raises(GroupError, match="50ms"):
+        pg.barrier(options).wait()
+    has_failed.set()
+    pg.shutdown()

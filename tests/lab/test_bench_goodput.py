@@ -85,6 +85,15 @@ def test_a_rollback_counts_for_the_kill_that_caused_it():
     assert lost_s[len(lost_s) // 2] == pytest.approx(2.0)
 
 
+def test_kills_that_roll_back_to_the_same_checkpoint_share_their_loss():
+    """Both restarts begin with step 51, so the job has lost the 8 s between the first kill and the last."""
+    commits = train(0.0, 1, 50, 3) + train(7.0, 51, 30, 3, pid=20) + train(13.0, 51, 30, 3, pid=30)
+    run = Run(commits=commits, undisturbed_since=1.0, killed_at=[5.01, 10.01], until=15.0)
+    two_kills = Schedule(groups=3, every_s=60.0, return_after_s=0.0, kills=(Kill(victim=0), Kill(victim=1)))
+    _, kills, _ = goodput.evaluate(run, two_kills)
+    assert [kill["lost_s"] for kill in kills] == [4.0, 4.0]
+
+
 def test_steps_that_were_discarded_and_not_yet_repeated_do_not_count():
     kept = useful(train(0.0, 1, 10, 2) + train(5.0, 4, 2, 2))
     assert [(step.step, step.monotonic > 5) for step in kept] == [(n, n > 3) for n in range(1, 6)]

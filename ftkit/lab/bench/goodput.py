@@ -122,6 +122,12 @@ def evaluate(run: Run, schedule: Schedule) -> tuple[Row, list[Row], list[float]]
                 "back_after_s": None if back_s is None else round(back_s, 3),
             }
         )
+    # Kills that roll back to the same checkpoint cannot be told apart, so they share their loss evenly.
+    for _, pairs in itertools.groupby(zip(edges, kills, strict=False), key=lambda pair: pair[0]):
+        together = [kill for _, kill in pairs]
+        mean_s = round(statistics.fmean(kill["lost_s"] for kill in together), 3)
+        for kill in together:
+            kill["lost_s"] = mean_s
     backs, losses = ([kill[key] for kill in kills] for key in ("back_after_s", "lost_s"))
     loss = min(1.0, curve[-1] / schedule.seconds)
     row = {
