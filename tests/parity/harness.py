@@ -192,7 +192,9 @@ def run_ftkit(
 def _require_refusal(job: Job, error: str) -> None:
     job.wait(lambda: all(p.child.poll() is not None for p in job.processes), "the refusal", [])
     for process in job.processes:
-        named = re.search(rf"^(?:\[rank\d\]: )?[\w.]*{error}", process.read(".log"), re.MULTILINE)
+        # The keeper exits with rank 0. A slower rank then misses it, because no launcher stops that rank.
+        wanted = rf"^(?:\[rank\d\]: )?[\w.]*{error}|^\[rank[1-9]\]: [\w.]*KeeperError: .*cannot be reached"
+        named = re.search(wanted, process.read(".log"), re.MULTILINE)
         job.require(process.child.poll() and named, f"no error matches {error!r}")
         job.require(not process.steps(), "the error came only after training had begun")
 

@@ -19,7 +19,8 @@ WITHOUT_FSDP = {
         dpo_with_a_reference_that_follows_the_policy callback_with_an_ema_and_a_counter
         distillation_from_a_moving_teacher_with_a_kill_at_an_epochs_end
         accelerate_with_a_teacher_a_registered_ema_and_gathers
-        fabric_heals_a_moving_teacher_after_a_damaged_checkpoint""",
+        fabric_heals_a_moving_teacher_after_a_damaged_checkpoint
+        embedding_grows_in_place_with_its_optimizer_state""",
     "a library treats the parameters as plain tensors": """
         adafactor_with_early_stopping_and_the_best_model adalora_prunes_ranks_by_importance
         adalora_prunes_by_scores_from_before_the_kill stochastic_weight_averaging pruning_callback
