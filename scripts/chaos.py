@@ -30,7 +30,7 @@ from ftkit.errors import ConfigError
 from ftkit.lab.chaos.job import ChaosJob, trainer
 from ftkit.lab.chaos.report import as_bars, as_text
 from ftkit.lab.chaos.run import play
-from ftkit.lab.faults.kinds import ALL, ASKED_FOR, DEFAULT, HANGS, LOCAL, NOT_LOCAL, PARTITIONS, TABLE
+from ftkit.lab.faults.kinds import ALL, ASKED_FOR, DEFAULT, HANGS, LOCAL, NOT_LOCAL, PARTITIONS, STAGES, TABLE
 from ftkit.lab.faults.netns import missing
 from ftkit.lab.faults.plan import plan
 from ftkit.lab.faults.servers import impossible
@@ -81,7 +81,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
 
 def wanted(args: argparse.Namespace) -> list[str]:
     """Return the fault kinds to inject. Skip unsupported kinds, or raise if one was requested by name."""
-    chosen = args.faults or [kind for kind in ALL if kind not in ASKED_FOR]
+    chosen = args.faults or [kind for kind in ALL if kind not in ASKED_FOR + STAGES]
     no_machines = missing() if set(chosen) & set(PARTITIONS) else ""
     found = []
     for kind in chosen:
@@ -91,6 +91,8 @@ def wanted(args: argparse.Namespace) -> list[str]:
         if kind in (NOT_LOCAL if args.sync_every else LOCAL):
             what = "does not apply to" if args.sync_every else "needs"
             reason = f"{kind} {what} local training (--sync-every)"
+        elif kind in STAGES and not args.catch_up:
+            reason = f"{kind} needs --catch-up"
         if kind == "kill-in-save" and len(set(args.nproc_per_group)) > 1:
             reason = f"{kind} needs groups of one size, because otherwise not every group writes"
         if args.faults and reason:
@@ -123,7 +125,7 @@ def main(argv: list[str] | None = None) -> int:
                 if name in DEFAULT + HANGS
                 else "only if named in --faults"
             )
-            print(f"{name:20} {kind.meaning}{f' ({when})' if when else ''}")
+            print(f"{name:24} {kind.meaning}{f' ({when})' if when else ''}")
         return 0
     kinds = wanted(args)
     faults = plan(

@@ -20,7 +20,7 @@ from typing import Any
 
 from ftkit.config import as_variables, child_environment
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.lab.faults.kinds import TABLE, TAKES_TWO
+from ftkit.lab.faults.kinds import AT_REJOIN, TABLE, TAKES_TWO
 from ftkit.lab.faults.orders import Orders, order_for
 from ftkit.lab.faults.plan import Fault
 from ftkit.lab.faults.servers import Servers
@@ -346,11 +346,10 @@ class LocalJob(Closing):
         if not TABLE[kind].phase:
             undo = self.victim(name).strike(kind, fault.chance)
         else:
-            if kind in ("kill-in-meeting", "kill-joiner"):
-                # The order below is for the restarted process.
+            if kind in AT_REJOIN:  # The order below is for the restarted process.
                 self.victim(name).strike("kill", fault.chance)
             self.orders.give(name, order_for(fault))
-            if kind in TAKES_TWO:
+            if kind in TAKES_TWO and kind not in AT_REJOIN:
                 self.victim(self.names[(fault.victim + 1) % len(self.names)]).strike("kill")
         self.lasting.add(fault.lasting, name, undo)
         return str(fault)

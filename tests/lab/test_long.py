@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ftkit.lab.faults.kinds import DEFAULT, OF_THREE, PARTITIONS, TAKES_TWO
+from ftkit.lab.faults.kinds import DEFAULT, OF_THREE, PARTITIONS, STAGES, TAKES_TWO
 from ftkit.lab.faults.netns import missing
 from tests.lab.test_chaos_script import chaos
 
@@ -79,9 +79,10 @@ def test_sharded_groups_survive_kills(tmp_path: Path, groups: int, sizes: str) -
 
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_joiners_that_catch_up_survive_kills(tmp_path: Path, ranks: int) -> None:
-    kinds = ["kill", "kill-joiner", "kill-source", "kill-in-closing", "kill-in-meeting", "drain", "freeze"]
-    words = ("--groups", 3, "--nproc-per-group", ranks, *["--train=--shard"] * (ranks > 1), "--count", 7)
-    words += ("--catch-up",)
+    """The joiner and its source die in each stage. The state is too large to be copied as a snapshot."""
+    kinds = [*STAGES, "kill-joiner", "kill-source", "kill-in-closing", "kill-in-meeting", "drain", "freeze"]
+    words = ("--groups", 3, "--nproc-per-group", ranks, "--count", len(kinds), "--catch-up")
+    words += ("--train=--width 256 --layers 2" + " --shard" * (ranks > 1),)
     check(run(tmp_path, *words, "--every", 2, "--faults", ",".join(kinds), "--max-pause", 60), len(kinds))
     assert any('"caught_up"' in path.read_text() for path in (tmp_path / "journal").glob("*.jsonl"))
 

@@ -18,6 +18,7 @@ import runpy
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -27,18 +28,23 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from ftkit.checkpoint.storage import Storage
 from ftkit.config import Settings
+from ftkit.keeper.messages import Source
 from ftkit.keeper.progress import StepPhase
 from ftkit.lab.faults.orders import PHASES, Order, Orders, usual_folder
 from ftkit.lab.journal import write
 from ftkit.local.handover import Handover
 from ftkit.runtime.activity.progress import ProgressReporter
+from ftkit.runtime.quorum.copy_ahead import CopyAhead
+from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.telemetry import Timeline
 
 logger = logging.getLogger(__name__)
 
-MARKS = {StepPhase.COMPUTE: "round", StepPhase.VOTING: "vote", StepPhase.HEALING: "heal"}
-EVENTS = {"want": "want", "epoch": "meeting", "closing": "closing"}
+MARKS = {StepPhase.COMPUTE: "round", StepPhase.VOTING: "vote"}
+EVENTS = {"want": "want", "epoch": "meeting", "closing": "closing", "catching_up": "catch-up"}
 SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP}
+SOURCE_S = 2.0
+"""How long a joiner stays in its stage for its source to die. The source may be waiting for the joiner."""
 
 
 class Injected(RuntimeError):
@@ -61,6 +67,8 @@ class Saboteur:
         self._replica = replica
         self._journal = journal
         self._hooked: set[int] = set()
+        self._source = ""
+        """The replica from which this one has last fetched state."""
         # Clear any order that the previous process took before something else killed it.
         orders.done(replica)
 
@@ -73,6 +81,9 @@ class Saboteur:
         self._after(ProgressReporter, "mark", lambda phase, *_: MARKS.get(phase, ""))
         self._after(ProgressReporter, "committed", lambda *_: "loader")
         self._after(Timeline, "record", lambda event, *_: EVENTS.get(event, ""))
+        self._after(CopyAhead, "_ask", self._copy)
+        self._after(ProgressReporter, "rehearses", lambda since: "rehearsal" if since else "")
+        self._after(Healer, "_use_group", lambda *_: "heal")
         self._after(Handover, "offer", lambda *_: "snapshot")
         self._after(Handover, "taken", lambda *_: "merge")
         # `torch.save` completes its archive only after this function has returned.
@@ -97,15 +108,21 @@ class Saboteur:
 
         `phase_of` receives the call's arguments. It returns the name of the phase that the step has reached.
         """
-        method: Callable[..., None] = getattr(owner, name)
+        method: Callable[..., object] = getattr(owner, name)
 
-        def patched(this: object, *args: object, **kwargs: object) -> None:
-            method(this, *args, **kwargs)
+        def patched(this: object, *args: object, **kwargs: object) -> object:
+            result = method(this, *args, **kwargs)
+            self._source = str(kwargs.get("source", self._source))  # The events of a join name it.
             self.enter(phase_of(*args))
+            return result
 
         setattr(owner, name, patched)
 
     # -- where the training thread is ----------------------------------------------------------------
+
+    def _copy(self, _live: object, source: Source, _question: str) -> str:
+        self._source = source.replica_id
+        return "copy"
 
     def _forward(self, module: torch.nn.Module, *_: object) -> None:
         # This hook runs before a module's own hooks, so the outermost module has not begun its pass yet.
@@ -155,11 +172,21 @@ class Saboteur:
         Return the request, or None if there is none. If the requested action is "raise", raise `Injected`.
         """
         order = self._orders.take(self._replica, phase)
-        if order is not None and order.act == "kill" and order.chance * PHASES[phase]:
+        if order is not None and order.act == "kill-source":
+            self._kill_source(order)
+        elif order is not None and order.act == "kill" and order.chance * PHASES[phase]:
             threading.Timer(order.chance * PHASES[phase], self._carry_out, [order]).start()
         elif order is not None:
             self._carry_out(order)
         return order
+
+    def _kill_source(self, order: Order) -> None:
+        """Ask this joiner's source to kill itself. Only the joiner knows which member that is."""
+        self._orders.give(self._source, Order(act="kill", phase="forward", journal=order.journal))
+        until = time.monotonic() + SOURCE_S
+        while self._source in self._orders.waiting() and time.monotonic() < until:
+            time.sleep(0.005)
+        self._orders.done(self._replica)
 
     def _carry_out(self, order: Order) -> None:
         """Log the fault, and then inject it.

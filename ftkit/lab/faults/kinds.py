@@ -47,6 +47,7 @@ class Kind(msgspec.Struct, frozen=True):
 
 
 _kill = partial(Kind, "trainer", "kill")
+_kill_source = partial(Kind, "trainer", "kill-source")
 _hang = partial(Kind, "trainer", "hang")
 _machine = partial(Kind, "machine")
 _part = partial(Kind, "machine", "", "")
@@ -85,6 +86,13 @@ TABLE: dict[str, Kind] = {
     "flip-bit": _work("flip-bit", "backward", "flip a gradient bit before averaging: replicas stay equal"),
     "nan": _work("nan", "backward", "a NaN in one gradient: training is ruined, but no replica diverges"),
     "corrupt": _work("corrupt", "updated", "flip a bit in one member's weights: verification must fail"),
+    # -- the stages of a join before the heal --
+    "kill-joiner-in-copy": _kill("copy", "SIGKILL to a joining replica while it copies a member's state"),
+    "kill-joiner-in-rehearsal": _kill("rehearsal", "SIGKILL to a joining replica while it rehearses"),
+    "kill-joiner-in-catch-up": _kill("catch-up", "SIGKILL to a joining replica while it catches up"),
+    "kill-source-in-copy": _kill_source("copy", "SIGKILL to the member whose state a joiner is copying"),
+    "kill-source-in-rehearsal": _kill_source("rehearsal", "SIGKILL to the source of a joiner that rehearses"),
+    "kill-source-in-catch-up": _kill_source("catch-up", "SIGKILL to the source of a joiner that catches up"),
     # -- inside of a round of local training --
     "kill-in-snapshot": _kill("snapshot", "SIGKILL while a round copies the member's local progress"),
     "kill-in-round": _kill("round", "SIGKILL while a round is summed over the members"),
@@ -118,7 +126,14 @@ TABLE: dict[str, Kind] = {
 """All fault kinds, by name."""
 
 ALL = tuple(TABLE)
-TAKES_TWO = ("kill-in-reform", "kill-in-closing", "kill-source")
+STAGES = tuple(name for name, kind in TABLE.items() if kind.phase in ("copy", "rehearsal", "catch-up"))
+"""The faults in the stages of a join before the heal.
+
+They are injected only if the user names them, because a joiner may skip these stages in a disturbed job.
+"""
+AT_REJOIN = ("kill-in-meeting", "kill-joiner", *STAGES)
+"""The faults that first kill their target, and that occur when its next process joins."""
+TAKES_TWO = ("kill-in-reform", "kill-in-closing", *(name for name in TABLE if name.startswith("kill-source")))
 """The faults that kill two replica groups.
 
 These faults need a job of at least three groups, so that one group survives with the training state.
@@ -130,7 +145,7 @@ HANGS = tuple(name for name in TABLE if name.startswith("hang-"))
 
 These faults are off by default, because each one stalls the job until the `timeout` setting expires.
 """
-NOT_LOCAL = ("nan", "corrupt", *HANGS)
+NOT_LOCAL = ("nan", "corrupt", *HANGS, *STAGES)
 """The faults that do not apply to a job that trains with LocalSGD or DiLoCo."""
 ASKED_FOR = ("nan", "corrupt", "net-flip")
 """The faults that silently corrupt data.
@@ -144,7 +159,7 @@ PARTITIONS = tuple(name for name in TABLE if name.startswith("part-"))
 
 The hosts are simulated with network namespaces. `netns.missing` tells whether that is possible here.
 """
-_SPECIAL = {*LOCAL, *HANGS, *ASKED_FOR, *OF_THREE, *PARTITIONS, "etcd-expire-token"}
+_SPECIAL = {*LOCAL, *STAGES, *HANGS, *ASKED_FOR, *OF_THREE, *PARTITIONS, "etcd-expire-token"}
 DEFAULT = tuple(name for name in TABLE if name not in _SPECIAL)
 """The faults that a plan contains by default."""
 FROM_OUTSIDE = tuple(n for n, kind in TABLE.items() if isinstance(kind.act, Signals) or "revoke" in n)

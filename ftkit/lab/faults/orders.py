@@ -27,6 +27,9 @@ PHASES = {
     "closing": 0.1,
     "want": 0.0,
     "meeting": 0.01,
+    "copy": 0.01,
+    "rehearsal": 0.01,
+    "catch-up": 0.05,
     "heal": 0.01,
     "save": 0.0,
     "snapshot": 0.001,
@@ -42,13 +45,14 @@ The durations are for a small model. The phases whose names are not obvious are:
 * `closing`: the current quorum is still running, but the next quorum is already known.
 * `want`: the replica requests to join a quorum.
 * `meeting`: a new quorum has been published, and its rendezvous begins.
+* `copy`, `rehearsal` and `catch-up`: the stages of a joiner before its heal; see docs/joining.md.
 * `heal`: the training state is being sent or received.
 * `save`: a file of ftkit's own checkpoint, or of `torch.save`, has been written in part.
 * `snapshot`, `round` and `merge` (LocalSGD and DiLoCo): a synchronization round copies the local progress,
   sums it over the replicas, and has applied the result to the model.
 """
 
-ACTS = ("kill", "stop", "raise", "hang", "hold-gil", "nan", "flip-bit", "corrupt")
+ACTS = ("kill", "kill-source", "stop", "raise", "hang", "hold-gil", "nan", "flip-bit", "corrupt")
 _MARKER = "ftkit-orders"
 """The name of a file that lets other processes find the folder in which a trainer reads fault requests.
 
