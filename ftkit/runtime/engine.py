@@ -365,10 +365,9 @@ class Engine:
                 "cannot send: omit `pg`, so that the manager creates a gloo group"
             )
         self.driver.train_locally(dealer)
-        self.driver.remove_feature(self._compilations)  # Nobody waits for an inner step.
         peers = Peers(self.step, self.state, self.driver.join_job, self.meter, self.checkpoints)
         self.driver.add_feature(peers)
-        self._healer.settle = peers.settle
+        self._healer.settle, self._healer.live = peers.settle, None
         return peers
 
     def subscribe(self, fn: Callable[[TimelineEvent], None]) -> None:

@@ -40,6 +40,9 @@ class Feature:
     round thread, and of the `on_` methods only `on_heal`, `on_commit` and `on_tick` are called.
     """
 
+    in_local_training = True
+    """Whether the feature stays when LocalSGD or DiLoCo takes over the steps."""
+
     # -- a step ----------------------------------------------------------------------------------------
 
     def on_heal(self) -> None:

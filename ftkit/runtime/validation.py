@@ -53,6 +53,8 @@ class _Hook(partial[None]):
 class ValidationSave(Feature):
     """Writes a checkpoint during a validation that keeps this replica from leaving."""
 
+    in_local_training = False
+
     def __init__(
         self, driver: StepDriver, quorums: Quorums, checkpoints: Checkpointer, store: Callable[[], str]
     ) -> None:
@@ -82,8 +84,6 @@ class ValidationSave(Feature):
 
     def on_commit(self) -> None:
         """Remember a sample of the weights. This does not wait for the GPU."""
-        if self._driver.is_local:
-            return
         if not self._watched or self._driver.compares_states():  # The script may unfreeze parameters.
             trained = [one for one in self._checkpoints.contents.learned() if isinstance(one, nn.Parameter)]
             self._watched = [*trained[:: len(trained) // _WATCHED + 1]]

@@ -27,6 +27,8 @@ _RANK_BITS = 20
 class Compilations(Feature):
     """Measures this rank's compilations, and finds the longest one of each step through the vote."""
 
+    in_local_training = False  # Nobody waits for an inner step.
+
     def __init__(self, rank: Rank) -> None:
         self._rank = rank
         self._ms = 0

@@ -542,6 +542,9 @@ class StepDriver:
     def train_locally(self, allocator: object) -> None:
         """Leave the steps to LocalSGD or DiLoCo, whose `allocator` assigns the samples."""
         self.is_local, self.allocator = True, allocator
+        for feature in self._features:
+            if not feature.in_local_training:
+                self._features.remove(feature)
 
     @staticmethod
     def refuse_shared(*names: str) -> None:

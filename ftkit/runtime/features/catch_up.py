@@ -61,6 +61,8 @@ HEAL, CHECK, FETCH = range(3)
 class CatchUp(Feature):
     """Postpones the heal of a joiner whose state is large. Every member takes part."""
 
+    in_local_training = False  # The members train on during a heal there.
+
     def __init__(self, step: TrainingStep, state: StateRegistry, live: LiveState | None) -> None:
         self._step, self._state, self._live = step, state, live
         self._quorums, self._rank, self._settings = step.quorums, step.rank, step.quorums.settings
@@ -90,7 +92,7 @@ class CatchUp(Feature):
 
     @property
     def _is_possible(self) -> bool:
-        return not (self._live is None or self._state.beside_training or self._settings.catch_up is False)
+        return self._live is not None and self._settings.catch_up is not False
 
     # -- a new quorum ----------------------------------------------------------------------------------
 

@@ -31,13 +31,15 @@ _DIVERGED = (
 class FinalCheck(Feature):
     """Reports the replicas whose final state differs from the majority's."""
 
+    in_local_training = False  # It has a comparison of its own.
+
     def __init__(self, quorums: Quorums, state: StateRegistry) -> None:
         self._quorums, self._state = quorums, state
 
     def before_exit(self, *, ended: bool) -> None:
-        """Compare the states if training is complete. Local training has a comparison of its own."""
+        """Compare the states if training is complete."""
         quorums = self._quorums
-        if not ended or self._state.beside_training or quorums.quorum is None or len(quorums.members()) < 2:
+        if not ended or quorums.quorum is None or len(quorums.members()) < 2:
             return
         try:
             self._compare()

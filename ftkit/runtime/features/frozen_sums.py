@@ -20,6 +20,8 @@ from ftkit.runtime.step.training_step import TrainingStep
 class FrozenSums(Feature):
     """Takes the large frozen parameters out of the periodic digest, and hashes them in slices."""
 
+    in_local_training = False
+
     def __init__(self, state: StateRegistry, step: TrainingStep) -> None:
         self._state, self._step, self._rank = state, step, step.rank
         self._frozen: list[torch.Tensor] | None = None
@@ -37,8 +39,6 @@ class FrozenSums(Feature):
     def ballot(self) -> Numbers | None:
         """Return the hash of this step's slice."""
         state, count = self._state, self._rank.drift.every
-        if not count:  # Local training has turned the comparisons off.
-            return None
         index = self._rank.version.step % count
         if self._frozen is None or not index:
             self._frozen = [] if self._step.shardings_differ else large_frozen(state.stored_parameters())

@@ -11,11 +11,13 @@ from ftkit.runtime.state.registry import StateRegistry
 class HyperparameterCheck(Feature):
     """Adds a hash of the hyperparameters to the vote. A difference is then handled like any divergence."""
 
+    in_local_training = False  # Each replica follows its own schedule there.
+
     def __init__(self, state: StateRegistry, num_replicas: Callable[[], int]) -> None:
         self._state, self._num_replicas = state, num_replicas
 
     def ballot(self) -> Numbers | None:
-        """Return the hash, except in local training, where each replica follows its own schedule."""
-        if self._state.beside_training or self._num_replicas() < 2:
+        """Return the hash, if another replica can differ."""
+        if self._num_replicas() < 2:
             return None
         return Numbers(digest=self._state.hash_hyperparameters(may_wait=False))

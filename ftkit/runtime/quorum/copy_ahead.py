@@ -128,7 +128,7 @@ class CopyAhead:
         the first quorum, because the job may need the state of a member.
         """
         has_tried, self._has_tried, live = self._has_tried, True, self._healer.live
-        if has_tried or live is None or self._state.beside_training:
+        if has_tried or live is None:
             return self.result
         self._progress.mark(StepPhase.HEALING)
         with suppress(GroupError):  # The group's next exchange reports that a rank has exited.
@@ -277,7 +277,7 @@ class CopyAhead:
         """Copy a large state unless that was tried before, and refresh the copy while the block runs."""
         self.copy(only_large=True)
         live, rank = self._healer.live, self._rank
-        was_hot = self._settings.catch_up and self._settings.max_replicas and not self._state.beside_training
+        was_hot = self._settings.catch_up and self._settings.max_replicas
         may_be_spare = rank.plan is None or (was_hot and not in_step)
         if live is None or rank.version != BROKEN or not may_be_spare:
             yield

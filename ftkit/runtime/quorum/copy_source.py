@@ -53,6 +53,8 @@ class Answer(msgspec.Struct, frozen=True):
 class CopySource(Feature):
     """Collects the state at a step boundary when a joiner has asked for it."""
 
+    in_local_training = False
+
     def __init__(
         self,
         live: LiveState,
@@ -74,7 +76,7 @@ class CopySource(Feature):
     def may_serve(self) -> bool:
         """Return whether this replica trains with a complete state (invariant I5)."""
         rank = self._rank
-        return rank.quorum is not None and rank.held >= FRESH and not self._state.beside_training
+        return rank.quorum is not None and rank.held >= FRESH
 
     def _step_s(self) -> float:
         return statistics.median_low(self._steps_s.copy() or [0.0])

@@ -82,7 +82,7 @@ class Healer:
         self.live = (
             LiveState(transport) if isinstance(transport, HTTPTransport) and not settings.alone else None
         )
-        """The tensors that can be copied during training, or None if the transport cannot do that."""
+        """The tensors that a joiner may copy early, or None in local training or with another transport."""
         self.show_progress: Callable[[int, int], None] = lambda done, total: None
         """A callback that receives the finished and the total bytes of a long transfer."""
         self._hyperparameters = ""
