@@ -387,9 +387,11 @@ class Manager(DeprecatedManagerNames):
         Use this when all ranks of a group write a checkpoint together. The result is the same on all ranks of
         the group. It is valid after a committed step, until the next `zero_grad`.
         """
+        if self.settings.group_world_size == 1:
+            return self.is_checkpoint_writer()
         self._driver.finish_update()
-        # Ranks learn of an exclusion at different times, but must all give the same answer.
-        return self._driver.saves and (self.settings.group_world_size > 1 or not self._driver.is_left_out())
+        # Ranks learn of an exclusion or of the writer's death at different times, but must all agree.
+        return self._driver.saves
 
     def seed(self, base: int) -> int:
         """Seed torch, `random` and numpy (if imported) differently on each rank, and return the seed.
