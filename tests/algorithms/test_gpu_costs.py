@@ -18,6 +18,7 @@ import ftkit
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.hsdp import shard
 from tests.algorithms.hsdp_world import Place, World, manager
+from tests.conftest import wait_until
 from tests.emulator.control import emulated, host_syncs
 
 pytestmark = [pytest.mark.gpu, pytest.mark.slow]
@@ -35,7 +36,9 @@ MOST_SYNCS = {
 }
 """The most synchronizations that an ordinary step may have, for each set of options.
 
-The counter does not see the wait at the end of the backward pass, because ftkit polls there.
+The counter does not see the wait at the end of the backward pass, because ftkit polls there. The
+vote may also wait once for the check for NaN that follows. That wait depends on timing, so the test polls
+until the check has finished.
 """
 
 
@@ -93,6 +96,7 @@ def syncs_per_step(place: Place, settings: dict[str, Any], options: list[str], d
                 ftkit.clip_grad_norm_(m, net.parameters(), 1.0)
             for _ in range(depth if "allreduce" in options else 0):
                 m.allreduce(loss.detach().clone()).wait()
+            wait_until(torch.cuda.current_stream().query)
             scaler.step(optimizer)
             scaler.update()
             counts.append(host_syncs() - before)

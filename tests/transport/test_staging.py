@@ -220,6 +220,7 @@ def test_one_large_tensor_gets_to_a_device_through_a_few_pinned_buffers(
         return made[-1]
 
     monkeypatch.setattr("transport.state.destination.Ring", ring)
+    monkeypatch.setattr("transport.state.staging.PATIENCE_S", 2.0)  # A stalled thread would add buffers.
     source = make_transport(chunk_bytes=256 * KB)
     right = torch.randn(10_000_000)
     source.publish("v", {"w": right.cuda()})
