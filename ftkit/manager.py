@@ -307,7 +307,7 @@ class Manager(DeprecatedManagerNames):
 
         The id is 0 until this replica has joined a quorum. A joiner changes it when it begins to contribute.
         """
-        return self._engine.catch_up.shown_id
+        return self._engine.catch_up.shown_id()
 
     @property
     def epoch(self) -> int:

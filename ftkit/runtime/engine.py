@@ -199,9 +199,11 @@ class Engine:
             driver.add_feature(FinalCheck(step.quorums, self.state))
         self._streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
         driver.add_feature(self._streams)
-        if (live := self._healer.live) is not None:
+        self.catch_up = CatchUp(step, self.state, live := self._healer.live)
+        if live is not None:
+            members, quorum_id = step.quorums.members, self.catch_up.shown_id
             driver.add_feature(
-                CopySource(live, self.state, step.rank, step.quorums.members, num_ranks=num_ranks)
+                CopySource(live, self.state, step.rank, members, quorum_id, num_ranks=num_ranks)
             )
         if self.checkpoints is not None:
             self.checkpoints.contents.own = self._streams
@@ -210,7 +212,6 @@ class Engine:
             driver.add_feature(saver)
             driver.before_validation_batch = saver.before_batch
             self.opened.callback(saver.stop)
-        self.catch_up = CatchUp(step, self.state, self._healer.live)
         driver.add_feature(self.catch_up)
         driver.complete_state = self.catch_up.complete
         self.opened.callback(self.catch_up.close)

@@ -79,7 +79,7 @@ def test_sharded_groups_survive_kills(tmp_path: Path, groups: int, sizes: str) -
 
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_joiners_that_catch_up_survive_kills(tmp_path: Path, ranks: int) -> None:
-    """The joiner and its source die in each stage. The state is too large to be copied as a snapshot."""
+    """The joiner and its source die in each stage. An unsharded state is too large for a snapshot."""
     kinds = [*STAGES, "kill-joiner", "kill-source", "kill-in-closing", "kill-in-meeting", "drain", "freeze"]
     words = ("--groups", 3, "--nproc-per-group", ranks, "--count", len(kinds), "--catch-up")
     words += ("--train=--width 256 --layers 2" + " --shard" * (ranks > 1),)

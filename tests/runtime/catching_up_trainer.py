@@ -120,7 +120,12 @@ def main():
         ftkit.clip_grad_norm_(manager, model.parameters(), 0.1)
         optimizer.step()
         if not optimizer.committed:
-            say(t=time.monotonic(), ok=False, rehearsed=not manager._engine.step.rank.plan)
+            say(
+                t=time.monotonic(),
+                ok=False,
+                rehearsed=not manager._engine.step.rank.plan,
+                quorum=manager.quorum_id,
+            )
             continue
         for mean, parameter in zip(average, model.parameters(), strict=True):
             mean.data.lerp_(local(parameter), 0.1)

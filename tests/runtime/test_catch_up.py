@@ -220,6 +220,9 @@ def test_two_joiners_catch_up_together(site):
     (site.folder / "stall").unlink()
     train(site, [*members, first, second], 3)
     check(site, members)
+    assert second.steps()[0]["rehearsed"]
+    ids = [row["quorum"] for row in second.steps()]
+    assert ids == sorted(ids)
 
 
 @pytest.mark.extended

@@ -78,9 +78,8 @@ class CatchUp(Feature):
         self._window_s = self._began = self._reported = 0.0
         self._num_steps = self._saved_after = 0
 
-    @property
     def shown_id(self) -> int:
-        """The quorum id for the script, which may rely on a new id whenever the contributors change.
+        """Return the quorum id for the script, which may rely on a new id whenever the contributors change.
 
         While joiners catch up, this is the id of the previous quorum, which had the same contributors.
         A rank that enters a quorum during a failed step keeps its id until that is decided, so ids only rise.
@@ -106,7 +105,7 @@ class CatchUp(Feature):
             refuses |= rank.version == BROKEN
         elif not self._settings.catch_up:
             refuses |= copy is None or copy.is_exact or self._is_heal_short(copy.changing_bytes)
-        self._id_before = self.shown_id
+        self._id_before = self.shown_id()
         before = [0, 0] if rank.joins else [self._id_before, self._step.num_replicas()]
         return [refuses or self._attempts >= ATTEMPTS, self.has_read_rank, *before]
 

@@ -63,6 +63,8 @@ class Copy(NamedTuple):
 
     version: Version
     """The version of the peer's state when the copy began."""
+    quorum_id: int
+    """The id that the peer's script saw. It is below that of `version` while another joiner catches up."""
     members: tuple[str, ...]
     """The ids of the replicas that were training."""
     nbytes: int
@@ -264,11 +266,15 @@ class CopyAhead:
         nbytes, changing, micros, is_torn = self._agree(
             [nbytes, max(changing, 0), int(seconds * 1e6), is_torn]
         )
-        told = msgspec.msgpack.encode(answer and (answer.version, answer.members, answer.step_s))
+        told = msgspec.msgpack.encode(
+            answer and (answer.version, answer.quorum_id, answer.members, answer.step_s)
+        )
         if (group := self._connections.group_votes) is not None:
             told = group.all_gather(told)[0]
-        version, members, step_s = msgspec.msgpack.decode(told, type=tuple[Version, tuple[str, ...], float])
-        self.result = Copy(version, members, nbytes, changing, micros / 1e6, step_s, not is_torn)
+        version, quorum_id, members, step_s = msgspec.msgpack.decode(
+            told, type=tuple[Version, int, tuple[str, ...], float]
+        )
+        self.result = Copy(version, quorum_id, members, nbytes, changing, micros / 1e6, step_s, not is_torn)
         if not is_torn:  # As after loading a checkpoint, the replica still heals from any that has trained.
             self._rank.version = version
 

@@ -44,6 +44,7 @@ class Answer(msgspec.Struct, frozen=True):
     """What a rank tells a joiner about its state at one step boundary."""
 
     version: Version
+    quorum_id: int
     members: tuple[str, ...]
     step_s: float
     frozen_bytes: int
@@ -61,11 +62,12 @@ class CopySource(Feature):
         state: StateRegistry,
         rank: Rank,
         members: Callable[[], tuple[str, ...]],
+        quorum_id: Callable[[], int],
         *,
         num_ranks: int,
     ) -> None:
         self._live, self._state, self._rank, self._members = live, state, rank, members
-        self._has_one_rank = num_ranks == 1
+        self._quorum_id, self._has_one_rank = quorum_id, num_ranks == 1
         self._changed = threading.Condition()
         self._is_asked = self._is_due = False
         self._answer, self._step, self._answered_at = b"", -1, -math.inf
@@ -135,5 +137,7 @@ class CopySource(Feature):
         frozen = plain_tensors(p for p in self._state.declared_parameters() if not p.requires_grad)
         offered = {region.address: region.nbytes for region in self._live.regions.values()}
         frozen_bytes = sum(offered.pop(tensor.data_ptr(), 0) for tensor in frozen)
-        answer = Answer(self._rank.version, self._members(), self._step_s(), frozen_bytes, outline)
+        answer = Answer(
+            self._rank.version, self._quorum_id(), self._members(), self._step_s(), frozen_bytes, outline
+        )
         return msgspec.msgpack.encode(answer)

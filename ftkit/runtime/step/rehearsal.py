@@ -48,7 +48,7 @@ class Rehearsal:
             return
         # This replica comes last, so that the script never takes it for the one that logs and saves.
         members = tuple(QuorumMember(name, "", copy.version) for name in (*others, settings.replica_id))
-        quorums.quorum = Quorum(id=copy.version.epoch, members=members)
+        quorums.quorum = Quorum(id=copy.quorum_id, members=members)
         self.is_on, self.step, self.replica_rank = True, copy.version.step, len(others)
         self._began = time.monotonic()
         quorums.progress.rehearses(self._began)
