@@ -472,7 +472,8 @@ class Manager(DeprecatedManagerNames):
         background after the next committed step. The call always behaves like this within a step, in a hook,
         and with LocalSGD or DiLoCo.
 
-        After the data loop of an epoch of `epochs`, the checkpoint resumes with the next epoch.
+        After the data loop of an epoch of `epochs`, the checkpoint resumes with the next epoch, unless the
+        script has broken out of that loop.
 
         Raises:
             ConfigError: `checkpoint_dir` is not set.

@@ -8,11 +8,12 @@ from __future__ import annotations
 import atexit
 import json
 import logging
+import os
 import sys
 import threading
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from types import FrameType
 
@@ -77,6 +78,11 @@ from ftkit.runtime.warm_up import warm_up
 from transport import DistributedTransport, HTTPTransport, Transport
 
 logger = logging.getLogger(__name__)
+
+_LEFT_ALONE = (
+    "the script has left its loop while this replica was joining, although the job has not finished. Restart "
+    "this replica. To stop early, break only if optimizer.committed is true"
+)
 
 
 class Engine:
@@ -403,20 +409,27 @@ class Engine:
             ended = self.exits_at_end()
         else:
             ended = error is None or self.has_reached_end(error)
-        if ended and self.driver.rehearses:
-            self._join_at_end()
+        if ended:
+            self.confirm_end()
         if ended and self.driver.joined and not self.driver.closed:
             self.bootstrap.end_training()
         self.leave(ended=ended)
 
-    def _join_at_end(self) -> None:
-        """Join after the script has left its loop in a rehearsal, so that it does not keep an outdated model.
+    def confirm_end(self) -> None:
+        """Join if the script has left its loop in a rehearsal, so that it does not keep an outdated model.
 
-        If the job has finished meanwhile, this raises `AlreadyFinished`.
+        Raises:
+            AlreadyFinished: the job has finished meanwhile.
+            FtkitError: only this replica has broken out of `epochs` or `steps`, so it must be restarted.
         """
-        self.step.started = False
         try:
-            self.driver.join(may_rehearse=False)
+            if self.driver.rehearses:
+                self.step.started = False
+                self.driver.join(may_rehearse=False)
+            quorum = self.step.quorums.quorum
+            goes_on = quorum is not None and quorum.finished_at is None and self.step.communicates()
+            if goes_on and self.loops.has_left_alone and not self.driver.closed:
+                raise FtkitError(_LEFT_ALONE)
         except BaseException:
             self.leave(ended=False)
             raise
@@ -507,6 +520,14 @@ def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None
         ended = engine.exits_at_end()
         if engine.checkpoints is not None and not engine.step.rank.leaving:
             engine.checkpoints.contents.is_exit_unknown = True
+    try:
+        if ended and engine.loops.has_left_alone:
+            with suppress(AlreadyFinished, Left):
+                engine.confirm_end()
+    except FtkitError as error:
+        logger.error("%s", error)
+        sys.stdout.flush()
+        os._exit(1)  # An exit handler has no other way to change the exit code.
     engine.leave(ended=bool(ended))
 
 

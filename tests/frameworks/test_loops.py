@@ -344,3 +344,34 @@ def test_an_epoch_that_was_shuffled_before_a_heal_gets_the_order_of_the_peers() 
                 driver_of(manager).state.load(state)
             batches.append(next(reading).tolist())
     assert batches[0] == batches[1]
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_a_checkpoint_after_a_break_gets_a_warning_if_the_next_epoch_follows(
+    tmp_path: Path, caplog: Any, stops: bool
+) -> None:
+    """A resume continues inside the data loop, which is right only for a script that stops there."""
+    model = nn.Linear(1, 1)
+    with ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
+        parts = model, torch.optim.SGD(model.parameters(), lr=0.1), DataLoader(DATA, 2)
+        model, optimizer, loader = ftkit.prepare(manager, *parts)
+        for _ in manager.epochs(2):
+            for batch in loader:
+                run(model, optimizer, [batch])
+                break
+            manager.save_checkpoint()
+            if stops:
+                break
+    assert ("has followed a `break`" in caplog.text) != stops
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_break_after_unaveraged_metrics_gets_a_warning(script: Any, caplog: Any, fails: bool) -> None:
+    manager = script[0]
+    ftkit.prepare(*script)
+    for _ in manager.steps(3):
+        if fails:
+            fail(manager)
+        if manager.average_metrics({"loss": 0.0})["loss"] < 1:
+            break
+    assert ("left its loop in a failed step" in caplog.text) == fails

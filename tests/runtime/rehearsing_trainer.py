@@ -129,6 +129,25 @@ def prepared(watch: Watch) -> None:
         schedule.step()
 
 
+def impatient(watch: Watch) -> None:
+    """Stop when a metric does not improve, which happens only in a rehearsal."""
+    model, best = create_model(), {"loss": 2.0}
+    manager = ftkit.Manager(state={"best": best})
+    net, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), 0.01))
+    watch.follow(manager, model)
+    for step in manager.steps(FOREVER):
+        optimizer.zero_grad()
+        watch.loss(net, torch.rand(BATCH, 3)).backward()
+        optimizer.step()
+        means = manager.average_metrics({"loss": 1 / (step + 1), "ends": Path(watch.args.until).exists()})
+        if means["loss"] >= best["loss"] or means["ends"]:
+            break
+        best["loss"] = means["loss"]
+    if watch.args.shuts_down:
+        manager.shutdown()
+    say(done=True)
+
+
 def gan(watch: Watch) -> None:
     model = nn.ModuleList([create_model(), create_model()])
     inner = [torch.optim.Adam(part.parameters(), 0.01) for part in model]
@@ -280,14 +299,14 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--until")
     parser.add_argument("--loop", default="plain")
-    for flag in ("--waits", "--raises", "--breaks"):
+    for flag in ("--waits", "--raises", "--breaks", "--shuts-down"):
         parser.add_argument(flag, action="store_true")
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.manual_seed(0)
     logging.basicConfig(format="%(levelname)s of %(name)s: %(message)s")
     loops = {"manual": lightning, "fabric": own_loop, "accelerate": own_loop}
-    loops |= {loop.__name__: loop for loop in (prepared, gan, compiled, lightning, hugging_face)}
+    loops |= {loop.__name__: loop for loop in (prepared, impatient, gan, compiled, lightning, hugging_face)}
     loops.get(args.loop, plain)(Watch(args))
 
 

@@ -156,6 +156,21 @@ def test_a_job_that_ends_during_a_rehearsal_leaves_no_outdated_result(c: Cluster
     assert "nothing is left to do" in new.stderr()
 
 
+@pytest.mark.parametrize(("args", "has_finished"), [([], False), (["--shuts-down"], False), ([], True)])
+def test_a_replica_that_stops_early_in_its_rehearsal_fails(
+    c: Cluster, args: list[str], has_finished: bool
+) -> None:
+    """With exit code 0, no launcher would restart it. That code is right only if the job has finished."""
+    (old,), (new,) = start(c, "--loop", "impatient", *args)
+    if has_finished:
+        c.finish([old])
+    (c.folder / "go").touch()
+    assert new.process.wait(30) == (0 if has_finished else 1), new.stderr()
+    if not has_finished:
+        assert "break only if optimizer.committed" in new.stderr()
+        train_on(c, old, 5)
+
+
 def test_the_log_names_a_replica_that_compiles_within_the_quorum(c: Cluster) -> None:
     old = c.start("trainer-0", "--loop", "compiled")
     c.wait(lambda: old.commits(), "the job to train", [old])

@@ -341,6 +341,11 @@ class StepDriver:
         """Whether the replicas have voted to commit the step, but the update is not applied yet."""
         return self._step.committing
 
+    @property
+    def lacks_averages(self) -> bool:
+        """Whether the script has received unaveraged metrics in the latest step, which has failed."""
+        return self._step.lacks_averages
+
     def compares_states(self) -> bool:
         """Return whether the replicas compare the hashes of their states at the end of this step."""
         return self._step.rank.compares()

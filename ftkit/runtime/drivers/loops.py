@@ -41,6 +41,14 @@ _SAVED_EARLY = (
     "the script has changed a scheduler or a dict after save_checkpoint(), and a resume from that checkpoint "
     "would skip the change. Call save_checkpoint() last in the epoch"
 )
+_SAVED_AFTER_BREAK = (
+    "save_checkpoint() has followed a `break` from the data loop, so a resume from that checkpoint would "
+    "continue that loop and repeat the code after it. Shorten the epoch with the loader's sampler instead"
+)
+_BREAK_IN_FAILED_STEP = (
+    "the script has left its loop in a failed step, in which average_metrics returns this replica's own "
+    "values. To stop early, break after optimizer.step(), and only if optimizer.committed is true"
+)
 _REPEATS_END = (
     "the checkpoint was written at the end of epoch %d, so that epoch's data loop is empty and the code "
     "after it runs again"
@@ -95,7 +103,8 @@ class Loops(Feature):
         """The small state that is restored when the script next asks for a batch, a step or an epoch."""
         self._saved: Any = None
         """The small state that `save_checkpoint` has written at the end of this epoch."""
-        self._has_steps = self._read_early = False
+        self._has_steps = self._read_early = self._has_left_data = self._saved_after_break = False
+        self._left_alone_at: int | None = None
         self._completed_at: int | None = None
         self._warned: set[str] = set()
         watch.is_own = lambda: not (watch.is_managed or driver.passes.has_framework)
@@ -116,6 +125,14 @@ class Loops(Feature):
     def is_complete(self) -> bool:
         """Whether a loop has run to its end, and the script has not trained since."""
         return not self._running and self._completed_at == self._driver.current_step()
+
+    @property
+    def has_left_alone(self) -> bool:
+        """Whether the script has left its loop in a rehearsal or a stale epoch, and has not trained since.
+
+        The peers did not run that iteration, so they have not made the same decision.
+        """
+        return self._left_alone_at == self._num_commits
 
     @property
     def num_ended(self) -> int:
@@ -155,6 +172,11 @@ class Loops(Feature):
     def _end_epoch(self) -> None:
         if self._saved is not None and repr(self._saved) != repr(self.small.copy()):
             self.warn(_SAVED_EARLY)
+        if (
+            self._saved_after_break
+        ):  # Until now, the script might have meant to stop in the middle of the epoch.
+            self.warn(_SAVED_AFTER_BREAK)
+        self._has_left_data = False
         self.epoch, self._stage, self._ended, self._skips = self.epoch + 1, Stage.START, set(), set()
         self._rewind = self._begun = self._undo = self._saved = None
         for callback in self.on_epoch:
@@ -180,7 +202,7 @@ class Loops(Feature):
         driver.passes.note_loop()
         self._watch.is_managed = True
         if is_outermost:
-            self._completed_at = None
+            self._completed_at = self._left_alone_at = None
             if self._limit and self._stage is Stage.END:  # The script has broken out of an earlier loop.
                 self._end_epoch()
             self._join(driver.join)
@@ -192,6 +214,12 @@ class Loops(Feature):
         self._running.append(kind)
         try:
             yield not self._finished
+        except GeneratorExit:
+            if is_outermost and (driver.rehearses or driver.is_stale):
+                self._left_alone_at = self._num_commits
+            elif driver.lacks_averages and not driver.closed:
+                self.warn(_BREAK_IN_FAILED_STEP)
+            raise
         finally:
             self._running.pop()
             driver.is_stale &= not is_outermost
@@ -268,6 +296,7 @@ class Loops(Feature):
         if self._stage > Stage.START and not (self._driver.is_stale or self._skips or self._driver.closed):
             self.take_back()
             self.keep()
+            self._has_left_data = self._stage is Stage.DATA
 
     def keep(self) -> None:
         """Keep the small state as it is now."""
@@ -280,6 +309,7 @@ class Loops(Feature):
 
     def note_save(self) -> None:
         """Record that the script saves a checkpoint. At the end of an epoch, the epoch counts as done."""
+        self._saved_after_break = self._has_left_data and not self._driver.in_step
         if self._rewind is not None and not self._driver.in_step:
             self._saved = self.small.copy()
 
@@ -293,6 +323,7 @@ class Loops(Feature):
         """Keep the small state, and warn if the script counts steps from an outdated number."""
         self.keep()
         self._rewind, self._num_commits = None, self._num_commits + 1
+        self._has_left_data = self._saved_after_break = False
         driver = self._driver
         is_own = self._watch.is_own() and not driver.is_local
         if self._read_early and is_own and self._num_commits == 2 < driver.current_step():

@@ -103,6 +103,7 @@ class Channel:
         if totals is None:
             if self._is_mute or self._step.rehearsal.is_on:  # The script should decide as its peers have.
                 return {name: self._step.averages.get(name, own) for name, own in metrics.items()}
+            self._step.lacks_averages |= self._step.started
             if not self._step.started:
                 logger.warning(
                     "could not average the metrics %s, because the other replicas are not averaging them "

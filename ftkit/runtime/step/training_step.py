@@ -61,6 +61,8 @@ class TrainingStep:
         self.rehearsal = Rehearsal(quorums)
         self.averages: dict[str, float] = {}
         """The latest results of `Channel.average`, by name. A joining replica receives them."""
+        self.lacks_averages = False
+        """Whether `Channel.average` has returned this rank's own values within the latest step."""
         self.signalled = ""
         """The name of the signal that asks this process to leave the job.
 
@@ -276,7 +278,7 @@ class TrainingStep:
         self.begun_by = self.quorums.members()
         self.shardings_differ = self._connections.shard_table is not None
         self._bound, self._is_answered, self._weight = False, True, None
-        self._num_questions, self._is_behind = 0, False
+        self._num_questions, self._is_behind, self.lacks_averages = 0, False, False
         if self.rehearsal.is_on:
             self.started = True
             self.collectives.fail()  # The all-reduces of a failed step return at once.
