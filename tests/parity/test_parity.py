@@ -1,5 +1,6 @@
 """Each situation gives the result of plain torch, without a fault and with a kill and a rejoin."""
 
+import json
 import random
 from collections import Counter
 
@@ -30,9 +31,8 @@ def cases():
             is_extended |= one.name in REPEATS.split() or one.starts_late  # Its steady run stays.
             mark = pytest.mark.extended if is_extended else pytest.mark.slow
             yield pytest.param(one, True, id=f"{one.module}-{one.name}-kill", marks=mark)
-        # A run with a kill begins as a run without a fault, so `make check` leaves most of those out.
-        mark = pytest.mark.slow if one.refused or one.starts_late else pytest.mark.extended
-        yield pytest.param(one, False, id=f"{one.module}-{one.name}-steady", marks=mark)
+        if one.refused or one.starts_late:  # The others run without a fault in the test with a joiner.
+            yield pytest.param(one, False, id=f"{one.module}-{one.name}-steady", marks=pytest.mark.slow)
 
 
 def cases_with_several_ranks():
@@ -46,9 +46,16 @@ def cases_with_several_ranks():
             yield pytest.param(one, killed, id=f"{one.module}-{one.name}-{layout}", marks=mark)
 
 
-@pytest.fixture(scope="module")
-def oracles():
-    return {}
+@pytest.fixture
+def oracle(situation, tmp_path, tmp_path_factory, worker_id):
+    """Return the result of plain torch, which all workers of one test run share."""
+    base = tmp_path_factory.getbasetemp()
+    name = f"{situation.module}-{situation.name}-{situation.layout}.json"
+    path = (base if worker_id == "master" else base.parent) / name
+    if not path.exists():
+        (tmp_path / name).write_text(json.dumps(harness.run_oracle(situation, tmp_path / "oracle")))
+        (tmp_path / name).replace(path)
+    return json.loads(path.read_text())
 
 
 @pytest.mark.timeout(400)
@@ -56,12 +63,9 @@ def oracles():
     ("situation", "killed"),
     sorted([*cases(), *cases_with_several_ranks()], key=lambda case: case.values[0].module),
 )
-def test_ftkit_trains_the_same_model_as_torch(situation, killed, oracles, etcd_url, tmp_path):
-    key = situation.module, situation.name, situation.layout
-    if key not in oracles:
-        oracles[key] = harness.run_oracle(situation, tmp_path / "oracle")
+def test_ftkit_trains_the_same_model_as_torch(situation, killed, oracle, etcd_url, tmp_path):
     replicas = harness.run_ftkit(situation, tmp_path / "ftkit", etcd_url, killed=killed)
-    harness.compare(situation, replicas, oracles[key])
+    harness.compare(situation, replicas, oracle)
 
 
 def cases_with_a_joiner():
@@ -76,12 +80,9 @@ def cases_with_a_joiner():
 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("situation", [*cases_with_a_joiner()])
-def test_a_joiner_that_catches_up_changes_nothing(situation, oracles, etcd_url, tmp_path):
-    key = situation.module, situation.name, situation.layout
-    if key not in oracles:
-        oracles[key] = harness.run_oracle(situation, tmp_path / "oracle")
+def test_a_joiner_that_catches_up_changes_nothing(situation, oracle, etcd_url, tmp_path):
     replicas = harness.run_ftkit(situation, tmp_path / "ftkit", etcd_url, killed=False, followed=True)
-    harness.compare(situation, replicas, oracles[key])
+    harness.compare(situation, replicas, oracle)
 
 
 def test_the_situations_cover_every_kind():
