@@ -386,8 +386,8 @@ class Buffers(Feature):
             with torch.no_grad():
                 copy_all(message.views, tensors)
         else:
-            message.words.zero_()
-        if self._manager.allreduce(message.words, average=False).wait() and not is_first:
+            message.integers.zero_()
+        if self._manager.allreduce(message.integers, average=False).wait() and not is_first:
             overwrite(tensors, message.views)
 
 
@@ -402,7 +402,7 @@ class _Message:
         sizes = [layout.shape.numel() * layout.dtype.itemsize for layout in layouts.values()]
         padded = [-(-size // _ALIGN) * _ALIGN for size in sizes]
         memory = torch.zeros(max(sum(padded), _ALIGN), dtype=torch.uint8, device=device)
-        self.words = memory.view(torch.int32)
+        self.integers = memory.view(torch.int32)
         self.views = [
             memory[start : start + size].view(layout.dtype).view(layout.shape)
             for start, size, layout in zip(

@@ -56,7 +56,7 @@ def watch_backward(output: object, begun: Callable[[], None], ended: Callable[[]
     find_tensors: Any = _find_tensors
     last = OUTSIDE
 
-    def come(grad: torch.Tensor) -> None:
+    def on_gradient(grad: torch.Tensor) -> None:
         nonlocal last
         if last != backward_id():
             last = backward_id()
@@ -68,7 +68,7 @@ def watch_backward(output: object, begun: Callable[[], None], ended: Callable[[]
         tensors = find_tensors(getattr(output, "__dict__", None))
     found = [tensor for tensor in tensors if tensor.grad_fn is not None]
     for tensor in found:
-        tensor.register_hook(come)
+        tensor.register_hook(on_gradient)
     return bool(found)
 
 
@@ -262,9 +262,9 @@ class ModuleHook:
     def __init__(self, call: Callable[..., object] = lambda *_: None) -> None:
         self._call = call
 
-    def __call__(self, *words: object) -> None:
+    def __call__(self, *args: object) -> None:
         """Call the hook's function."""
-        self._call(*words)
+        self._call(*args)
 
     def __reduce__(self) -> tuple[type[ModuleHook], tuple[()]]:
         return ModuleHook, ()

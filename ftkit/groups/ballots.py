@@ -152,8 +152,8 @@ class BallotBox:
     def _meet(self, link: StoreLink, prefix: str, deadline: float, payload: bytes | None) -> None:
         link.join(prefix, self.rank, self.size, deadline)
         if payload is not None:
-            link.set(f"words/{self.rank}", payload)
-            self.payloads = [link.get(f"words/{rank}") for rank in range(self.size)]
+            link.set(f"payloads/{self.rank}", payload)
+            self.payloads = [link.get(f"payloads/{rank}") for rank in range(self.size)]
         first = self.rank * FAN_OUT + 1
         expected = set(range(first, min(first + FAN_OUT, self.size)))
         if expected:

@@ -36,10 +36,10 @@ def make_memory(name: str) -> int:
     return _checked(_C.memfd_create(name.encode(), _CLOSE_ON_EXEC))
 
 
-def _call(number: int, *words: int) -> int:
+def _call(number: int, *args: int) -> int:
     if sys.platform != "linux":
         raise OSError("this system has no pidfds")
-    return _checked(_C.syscall(*map(ctypes.c_long, (number, *words))))
+    return _checked(_C.syscall(*map(ctypes.c_long, (number, *args))))
 
 
 def _checked(result: int) -> int:
