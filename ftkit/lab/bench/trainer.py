@@ -129,7 +129,9 @@ def train_with_torch(args: Any) -> None:
     if dist.get_rank() == 0:
         write_result(args, "torch", {"step_ms": step_ms})
     dist.barrier()
-    dist.destroy_process_group()
+    # After `destroy_process_group`, DDP's reducer would join gloo's threads while it holds the GIL, which one
+    # of them may need.
+    os._exit(0)
 
 
 def place_of_rank(args: Any) -> torch.device:
