@@ -31,7 +31,10 @@ def test_the_launchers_summary_is_within_two_points_of_the_journals(tmp_path):
         job.gather(120)
     assert (job.trouble, len(strikes)) == ("", len(KINDS))
 
-    steps = job.history.lineage()
+    # A replica frozen just after a vote logs that step late, so the earliest line of each step counts.
+    lines = (line for name in job.names for line in job.history.commits(name))
+    first = {line.version: line for line in sorted(lines, key=lambda line: -line.monotonic)}
+    steps = [first[line.version] for line in job.history.lineage()]
     calm = [b.monotonic - a.monotonic for a, b in itertools.pairwise(steps) if a.epoch == b.epoch]
     expected = 100 * (len(steps) - 1) * fmean(calm) / (steps[-1].monotonic - steps[0].monotonic)
     assert expected < 98, "the faults must have cost enough for the comparison to mean something"
