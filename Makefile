@@ -79,7 +79,9 @@ chaos: $(STAMP)
 soak: $(STAMP)
 	@$(BIN)/python scripts/chaos.py --default-settings --groups 3 --seconds $$(($(MINUTES) * 60)) --seed $(SEED) $(ARGS)
 
+# The restarts would otherwise compile ftkit again and again if Python is configured not to write bytecode.
 benchmarks: $(STAMP)
+	@$(BIN)/python -m compileall -q ftkit transport scripts
 	@$(BIN)/python scripts/benchmarks.py $(ARGS)
 
 newest:

@@ -159,6 +159,7 @@ class Simulated:
     def _publish(self) -> None:
         """Publish statistics every 10 seconds, which is more often than the keepers of a large job do."""
         self.crowd.loop.call_later(10.0, self._publish)
+        self._core.look()  # A keeper's heartbeat does this, to refresh a stale view of etcd.
         self._steps += 200
         now = RankProgress(1, self.rank.version, StepPhase.COMPUTE, committed=self._steps)
         self._core.writer.submit(derive(self.name, self.incarnation, RankProgress(), 10.0, now, 0.0))
