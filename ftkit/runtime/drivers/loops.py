@@ -172,9 +172,7 @@ class Loops(Feature):
     def _end_epoch(self) -> None:
         if self._saved is not None and repr(self._saved) != repr(self.small.copy()):
             self.warn(_SAVED_EARLY)
-        if (
-            self._saved_after_break
-        ):  # Until now, the script might have meant to stop in the middle of the epoch.
+        if self._saved_after_break:  # Until now, the script might have meant to stop within the epoch.
             self.warn(_SAVED_AFTER_BREAK)
         self._has_left_data = False
         self.epoch, self._stage, self._ended, self._skips = self.epoch + 1, Stage.START, set(), set()
