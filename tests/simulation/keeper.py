@@ -295,10 +295,7 @@ class Keeper:
         self.etcd.request(self, lambda: operation((guard, lease)), done)
 
     def _own_revision(self) -> int:
-        """Return the newest revision of this member's two keys, which guards against delayed duplicates.
-
-        Like `EtcdWriter`, a request compares it for equality, because revisions start again in a wiped etcd.
-        """
+        """Return the newest revision of this member's two keys, which guards against delayed duplicates."""
         etcd = self.etcd
         return max(etcd.revision_of(f"members/{self.name}"), etcd.revision_of(f"tickets/{self.name}"))
 
@@ -309,7 +306,7 @@ class Keeper:
         holder = etcd.get(f"members/{self.name}")
         if holder is not None and holder.incarnation != record.incarnation:
             return "name in use"
-        if self._own_revision() not in (0, guard):
+        if self._own_revision() > guard:
             return self._own_revision()
         if lease is None:
             if not self.linked():
@@ -332,7 +329,7 @@ class Keeper:
             self.world.say(self.name, "keeper: the name is in use, this process ends")
             self.replica.end(self.trainer)
         elif isinstance(result, int):
-            self._guard = result
+            self._guard = max(self._guard, result)
         elif isinstance(result, tuple):
             lease, ticket, self._guard = result
             if lease.alive:
@@ -341,7 +338,7 @@ class Keeper:
 
     def _withdraw(self, mark: tuple[int, Lease | None]) -> object:
         guard, lease = mark
-        if self._own_revision() not in (0, guard) or lease is None:
+        if self._own_revision() > guard or lease is None:
             return self._own_revision()
         for key in (f"members/{self.name}", f"tickets/{self.name}"):
             if key in lease.keys:
@@ -350,7 +347,7 @@ class Keeper:
 
     def _withdrawn(self, result: object) -> None:
         if isinstance(result, int):
-            self._guard = result
+            self._guard = max(self._guard, result)
         else:
             self.hear(ev.Held(None, member=False))
 

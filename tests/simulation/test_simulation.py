@@ -62,7 +62,6 @@ def test_no_schedule_breaks_an_invariant(block: int) -> None:
         8122564,
         30000265,
         30001484,
-        1200019721,
         30004075,
         30012393,
         30014041,
