@@ -160,9 +160,8 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     tickets = {r: t for r in view.tickets if (t := pending_ticket(view, r)) is not None}
     candidates = {r: t for r, t in tickets.items() if not t.leaving}
     entries = () if view.quorum is None else view.quorum.members
-    staying = [
-        s.replica_id for s in entries if is_live(view, s) and s.replica_id not in tickets.keys() - candidates
-    ]
+    leaving = tickets.keys() - candidates
+    staying = [s.replica_id for s in entries if is_live(view, s) and s.replica_id not in leaving]
     newest = BROKEN if view.quorum is None or not view.quorum.after else view.quorum.newest()
     # A replica that only waited to join the members of the quorum `after` has never been in the quorum.
     old = [r for r in staying if r in candidates and candidates[r].version >= newest]
