@@ -90,8 +90,11 @@ def follow(
 def _still_waits(view: View, entry: QuorumMember, now: float) -> bool:
     """Return whether a joining replica is still waiting to enter the quorum.
 
-    A missing etcd key is tolerated for a short time, because the etcd watch may lag.
+    A missing etcd key is tolerated for a short time, because the etcd watch may lag. A request to leave
+    counts even before that key has arrived.
     """
+    if _leaves(view, entry):
+        return False
     if is_live(view, entry):
         return True
     return exit_reason(view, entry) is None and now < view.gone_since.get(entry.replica_id, now) + UNSEEN_S

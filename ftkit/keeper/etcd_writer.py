@@ -92,6 +92,8 @@ class EtcdWriter:
         """
         self._own = _MemberKey()
         self._ticket_revision = 0
+        self._held_with = 0
+        """The lease that this keeper had when it last tried to write its keys."""
         self._proof_lease = 0
         self._abort_seen: ev.Changed | None = None
         self._thread = threading.Thread(target=self._run, name="keeper writer", daemon=True)
@@ -197,6 +199,10 @@ class EtcdWriter:
         ticket, record, lease = effect.ticket, effect.record, self._lease.id
         if not lease and record is not None:
             return True  # The core repeats the effect once there is a lease.
+        if lease != self._held_with:
+            # The keys have vanished with the old lease. An etcd that has lost its data reuses their
+            # revisions, so a delayed request must not name them.
+            self._own, self._ticket_revision, self._held_with = _MemberKey(), 0, lease
         conditions = [
             Unchanged(self._member, self._own.revision),
             Unchanged(self._ticket, self._ticket_revision),

@@ -93,6 +93,21 @@ def test_a_similar_but_different_write_is_not_dropped(scene: Scene, then: tuple[
     assert scene.revision() > first > 0
 
 
+def test_a_write_with_a_new_lease_names_no_old_revision(scene: Scene):
+    """Old revisions would cost a second transaction, and could match new keys in an emptied etcd."""
+    scene.etcd.let.release(10)
+    wait_until(lambda: scene.posted)
+    old = scene.lease.id
+    scene.etcd.revoke(old)
+    scene.lease.renew_soon()
+    wait_until(lambda: scene.lease.id not in (0, old))
+    scene.writer.submit(scene.hold(2))
+    wait_until(lambda: len(scene.posted) == 2)
+    assert scene.etcd.get(scene.keys.member_of("a")).lease == scene.lease.id
+    assert scene.etcd.begun.acquire(blocking=False)
+    assert not scene.etcd.begun.acquire(blocking=False)
+
+
 DEPARTED = Departed(replica_id="a", incarnation="1", how="SIGKILL", version=FRESH)
 ABORT = Abort(epoch=5, by="a", why="a is dead")
 

@@ -166,7 +166,7 @@ class Keeper:
     def lease_lost(self) -> None:
         """Handle the response `no such lease` to a keep-alive."""
         if self.lease is not None and not self.lease.alive:
-            self.lease = None
+            self.lease, self._guard = None, 0  # An etcd that has lost its data reuses revisions.
             self.hear(ev.Held(None, member=False))
 
     def streams(self) -> list[Stream]:

@@ -36,7 +36,7 @@ from simulation.run import (
     run,
 )
 
-from ftkit.core import drift, heal_plan, machine, proposing, quorum, rank, seen, vote
+from ftkit.core import drift, heal_plan, machine, planned_change, proposing, quorum, rank, seen, vote
 from ftkit.core import events as ev
 from ftkit.core.hang import Activity
 from ftkit.core.loop import Loop
@@ -519,6 +519,27 @@ def a_failed_heal_starts_no_pause(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(proposing, "restarts_pause", restarts_pause)
 
 
+def a_joiner_that_leaves_is_proposed_again(patch: pytest.MonkeyPatch) -> None:
+    """A joiner's request to leave cancels each planned quorum, but the next one names the joiner again."""
+    original = planned_change._still_waits
+    patch.setattr(
+        planned_change,
+        "_still_waits",
+        lambda view, entry, now: original(msgspec.structs.replace(view, tickets={}), entry, now),
+    )
+
+
+def revisions_outlive_their_lease(patch: pytest.MonkeyPatch) -> None:
+    """A delayed write names a revision from before etcd lost its data, and deletes a newer ticket."""
+
+    def lease_lost(self: keeper.Keeper) -> None:
+        if self.lease is not None and not self.lease.alive:
+            self.lease = None
+            self.hear(ev.Held(None, member=False))
+
+    patch.setattr(keeper.Keeper, "lease_lost", lease_lost)
+
+
 def several(draw: Callable[..., Schedule], **more: Any) -> Callable[[], Iterable[Schedule]]:
     """Draw schedules of one kind."""
     return lambda: (draw(seed, **more) for seed in range(MOST_SEEDS))
@@ -682,6 +703,8 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (a_replaced_planned_quorum_is_forgotten, "planned", lambda: [draw_any(5044721)]),
     (quorum_ids_ignore_an_old_abort, "I6", lambda: [draw_any(5050423)]),
     (a_restored_quorum_is_taken_for_the_newest, "I9", lambda: itertools.islice(WIPED_PLAN(), 98, None)),
+    (a_joiner_that_leaves_is_proposed_again, "I6", lambda: [draw_any(951035478)]),
+    (revisions_outlive_their_lease, "I6", lambda: [draw_any(1200019721)]),
 ]
 
 

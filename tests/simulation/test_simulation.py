@@ -72,6 +72,8 @@ def test_no_schedule_breaks_an_invariant(block: int) -> None:
         720031625,
         720004651,
         900010186,
+        951035478,
+        1200019721,
     ],
 )
 def test_rare_schedules_that_once_failed_still_pass(seed: int) -> None:
