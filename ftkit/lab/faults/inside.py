@@ -172,15 +172,15 @@ class Saboteur:
         Return the request, or None if there is none. If the requested action is "raise", raise `Injected`.
         """
         order = self._orders.take(self._replica, phase)
-        if order is not None and order.act == "kill-source":
-            self._kill_source(order)
+        if order is not None and order.act == "kill-peer":
+            self._kill_peer(order)
         elif order is not None and order.act == "kill" and order.chance * PHASES[phase]:
             threading.Timer(order.chance * PHASES[phase], self._carry_out, [order]).start()
         elif order is not None:
             self._carry_out(order)
         return order
 
-    def _kill_source(self, order: Order) -> None:
+    def _kill_peer(self, order: Order) -> None:
         """Ask this joiner's source to kill itself. Only the joiner knows which member that is."""
         self._orders.give(self._source, Order(act="kill", phase="forward", journal=order.journal))
         until = time.monotonic() + SOURCE_S
