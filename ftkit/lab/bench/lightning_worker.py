@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import os
 import statistics
 import time
 import warnings
@@ -79,8 +80,6 @@ def fit(strategy: Any, *, groups: int, steps: int) -> tuple[float, float]:
     )
     model = _Model()
     trainer.fit(model, torch.utils.data.DataLoader(data, 32, shuffle=True))
-    if dist.is_initialized():  # Otherwise Lightning would reuse the process group in the next fit.
-        dist.destroy_process_group()
     ended = model.ended[WARM - 1 :]
     times = [(b[0] - a[0]) * 1e3 for a, b in itertools.pairwise(ended)]
     return statistics.median(times), (ended[-1][1] - ended[0][1]) * 1e3 / len(times)
@@ -95,11 +94,14 @@ def main() -> None:
     settings = Settings.resolve(None)
     rank = int(settings.replica_id.rpartition("-")[2])
     pairs = []
+    # All DDP fits share the first one's process group. ftkit does not use it in a replica of one rank.
     for pair in range(args.pairs):
         plain = DDPStrategy(cluster_environment=_Place(rank, args.port), process_group_backend="gloo")
         ours = FtkitStrategy(job=f"{settings.job}-{pair}")  # Each fit is a separate job.
         pairs.append([fit(strategy, groups=args.groups, steps=args.steps) for strategy in (plain, ours)])
     write_result(args, rank, pairs)
+    dist.barrier()
+    os._exit(0)  # Tearing down the process group can deadlock; see `trainer.train_with_torch`.
 
 
 if __name__ == "__main__":
