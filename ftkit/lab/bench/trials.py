@@ -6,7 +6,6 @@ import time
 from collections.abc import Sequence
 
 from ftkit.lab.bench.figures import Row
-from ftkit.lab.faults.orders import Order
 from ftkit.lab.faults.plan import Fault
 from ftkit.lab.history import Life
 from ftkit.lab.job import PATIENCE_S, LocalJob
@@ -18,11 +17,9 @@ FAULTS = {
     "vote": "kill-in-vote",
     "stop": "freeze-trainer",
     "leave": "drain",
+    "hang": "hang-in-forward",
 }
-"""Maps each value of the `--failure` option to a fault kind in `ftkit.lab.faults.kinds`.
-
-"hang" is missing because `trial` injects that fault itself.
-"""
+"""Maps each value of the `--failure` option to a fault kind in `ftkit.lab.faults.kinds`."""
 FOR_GOOD_S = 1e6
 
 
@@ -31,11 +28,7 @@ def trial(job: LocalJob, victim: str, failure: str) -> Row:
     groups = len(job.names)
     survivors = [name for name in job.names if name != victim]
     old = job.history.newest_life(victim)
-    if failure == "hang":
-        job.orders.give(victim, Order(act="hang", phase="forward", lasting=FOR_GOOD_S))
-    else:
-        number = job.names.index(victim)
-        job.strike(Fault(at=0.0, kind=FAULTS[failure], victim=number, lasting=FOR_GOOD_S))
+    job.strike(Fault(at=0.0, kind=FAULTS[failure], victim=job.names.index(victim), lasting=FOR_GOOD_S))
     wait_commits(job, survivors, 3, time.monotonic(), groups - 1)
     failed_at = job.history.faults[-1].monotonic
     after = {name: commits(job, name, failed_at, groups - 1) for name in survivors}
