@@ -106,12 +106,8 @@ class Job:
         self._processes = []
         try:
             for number in range(groups):
-                arguments = (
-                    self._folder,
-                    self._steps,
-                    pause_s,
-                    {**settings, "replica_id": f"trainer-{number}"},
-                )
+                own = {**settings, "replica_id": f"trainer-{number}"}
+                arguments = (self._folder, self._steps, pause_s, own)
                 self._processes.append(context.Process(target=train, args=arguments, daemon=True))
                 self._processes[-1].start()
             yield

@@ -30,6 +30,7 @@ from socket import inet_aton
 
 from ftkit.errors import ConfigError
 from ftkit.lab.faults.strikes import Undo
+from transport.closing import Closing
 
 _CLONE_NEWNET = 0x40000000
 _DEVICE = "/dev/net/tun"
@@ -69,7 +70,7 @@ def _open(interface: str) -> int:
     return fd
 
 
-class Machines:
+class Machines(Closing):
     """A set of network namespaces that simulate hosts. Use it as a context manager.
 
     Args:
@@ -118,9 +119,6 @@ class Machines:
             self.close()
             raise
         return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
 
     def close(self) -> None:
         """Delete all namespaces and their interfaces. The caller must stop any processes in them."""

@@ -75,25 +75,21 @@ class Host:
             time.sleep(0.01)
 
 
+@dataclass(frozen=True, slots=True)
 class Job:
     """The running replicas of one of the compared systems: ftkit, torchft or torchrun."""
 
-    def __init__(
-        self, system: System, replicas: Sequence[Host], coordinator: Host | None, journal: Path
-    ) -> None:
-        self._system, self._replicas, self._coordinator, self._journal = (
-            system,
-            replicas,
-            coordinator,
-            journal,
-        )
+    system: System
+    replicas: Sequence[Host]
+    coordinator: Host | None
+    journal: Path
 
     def measure(self, schedule: Schedule, undisturbed_s: float, progress: Progress) -> Run:
         """Train without faults for `undisturbed_s` seconds, and then kill again after each recovery."""
         self._settle()
         progress(f"training without faults for {undisturbed_s:g} s")
         since, killed_at = time.monotonic(), []
-        time.sleep(undisturbed_s + self._system.cycle_s)  # The first kill may undo the last cycle.
+        time.sleep(undisturbed_s + self.system.cycle_s)  # The first kill may undo the last cycle.
         for number, planned in enumerate(schedule.kills, 1):
             killed_at.append(self._kill(planned))
             progress(
@@ -101,9 +97,9 @@ class Job:
             )
             _sleep_until(killed_at[-1] + schedule.return_after_s)
             if planned.failure == "host":
-                self._replicas[planned.victim].start()
+                self.replicas[planned.victim].start()
             else:
-                self._replicas[planned.victim].command.process.send_signal(signal.SIGCONT)
+                self.replicas[planned.victim].command.process.send_signal(signal.SIGCONT)
             self._settle()
         until = time.monotonic()
         return Run(commits=self._commits(), undisturbed_since=since, killed_at=killed_at, until=until)
@@ -112,20 +108,20 @@ class Job:
         """Wait until all replicas train together, and nothing else is starting."""
 
         def have_all_trained(since: float) -> bool:
-            full = [c for c in self._commits() if c.monotonic > since and c.batches == len(self._replicas)]
+            full = [c for c in self._commits() if c.monotonic > since and c.batches == len(self.replicas)]
             counts = Counter(commit.replica for commit in full)
-            return all(counts[index] >= SETTLE_STEPS for index in range(len(self._replicas)))
+            return all(counts[index] >= SETTLE_STEPS for index in range(len(self.replicas)))
 
         self._wait(partial(have_all_trained, time.monotonic()), "all replicas to train together")
-        if self._system.has_standby:
+        if self.system.has_standby:
             self._wait(self._are_standbys_ready, "the standby processes to start")
             self._wait(partial(have_all_trained, time.monotonic()), "further steps")
 
     def _kill(self, planned: Kill) -> float:
         """Kill a replica, and return the time of the kill. The caller lets the replica restart."""
         self._check()
-        host, is_host = self._replicas[planned.victim], planned.failure == "host"
-        time.sleep(planned.phase * self._system.cycle_s)
+        host, is_host = self.replicas[planned.victim], planned.failure == "host"
+        time.sleep(planned.phase * self.system.cycle_s)
         pids = set(host.pids())
         trainers = pids & {commit.pid for commit in self._commits()}
         if not trainers:
@@ -141,12 +137,12 @@ class Job:
         return now
 
     def _commits(self) -> list[Commit]:
-        return read_commits(self._journal)
+        return read_commits(self.journal)
 
     def _are_standbys_ready(self) -> bool:
         """Return whether every standby process is ready. A standby is ready once its keeper is running."""
         keepers = set(processes("cmdline", "ftkit.keeper"))
-        return all(len(keepers.intersection(host.pids())) >= 2 for host in self._replicas)
+        return all(len(keepers.intersection(host.pids())) >= 2 for host in self.replicas)
 
     def _wait(self, condition: Callable[[], bool], what: str) -> None:
         deadline = time.monotonic() + _PATIENCE_S
@@ -155,12 +151,12 @@ class Job:
             if time.monotonic() > deadline:
                 raise FtkitError(
                     f"timed out after {_PATIENCE_S:g} s waiting for {what}; "
-                    f"the first replica printed: {self._replicas[0].command.last_words()}"
+                    f"the first replica printed: {self.replicas[0].command.last_words()}"
                 )
             time.sleep(0.2)
 
     def _check(self) -> None:
-        for host in filter(None, [self._coordinator, *self._replicas]):
+        for host in filter(None, [self.coordinator, *self.replicas]):
             host.check()
 
 
