@@ -68,16 +68,10 @@ def _pairs(life: Life) -> list[tuple[Line, Line]]:
     The checks compare the step counters within each pair. A pair is omitted if the process copied a peer's
     state between its two steps, because the copy overwrites the counters.
     """
-    found: list[tuple[Line, Line]] = []
-    before: Line | None = None
-    for line in life.lines:
-        if line.type == "event" and line.kind == "healed":
-            before = None
-        elif line.type == "inner":
-            if before is not None:
-                found.append((before, line))
-            before = line
-    return found
+    kept = [
+        line for line in life.lines if line.type == "inner" or (line.type, line.kind) == ("event", "healed")
+    ]
+    return [(a, b) for a, b in itertools.pairwise(kept) if a.type == b.type == "inner"]
 
 
 def _unsent(line: Line) -> float:
