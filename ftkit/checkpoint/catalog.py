@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -23,7 +22,6 @@ from ftkit.checkpoint.parallel import in_parallel
 from ftkit.checkpoint.storage import Storage
 from ftkit.errors import CheckpointDamaged, CheckpointTooNew
 from transport.errors import MalformedState
-from transport.state.dtypes import ITEMSIZES
 
 
 @dataclass(frozen=True)
@@ -86,7 +84,7 @@ class Checkpoint:
     def nbytes(self) -> int:
         """Return the size of all tensors. Tied tensors count once."""
         return sum(
-            math.prod(entry.shape) * ITEMSIZES[entry.dtype]
+            entry.nbytes
             for state in (self.manifest.ranks if self.manifest else ())
             for index, entry in enumerate(state.tensors)
             if entry.block == index

@@ -34,7 +34,6 @@ import json
 import math
 import re
 from collections import defaultdict
-from itertools import accumulate
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -44,7 +43,7 @@ from transport.errors import MalformedState
 from transport.state import manifest as transport
 from transport.state.boxes import Box
 from transport.state.dtypes import ITEMSIZES
-from transport.state.manifest import Block, TensorEntry
+from transport.state.manifest import TensorEntry, blocks_of
 
 FORMAT: Final = 1
 
@@ -161,12 +160,11 @@ class RankState(msgspec.Struct, frozen=True, kw_only=True):
         In the result, each tensor has its own block of bytes.
         """
         sizes = [math.prod(entry.shape) * ITEMSIZES.get(entry.dtype, 0) for entry in self.tensors]
-        blocks = [Block(end - size, size) for size, end in zip(sizes, accumulate(sizes), strict=True)]
         return transport.Manifest(
             size=sum(sizes),
             chunk=transport.DEFAULT_CHUNK,
             etag="",
-            blocks=blocks,
+            blocks=blocks_of(sizes),
             tensors=self.tensors,
             tree=self.tree,
         )

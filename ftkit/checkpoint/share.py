@@ -330,7 +330,7 @@ def _divide(entries: list[TensorEntry], writer: int, writers: int) -> Iterator[t
     treated as one long byte string, which is cut into equal ranges. Each chunk goes to the process whose
     range contains the chunk's midpoint.
     """
-    total = sum(whole_box(entry).size * ITEMSIZES[entry.dtype] for entry in entries)
+    total = sum(entry.nbytes for entry in entries)
     start = 0
     for entry in entries:
         mine = []

@@ -9,9 +9,8 @@ This module uses no sockets.
 from __future__ import annotations
 
 import bisect
-import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
 import torch
@@ -22,7 +21,16 @@ from transport.source import rows
 from transport.source.rows import Rows
 from transport.state.boxes import Box, pieces
 from transport.state.dtypes import DTYPES, ITEMSIZES
-from transport.state.manifest import DEFAULT_CHUNK, MIN_CHUNK, Block, Manifest, TensorEntry, locate
+from transport.state.manifest import (
+    DEFAULT_CHUNK,
+    MIN_CHUNK,
+    Block,
+    Manifest,
+    TensorEntry,
+    blocks_of,
+    find,
+    locate,
+)
 from transport.state.match import Target, match
 from transport.state.pieces import Part, Piece
 from transport.state.tree import unflatten
@@ -51,16 +59,7 @@ class Selection:
 
     def spec(self, start: int, end: int) -> str:
         """Return the URL query value that requests bytes `start` to `end` of this selection."""
-        blocks = self.manifest.blocks
-        index = bisect.bisect_right(blocks, start, key=lambda block: block.offset) - 1
-        result = []
-        while start < end:
-            block = blocks[index]
-            stop = min(end, block.offset + block.nbytes)
-            result.append(self.items[index].part(start - block.offset, stop - block.offset))
-            start = stop
-            index += 1
-        return rows.dump(result)
+        return rows.dump([self.rows_of(Piece(*found)) for found in find(self.manifest.blocks, start, end)])
 
     def rows_of(self, piece: Piece) -> Rows:
         """Return the location in the source's data of `piece`, a byte range of one selected tensor slice."""
@@ -77,37 +76,31 @@ class Selection:
         return Selection(narrowed, [], list(map(self.rows_of, part.pieces)))
 
 
-@dataclass(slots=True)
-class _Draft:
-    """A list that collects the tensor slices to download from one shard.
+_Draft = list[tuple[Rows, TensorEntry, torch.Tensor]]
+"""A list that collects the tensor slices to download from one shard.
 
-    `finish` turns the list into a `Selection`.
-    """
+`_finish` turns the list into a `Selection`.
+"""
 
-    parts: list[tuple[Rows, TensorEntry, torch.Tensor]] = field(default_factory=list)
 
-    def finish(self, manifest: Manifest) -> Selection:
-        """Build the selection, with the tensor slices in the order in which the source stores them."""
-        self.parts.sort(key=lambda part: part[0].offset)
-        blocks: list[Block] = []
-        entries: list[TensorEntry] = []
-        end = 0
-        for number, (part, entry, into) in enumerate(self.parts):
-            blocks.append(Block(end, part.length))
-            entries.append(
-                TensorEntry(f"{entry.name}@{number}", entry.dtype, tuple(into.shape), None, number)
-            )
-            end += part.length
-        selected = Manifest(
-            version=manifest.version,
-            size=end,
-            chunk=_chunk(blocks, end),
-            etag=manifest.etag,
-            blocks=blocks,
-            tensors=entries,
-            tree=["l", *(["T", number] for number in range(len(blocks)))],
-        )
-        return Selection(selected, [into for _, _, into in self.parts], [part for part, _, _ in self.parts])
+def _finish(draft: _Draft, manifest: Manifest) -> Selection:
+    """Build the selection, with the tensor slices in the order in which the source stores them."""
+    draft.sort(key=lambda part: part[0].offset)
+    sizes = [part.length for part, _, _ in draft]
+    blocks = blocks_of(sizes)
+    selected = Manifest(
+        version=manifest.version,
+        size=sum(sizes),
+        chunk=_chunk(blocks, sum(sizes)),
+        etag=manifest.etag,
+        blocks=blocks,
+        tensors=[
+            TensorEntry(f"{entry.name}@{number}", entry.dtype, tuple(into.shape), None, number)
+            for number, (_, entry, into) in enumerate(draft)
+        ],
+        tree=["l", *(["T", number] for number in range(len(blocks)))],
+    )
+    return Selection(selected, [into for _, _, into in draft], [part for part, _, _ in draft])
 
 
 def _chunk(blocks: Sequence[Block], size: int) -> int:
@@ -152,7 +145,7 @@ class Resharding:
         for number, (entry, target) in enumerate(zip(manifests[0].tensors, targets, strict=True)):
             memory = target.memory
             if memory is None:
-                if ITEMSIZES[entry.dtype] * math.prod(entry.shape) > manifests[0].size:
+                if entry.nbytes > manifests[0].size:
                     raise StateMismatch(
                         entry.name,
                         "the tensor is too large to allocate automatically, because it exceeds the size "
@@ -168,7 +161,7 @@ class Resharding:
     def selections(self) -> list[tuple[Selection, Selection]]:
         """Return two selections per shard: one for its large tensor slices and one for its small ones."""
         return [
-            (large.finish(manifest), small.finish(manifest))
+            (_finish(large, manifest), _finish(small, manifest))
             for manifest, (large, small) in zip(self._manifests, self._drafts, strict=True)
         ]
 
@@ -190,4 +183,4 @@ class Resharding:
                 offset = tuple(a - b for a, b in zip(piece.offset, held.offset, strict=True))
                 found = rows.box_rows(base, itemsize, theirs.strides, offset, piece.shape)
                 draft = self._drafts[shard][found.length < SMALL]
-                draft.parts.append((found, theirs, memory[piece.within(wanted)]))
+                draft.append((found, theirs, memory[piece.within(wanted)]))

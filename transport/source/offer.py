@@ -12,14 +12,13 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import accumulate
 from typing import Any, Final, Protocol, cast
 
 import msgspec
 
 from transport.source.memory import Memory
 from transport.source.publication import Publication
-from transport.state.manifest import Block, TensorEntry, describe, find
+from transport.state.manifest import describe_bytes, find
 
 OFFER: Final = "~ahead"
 """The special version name under which a process serves tensors that it is still using."""
@@ -53,19 +52,15 @@ def publication_of(tensors: Mapping[str, Offered], chunk: int) -> Publication:
     that the set of tensors was replaced.
     """
     offered = list(tensors.values())
-    sizes = [tensor.nbytes for tensor in offered]
-    blocks = list(map(Block, accumulate(sizes, initial=0), sizes))
-    entries = [TensorEntry(name, "uint8", (sizes[i],), None, i) for i, name in enumerate(tensors)]
-    manifest = describe(OFFER, chunk, blocks, entries, {name: ["T", i] for i, name in enumerate(tensors)})
+    manifest = describe_bytes(OFFER, chunk, {name: tensor.nbytes for name, tensor in tensors.items()})
 
     def views(start: int, end: int) -> Iterator[memoryview]:
-        for number, low, high in find(blocks, start, end):
+        for number, low, high in find(manifest.blocks, start, end):
             yield from offered[number].read(low, high)
 
     def direct(start: int, end: int) -> Iterator[memoryview]:
-        return (
-            cast("Any", offered[number]).view(low, high) for number, low, high in find(blocks, start, end)
-        )
+        for number, low, high in find(manifest.blocks, start, end):
+            yield cast("Any", offered[number]).view(low, high)
 
     memory = Memory(views, on_cpu=False)  # Each view is a temporary copy, like that of a GPU tensor.
     memory.direct = Memory(direct) if all(getattr(tensor, "is_cpu", False) for tensor in offered) else None

@@ -7,7 +7,6 @@ separately and in row-major order. This module calls the file layout "dense".
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Iterator
 
 import numpy as np
@@ -15,7 +14,7 @@ import numpy.typing as npt
 
 from transport.errors import MalformedState
 from transport.state.dtypes import ITEMSIZES
-from transport.state.manifest import Block, Manifest, TensorEntry
+from transport.state.manifest import Block, Manifest, TensorEntry, blocks_of
 from transport.state.tensors import is_gapless
 
 Read = Callable[[int, int], Iterable[memoryview]]
@@ -31,7 +30,7 @@ def is_dense(manifest: Manifest) -> bool:
     That is the case if all tensors are in row-major order and none of them share memory.
     """
     return sorted(entry.block for entry in manifest.tensors) == list(range(len(manifest.blocks))) and all(
-        entry.stride is None and _nbytes(entry) == manifest.blocks[entry.block].nbytes
+        entry.stride is None and entry.nbytes == manifest.blocks[entry.block].nbytes
         for entry in manifest.tensors
     )
 
@@ -44,17 +43,14 @@ def places(manifest: Manifest) -> list[tuple[TensorEntry, Block]]:
     """
     if is_dense(manifest):
         return [(e, manifest.blocks[e.block]) for e in sorted(manifest.tensors, key=lambda e: e.block)]
-    found, end = [], 0
     # The widest elements come first, which aligns every tensor.
-    for entry in sorted(manifest.tensors, key=lambda entry: (-ITEMSIZES[entry.dtype], entry.name)):
-        found.append((entry, Block(end, _nbytes(entry))))
-        end += _nbytes(entry)
-    return found
+    entries = sorted(manifest.tensors, key=lambda entry: (-ITEMSIZES[entry.dtype], entry.name))
+    return list(zip(entries, blocks_of([entry.nbytes for entry in entries]), strict=True))
 
 
 def dense_size(manifest: Manifest) -> int:
     """Return the number of bytes in the data section of the file."""
-    return sum(_nbytes(entry) for entry in manifest.tensors)
+    return sum(entry.nbytes for entry in manifest.tensors)
 
 
 def read_dense(manifest: Manifest, read: Read, start: int, end: int) -> Iterator[memoryview]:
@@ -92,10 +88,6 @@ def from_dense(manifest: Manifest, content: memoryview) -> memoryview:
                 target.shape
             )
     return memoryview(data)
-
-
-def _nbytes(entry: TensorEntry) -> int:
-    return math.prod(entry.shape) * ITEMSIZES[entry.dtype]
 
 
 def _elements(entry: TensorEntry, data: bytearray, offset: int) -> npt.NDArray[np.generic]:

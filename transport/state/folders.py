@@ -25,7 +25,13 @@ from transport.errors import MalformedState
 from transport.state.destination import Destination
 from transport.state.encoded import Encoded
 from transport.state.files import map_file
-from transport.state.manifest import DEFAULT_CHUNK, Block, Manifest, TensorEntry, describe, dump, parse
+from transport.state.manifest import (
+    DEFAULT_CHUNK,
+    Manifest,
+    describe_bytes,
+    dump,
+    parse,
+)
 from transport.state.tensors import memory_view
 
 SKIPPED: Final = (".git", ".cache")
@@ -48,19 +54,12 @@ def open_folder(path: str | Path, *, version: str, chunk_bytes: int = DEFAULT_CH
     files = sorted((file.relative_to(path).as_posix(), file) for file in files_of(Path(path)))
     if not files:
         raise MalformedState(f"the folder {path} contains no files to serve")
-    blocks: list[Block] = []
-    tensors: list[TensorEntry] = []
-    memories: list[torch.Tensor] = []
-    end = 0
+    memories, sizes = [], {}
     for name, file in files:
         _check_name(name)
-        memory = map_file(file) if file.stat().st_size >= SMALL else _read(file)
-        tensors.append(TensorEntry(name, "uint8", (memory.numel(),), None, len(blocks)))
-        blocks.append(Block(end, memory.numel()))
-        memories.append(memory)
-        end += memory.numel()
-    tree = {entry.name: ["T", i] for i, entry in enumerate(tensors)}
-    manifest = msgspec.structs.replace(describe(version, chunk_bytes, blocks, tensors, tree), is_folder=True)
+        memories.append(map_file(file) if file.stat().st_size >= SMALL else _read(file))
+        sizes[name] = memories[-1].numel()
+    manifest = msgspec.structs.replace(describe_bytes(version, chunk_bytes, sizes), is_folder=True)
     return Encoded(parse(dump(manifest)), memories)  # Parsing applies the limits that a client applies.
 
 

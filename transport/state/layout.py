@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 import torch
 
 from transport.state.dtypes import NAMES
-from transport.state.manifest import Block, TensorEntry
+from transport.state.manifest import Block, TensorEntry, blocks_of
 from transport.state.tensors import (
     bytes_in_storage,
     covers,
@@ -63,12 +63,9 @@ def lay_out(leaves: Sequence[Leaf]) -> tuple[list[Block], list[torch.Tensor], li
     the tensor in its block. Only tensors with gaps between their elements are copied.
     """
     groups = sorted(_group(leaves), key=lambda g: (-g.align, min(view.leaf.path for view in g.views)))
-    blocks: list[Block] = []
+    blocks = blocks_of([group.memory.numel() for group in groups])
     entries: dict[int, TensorEntry] = {}
-    end = 0
     for number, group in enumerate(groups):
-        blocks.append(Block(end, group.memory.numel()))
-        end += group.memory.numel()
         start = min(view.low for view in group.views)
         for view in group.views:
             entries[view.index] = _entry(view.leaf, number, view.low - start)

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
 from typing import Any, Final
 
 import msgspec
@@ -77,6 +78,11 @@ class TensorEntry(msgspec.Struct, frozen=True, array_like=True):
         return self.shape if self.dist is None else self.dist.shape
 
     @property
+    def nbytes(self) -> int:
+        """Return the size of all elements in bytes. For a DTensor, only the local shard counts."""
+        return math.prod(self.shape) * ITEMSIZES[self.dtype]
+
+    @property
     def nbytes_spanned(self) -> int:
         """Return the number of bytes from the tensor's first byte to just past its last byte."""
         return num_elements_spanned(self.shape, self.strides) * ITEMSIZES[self.dtype]
@@ -127,6 +133,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         return -(-self.size // self.chunk)
 
 
+def blocks_of(sizes: Sequence[int]) -> list[Block]:
+    """Return consecutive blocks with the given sizes in bytes, starting at offset 0."""
+    return list(map(Block, accumulate(sizes, initial=0), sizes))
+
+
 def find(blocks: Sequence[Block], start: int, end: int) -> Iterator[tuple[int, int, int]]:
     """Yield `(index, low, high)` for each block that overlaps bytes `start` to `end`.
 
@@ -158,6 +169,15 @@ def locate(
     return [(index, held[index], part) for index, part in parts]
 
 
+def shard_box(path: str, shape: tuple[int, ...], dist: DistSpec | None) -> Box:
+    """Return the slice of the global tensor that a local tensor of this shape and sharding holds."""
+    if dist is None:
+        return Box((0,) * len(shape), shape)
+    if dist.offset is None:
+        raise StateMismatch(path, f"a DTensor with placements {dist.placements} cannot be resharded")
+    return Box(dist.offset, shape)
+
+
 def _held_box(theirs: TensorEntry | None, first: TensorEntry) -> Box:
     """Return the slice of a global tensor that one sending rank holds.
 
@@ -168,22 +188,15 @@ def _held_box(theirs: TensorEntry | None, first: TensorEntry) -> Box:
         raise StateMismatch(
             first.name, "the sending ranks disagree: one lacks this tensor or has a different dtype or shape"
         )
-    shape = theirs.whole_shape
-    if theirs.dist is None:
-        return Box((0,) * len(shape), shape)
-    offset = theirs.dist.offset
-    if offset is None:
-        raise StateMismatch(
-            first.name, f"a DTensor with placements {theirs.dist.placements} cannot be resharded"
-        )
-    inside = len(offset) == len(shape) == len(theirs.shape) and all(
-        (o >= 0 and o + n <= m) or not n for o, n, m in zip(offset, theirs.shape, shape, strict=True)
+    box, shape = shard_box(first.name, theirs.shape, theirs.dist), theirs.whole_shape
+    inside = len(box.offset) == len(shape) == len(box.shape) and all(
+        (o >= 0 and o + n <= m) or not n for o, n, m in zip(box.offset, box.shape, shape, strict=True)
     )
     if not inside:
         raise MalformedState(
             f"invalid manifest: the shard of tensor {first.name[:200]!r} is outside its global shape"
         )
-    return Box(offset, theirs.shape)
+    return box
 
 
 def checksum(views: Iterable[memoryview]) -> bytes:
@@ -217,6 +230,13 @@ def describe(
         tree=tree,
         file_header=file_header,
     )
+
+
+def describe_bytes(version: str, chunk: int, sizes: Mapping[str, int]) -> Manifest:
+    """Build the manifest of a dict of flat uint8 tensors, given their sizes by name."""
+    tensors = [TensorEntry(name, "uint8", (size,), None, i) for i, (name, size) in enumerate(sizes.items())]
+    tree = {entry.name: ["T", entry.block] for entry in tensors}
+    return describe(version, chunk, blocks_of(list(sizes.values())), tensors, tree)
 
 
 def dump(manifest: Manifest) -> bytes:

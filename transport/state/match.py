@@ -30,7 +30,7 @@ from transport.errors import MalformedState, StateMismatch
 from transport.state import composite
 from transport.state.boxes import Box
 from transport.state.dtypes import DTYPES, NAMES
-from transport.state.manifest import Manifest, TensorEntry
+from transport.state.manifest import Manifest, TensorEntry, shard_box
 from transport.state.tensors import DistSpec, dist_spec, local_tensor, sharding_of
 from transport.state.tree import DICTS, LEAF_TAGS, LISTS, MAX_DEPTH, children, join_path, numpy_dtype
 
@@ -202,7 +202,7 @@ class _Matcher:
             theirs, ours = (entry.dtype, entry.shape, entry.dist), (dtype, tuple(memory.shape), dist)
             if self._boxes:
                 same = (entry.dtype, _whole(*theirs[1:])) == (dtype, _whole(*ours[1:]))
-                target.box = _box(path, *ours[1:])
+                target.box = shard_box(path, *ours[1:])
             else:
                 same = theirs == ours
             if not same:
@@ -279,7 +279,7 @@ class _Matcher:
             )
         shard, ours = local_tensor(like, entry.name)
         target.memory = torch.empty(shard.shape, dtype=DTYPES[entry.dtype], device=shard.device)
-        target.box, target.result = _box(entry.name, tuple(shard.shape), ours), target.memory
+        target.box, target.result = shard_box(entry.name, tuple(shard.shape), ours), target.memory
         if ours is not None and isinstance(like, DTensor):
             target.result = _distributed(ours, like, target.memory)
 
@@ -311,14 +311,6 @@ def _kind(node: object) -> str:
 
 def _whole(shape: tuple[int, ...], dist: DistSpec | None) -> tuple[int, ...]:
     return shape if dist is None else dist.shape
-
-
-def _box(path: str, shape: tuple[int, ...], dist: DistSpec | None) -> Box:
-    offset = (0,) * len(shape) if dist is None else dist.offset
-    if offset is None:
-        assert dist is not None
-        raise StateMismatch(path, f"a DTensor with placements {dist.placements} cannot be resharded")
-    return Box(offset, shape)
 
 
 def _text(dtype: str, shape: tuple[int, ...], dist: DistSpec | None) -> str:

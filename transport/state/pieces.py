@@ -15,7 +15,7 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate, compress
+from itertools import compress
 from typing import Final, NamedTuple
 
 import msgspec
@@ -23,7 +23,7 @@ import numpy as np
 import torch
 import xxhash
 
-from transport.state.manifest import Block, Manifest, find
+from transport.state.manifest import Manifest, blocks_of, find
 
 MAX_PIECES: Final = 1 << 16
 """The maximum number of pieces for which the receiver checks whether it already has the data.
@@ -107,7 +107,7 @@ class Part:
             whole,
             size=sum(sizes),
             etag=xxhash.xxh3_128_hexdigest(f"{whole.etag} {self.choice}".encode()),
-            blocks=list(map(Block, accumulate(sizes, initial=0), sizes)),
+            blocks=blocks_of(sizes),
             tensors=[],
             tree=None,
             hashes=None,
