@@ -18,10 +18,8 @@ from transport.joiner.compare import compare_sources
 from transport.joiner.context import Settings
 from transport.joiner.fetch import Fetch
 from transport.joiner.link import Link
-from transport.state.destination import Destination
 from transport.state.files import FileSink
 from transport.state.folders import FolderSink
-from transport.state.manifest import Manifest
 from transport.threadpool import ThreadPool
 
 logger = logging.getLogger(__name__)
@@ -87,13 +85,6 @@ def download(
     begun = time.monotonic()
     make_link = partial(Link, token=token, tls=client_ssl, stall_s=stall_s)
     compare_sources(sources, version, make_link, begun + deadline_s)
-    sinks: list[FileSink | FolderSink] = []
-
-    def open_sink(manifest: Manifest) -> Destination:
-        sinks.append(FolderSink(path) if manifest.is_folder else FileSink(path))
-        stack.enter_context(sinks[0])
-        return sinks[0].destination(manifest)
-
     with ThreadPool() as pool, ExitStack() as stack:
         settings = Settings(
             make_link=make_link,
@@ -103,12 +94,18 @@ def download(
             deadline_s=begun + deadline_s - time.monotonic() if len(sources) > 1 else deadline_s,
             progress=progress,
         )
-        fetch = Fetch(sources, version, None, settings, make_destination=open_sink)
-        fetch.run()
+        fetch = Fetch(sources, version, None, settings)
+        try:
+            manifest = fetch.open()
+            sink = FolderSink(path) if manifest.is_folder else FileSink(path)
+            stack.enter_context(sink)
+            fetch.receive(sink.destination(manifest))
+        finally:
+            fetch.end()
         for source in fetch.sources:
             if source.dead is not None:
                 logger.warning("source %s was dropped: %s", source.address, source.dead)
-        sinks[0].commit()
+        sink.commit()
     files = Path(path).rglob("*") if Path(path).is_dir() else [Path(path)]
     return Download(
         path=Path(path),

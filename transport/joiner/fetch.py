@@ -87,7 +87,6 @@ class Fetch:
         into: object,
         settings: Settings,
         *,
-        make_destination: Callable[[Manifest], Destination] | None = None,
         joiners: Sequence[str] = (),
         own: str = "",
         serve: Callable[[Publication], None] | None = None,
@@ -103,9 +102,7 @@ class Fetch:
             # into host memory serve each other instead.
             turn = joiners.index(own) % len(sources)
             sources, joiners = [*sources[turn:], *sources[:turn]], ()
-        self._progress = settings.progress
-        spare = DEVICE_SPARE if settings.to_device else 0
-        self._make_destination = make_destination or (lambda manifest: Destination(manifest, into, spare))
+        self._into, self._progress = into, settings.progress
         self._context = FetchContext(sources, version, settings)
         self._meter = Meter(self._context)
         self._report_at = 0.0
@@ -113,8 +110,9 @@ class Fetch:
 
     def run(self) -> object:
         """Fetch the state and return it."""
+        spare = DEVICE_SPARE if self._context.settings.to_device else 0
         try:
-            destination = self._make_destination(self.open())
+            destination = Destination(self.open(), self._into, spare)
             self.receive(destination)
         finally:
             self.end()

@@ -37,7 +37,7 @@ class OfferFetch(Fetch):
         # The peer may write to an offered tensor, so a wrong checksum is no sign of a fault.
         settings = replace(settings, fault_level=logging.INFO if pieces is None else logging.DEBUG)
         super().__init__([source], OFFER, None, settings)
-        self._into, self._before_write, self._unless = into, before_write, unless
+        self._memories, self._before_write, self._unless = into, before_write, unless
         self._chosen = pieces
 
     def run(self) -> tuple[str, list[str]]:
@@ -51,7 +51,7 @@ class OfferFetch(Fetch):
             memories: list[torch.Tensor | None] = [None] * len(manifest.blocks)
             names = []
             for entry in manifest.tensors if manifest.etag != self._unless else ():
-                memory = self._into.get(entry.name)
+                memory = self._memories.get(entry.name)
                 if memory is not None and memory.numel() == manifest.blocks[entry.block].nbytes:
                     memories[entry.block] = memory
                     names.append(entry.name)

@@ -9,7 +9,6 @@ A state with tied or strided tensors needs one extra copy, because the file form
 
 from __future__ import annotations
 
-import contextlib
 import math
 import mmap
 import os
@@ -120,16 +119,14 @@ class FileSink(Closing):
         os.posix_fallocate(self._fd, 0, len(header) + manifest.size)
         os.pwrite(self._fd, header, 0)
         memory = torch.frombuffer(mmap.mmap(self._fd, len(header) + manifest.size), dtype=torch.uint8)
-        # Treat the whole data section as one tensor of bytes.
-        whole = TensorEntry("data", "uint8", (manifest.size,), None, 0)
-        blocks = [Block(0, manifest.size)]
-        bare = msgspec.structs.replace(manifest, blocks=blocks, tensors=[whole], tree=["T", 0])
+        # Treat the whole data section as one block of bytes.
+        bare = msgspec.structs.replace(manifest, blocks=[Block(0, manifest.size)], tensors=[], tree=None)
         data = memory[len(header) :]
         if not is_dense(manifest):
             self._to_convert = Encoded(
                 manifest, [data[b.offset : b.offset + b.nbytes] for b in manifest.blocks]
             )
-        return Destination(bare, data)
+        return Destination.of_blocks(bare, [data])
 
     def commit(self) -> None:
         """Check that the file is a valid safetensors file, and rename it to its final name."""
@@ -142,5 +139,4 @@ class FileSink(Closing):
     def close(self) -> None:
         """Delete the temporary data, unless `commit` has moved it into place."""
         os.close(self._fd)
-        with contextlib.suppress(FileNotFoundError):
-            self._part.unlink()
+        self._part.unlink(missing_ok=True)
