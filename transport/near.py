@@ -18,7 +18,6 @@ from typing import Final
 
 import numpy as np
 
-from transport import wire
 from transport.joiner.link import Garbled, Link, Lost, Reply
 
 MEMORY: Final = "x-memory"
@@ -148,7 +147,7 @@ class NearLink(Link):
             n = read_process(self._pid, views[:_IOV], self._pieces[:_IOV])
         except OSError as error:
             raise Lost(f"the source's memory cannot be read: {error}") from error
-        if n == 0 or self._sock is None or wire.is_gone(self._sock):
+        if n == 0 or self.gone():
             # The source may modify its memory once it has closed the connection, so discard this read.
             raise Lost("the source closed the connection while this process was reading its memory")
         self._pieces = rest_of(self._pieces, n)

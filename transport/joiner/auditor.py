@@ -93,5 +93,5 @@ class Auditor:
                 self.context.settle(number, right)
         if not self.context.begun:
             with self.context.changed:
-                # `Reuse` is waiting to compare local data with these checksums.
+                # `keep_intact` is waiting to compare local data with these checksums.
                 self.context.changed.notify_all()

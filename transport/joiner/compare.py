@@ -75,8 +75,8 @@ def compare_sources(
     with ThreadPoolExecutor(len(addresses)) as pool:
         try:
             offers = [offer for offer in pool.map(describe, addresses) if offer is not None]
-            _refuse_differences(offers)
             if len(offers) > 1:
+                _refuse_differences(offers)
                 list(pool.map(add_checksums, offers))
                 _refuse_differences(offers)
         finally:
@@ -95,9 +95,8 @@ def _manifest(link: Link, version: str) -> Manifest:
 
 
 def _refuse_differences(offers: Sequence[_Offer]) -> None:
-    fullest = max(offers, key=lambda offer: len(offer.checksums), default=None)
+    fullest = max(offers, key=lambda offer: len(offer.checksums))
     for offer in offers:
-        assert fullest is not None
         same_bytes = offer.checksums == fullest.checksums[: len(offer.checksums)]
         if offer.manifest.etag != fullest.manifest.etag or not same_bytes:
             raise VersionMismatch(

@@ -244,6 +244,11 @@ class FetchContext:
             self.version = self.version or version
         return open_to_all and bool(version)
 
+    def usable(self) -> set[str]:
+        """Return the addresses of the sources that are ready for data requests and have not been dropped."""
+        with self.changed:
+            return {source.address for source in self.sources if source.ready and source.dead is None}
+
     def allowed(self, source: Source, now: float) -> Mask | None:
         """Return which chunks this process may request from `source`, as one boolean per chunk.
 
@@ -408,15 +413,23 @@ class FetchContext:
         if right is not None:
             self.settle(chunk, right)
 
-    def _accept(self, chunk: int, *, written: bool = False) -> None:
-        """Store a verified chunk in the destination tensors. With `written`, the data is already there.
+    def accept(self, chunk: int, *, kept: bool = False) -> None:
+        """Store a verified chunk in the destination tensors. With `kept`, they already held a correct copy.
 
         If other processes are downloading the same state, offer the chunk to them too.
         """
         _, ledger, destination = self.work
-        destination.accept(*ledger.bounds(chunk), written=written)
+        start, end = ledger.bounds(chunk)
+        destination.accept(start, end, written=kept)
         if self.publication is not None:
             self.publication.add(chunk)
+        with self.changed:
+            ledger.verify(chunk)
+            self.bytes_done += end - start
+            if kept:
+                self.bytes_kept += end - start
+            elif ledger.complete or self.settings.progress is not None:
+                self.changed.notify_all()
 
     def settle(self, chunk: int, right: bool) -> None:
         """Act on the result of a chunk's checksum comparison.
@@ -424,16 +437,11 @@ class FetchContext:
         If `right` is true, the chunk is stored. Otherwise the chunk will be downloaded again. A source that
         keeps sending wrong chunks is dropped.
         """
+        if right:
+            self.accept(chunk)
+            return
         _, ledger, _ = self.work
         start, end = ledger.bounds(chunk)
-        if right:
-            self._accept(chunk)
-            with self.changed:
-                ledger.verify(chunk)
-                self.bytes_done += end - start
-                if ledger.complete or self.settings.progress is not None:
-                    self.changed.notify_all()
-            return
         with self.changed:
             address = ledger.reject(chunk)
             source = next(s for s in (*self.sources, *self.peers) if s.address == address)
@@ -444,13 +452,3 @@ class FetchContext:
         self.note(source, f"sent {what} with a wrong checksum")
         if source.num_bad >= MAX_BAD:
             self.kill(source, ChecksumError(f"the source sent {source.num_bad} chunks with a wrong checksum"))
-
-    def keep(self, chunk: int) -> None:
-        """Record that the destination already held a correct copy of a chunk before the fetch."""
-        _, ledger, _ = self.work
-        start, end = ledger.bounds(chunk)
-        self._accept(chunk, written=True)
-        with self.changed:
-            ledger.verify(chunk)
-            self.bytes_done += end - start
-            self.bytes_kept += end - start

@@ -39,7 +39,7 @@ from transport.joiner.ledger import Ledger
 from transport.joiner.meter import Meter, summary
 from transport.joiner.present import Comparison
 from transport.joiner.reshard import Selection
-from transport.joiner.reuse import Reuse
+from transport.joiner.reuse import keep_intact
 from transport.joiner.swarm import Peer, Swarm, neighbours
 from transport.joiner.worker import Worker
 from transport.source.memory import Memory
@@ -148,7 +148,7 @@ class Fetch:
                 self._raise_if_hopeless()
             self._look()
 
-        return Comparison(self._context, pieces, memories, self._context.settings.known, check).run()
+        return Comparison(self._context, pieces, memories, check).run()
 
     def _receive_part(self, part: Part, pieces: list[Piece], present: list[bool], memories: Memories) -> None:
         places = []
@@ -195,7 +195,11 @@ class Fetch:
                 context.start_thread(Auditor(context).run)
             if context.bytes_done:
                 arrived, context.bytes_done, context.bytes_over_group = context.bytes_done, 0, 0
-                Reuse(context, self._raise_if_hopeless).run(arrived)
+                try:
+                    keep_intact(context, arrived)
+                except Over:
+                    with context.changed:
+                        self._raise_if_hopeless()
             with context.changed:
                 context.begun = True
                 context.changed.notify_all()

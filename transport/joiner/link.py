@@ -211,7 +211,7 @@ class Link:
         assert sock is not None
         while True:
             try:
-                n = self._receive(sock, views, whole=whole)
+                n = wire.recv_views(sock, views) if whole else sock.recv_into(views[0])
             except wire.TIMED_OUT:
                 self._check()
                 if time.monotonic() >= deadline:
@@ -224,9 +224,6 @@ class Link:
                 self._check()
                 raise Lost("the source closed the connection in the middle of a response")
             return n
-
-    def _receive(self, sock: socket.socket, views: Sequence[memoryview], *, whole: bool) -> int:
-        return wire.recv_views(sock, views) if whole else sock.recv_into(views[0])
 
     def abort(self) -> None:
         """Interrupt the thread that is using this link, which then gets an error."""

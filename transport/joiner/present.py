@@ -30,7 +30,7 @@ from transport.joiner.context import FetchContext, Source
 from transport.joiner.link import Garbled
 from transport.source import rows
 from transport.state.manifest import HASH_BYTES, checksum
-from transport.state.pieces import MAX_PIECES, Known, Piece, dump_choice
+from transport.state.pieces import MAX_PIECES, Piece, dump_choice
 from transport.state.staging import on_device, read_memory
 from transport.state.sums import device_sums
 
@@ -60,7 +60,6 @@ class Comparison:
         context: FetchContext,
         pieces: Sequence[Piece],
         memories: Sequence[torch.Tensor | None],
-        known: Known | None,
         check: Callable[[], None],
     ) -> None:
         """Prepare the comparison.
@@ -72,7 +71,7 @@ class Comparison:
         """
         assert context.manifest is not None
         self._context, self._pieces, self._memories, self._check = context, pieces, memories, check
-        self._chunk = context.manifest.chunk
+        self._chunk, known = context.manifest.chunk, context.settings.known
         self._known = cache(lambda block: known and known(self._memory(block), self._chunk))
 
     def run(self) -> list[bool]:

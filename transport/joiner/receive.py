@@ -50,12 +50,7 @@ class Receiver:
             raise Overdue
 
     def _others(self, extent: Extent) -> bool:
-        with self.context.changed:
-            return any(
-                s is not self.source and s.ready and s.dead is None
-                for s in self.context.sources
-                if s.address not in extent.avoid
-            )
+        return bool(self.context.usable() - extent.avoid - {self.source.address})
 
     def _overdue(self, extent: Extent) -> bool:
         """Return whether the current request is taking too long.

@@ -8,70 +8,45 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
 
-from transport.joiner.context import FetchContext, Over
+from transport.joiner.context import FetchContext
 from transport.joiner.ledger import Ledger
-from transport.state.destination import Destination
 from transport.state.manifest import checksum
 
 logger = logging.getLogger(__name__)
 
 
-class Reuse:
-    """A search for parts of the state that the local tensors already hold.
+def keep_intact(context: FetchContext, arrived: int) -> None:
+    """Verify the data that arrived before the transfer failed, and mark the correct chunks as done.
 
-    A chunk whose local checksum equals the source's checksum need not be downloaded. The search runs in the
-    calling thread, before any data is requested.
+    `arrived` is the length of that data in bytes, counted from the start of the state. A chunk whose local
+    checksum equals the source's checksum need not be downloaded. The search runs in the calling thread,
+    before any data is requested. It raises `Over` if the fetch must end.
     """
-
-    def __init__(self, context: FetchContext, check: Callable[[], None]) -> None:
-        """Prepare the search for reusable chunks.
-
-        `check` is a callback that raises if the fetch must end. It is called while the lock `context.changed`
-        is held.
-        """
-        self._context, self._check = context, check
-
-    def run(self, arrived: int) -> None:
-        """Verify the data that arrived before the transfer failed, and mark the correct chunks as done.
-
-        `arrived` is the length of that data in bytes, counted from the start of the state.
-        """
-        try:
-            self._run(arrived)
-        except Over:
-            with self._context.changed:
-                self._check()
-
-    def _run(self, arrived: int) -> None:
-        _, ledger, destination = self._context.work
-        begun = time.monotonic()
-        for number in range(ledger.num_chunks):
-            if number * ledger.chunk >= arrived or not self._compare(ledger, destination, number):
-                break
-        logger.info(
-            "%d of %d MB of state version %s arrived intact before the transfer over the process group "
-            "failed; verifying them took %.3f s",
-            self._context.bytes_kept // 10**6,
-            ledger.size // 10**6,
-            self._context.version,
-            time.monotonic() - begun,
-        )
-
-    def _compare(self, ledger: Ledger, destination: Destination, number: int) -> bool:
-        """Mark a chunk as done if the destination already holds the correct bytes for it.
-
-        Return False if the chunk's expected checksum does not arrive in time, and True otherwise.
-        """
-        context = self._context
-        late = time.monotonic() + context.settings.stall_s
-        with context.changed:
-            while (expected := ledger.expected(number)) is None:
-                if time.monotonic() >= late:
-                    return False
-                context.wait(late - time.monotonic())
-            context.check()
+    _, ledger, destination = context.work
+    begun = time.monotonic()
+    for number in range(ledger.num_chunks):
+        if number * ledger.chunk >= arrived or (expected := _expected(context, ledger, number)) is None:
+            break
         if checksum(destination.read(*ledger.bounds(number))) == expected:
-            context.keep(number)
-        return True
+            context.accept(number, kept=True)
+    logger.info(
+        "%d of %d MB of state version %s arrived intact before the transfer over the process group "
+        "failed; verifying them took %.3f s",
+        context.bytes_kept // 10**6,
+        ledger.size // 10**6,
+        context.version,
+        time.monotonic() - begun,
+    )
+
+
+def _expected(context: FetchContext, ledger: Ledger, number: int) -> bytes | None:
+    """Wait for a chunk's expected checksum. Return None if it does not arrive in time."""
+    late = time.monotonic() + context.settings.stall_s
+    with context.changed:
+        while (expected := ledger.expected(number)) is None:
+            if time.monotonic() >= late:
+                return None
+            context.wait(late - time.monotonic())
+        context.check()
+    return expected

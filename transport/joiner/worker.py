@@ -62,28 +62,23 @@ class Worker:
         self.context = context
         self.source, self.first = source, first
         self._receiver = (PacedReceiver if context.settings.paced else Receiver)(context, source)
-        self._link: Link | None = None
 
     def run(self) -> None:
         """Download data until the fetch ends or the source is dropped."""
         with self.context.changed:
             self.context.num_workers += 1
+        link: Link | None = None
         try:
             if self.first and self.source.peer is None:
                 self._wait_turn()
             while self._alive():
-                if self._link is None:
-                    self._link = self.context.new_link(self.source, self._receiver.check)
-                self._once(self._link)
+                link = link or self.context.new_link(self.source, self._receiver.check)
+                self._once(link)
         finally:
-            self._drop_link()
+            if link is not None:
+                self.context.drop_link(link)
             with self.context.changed:
                 self.context.num_workers -= 1
-
-    def _drop_link(self) -> None:
-        if self._link is not None:
-            self.context.drop_link(self._link)
-            self._link = None
 
     def _alive(self) -> bool:
         self.context.check()
@@ -268,9 +263,8 @@ class Worker:
             _, ledger, _ = context.work
             while source.dead is None:
                 context.check()
-                usable = [s.address for s in context.sources if s.ready and s.dead is None]
                 allowed = context.allowed(source, time.monotonic())
-                extent = ledger.take(source.address, usable, context.num_workers, allowed)
+                extent = ledger.take(source.address, context.usable(), context.num_workers, allowed)
                 if extent is not None:
                     return extent
                 context.num_idle += 1
