@@ -222,8 +222,7 @@ class Connection:
         stall_s = self._service.limits.stall_s
         wire.send_all(self.sock, _head(response, response.content_length) + response.body, stall_s)
         for view in read_dense(content.manifest, read, start, end):
-            for at in range(0, len(view), PIECE):
-                wire.send_all(self.sock, view[at : at + PIECE], stall_s)
+            wire.send_all(self.sock, view, stall_s)
 
     def _hand_over(self, response: Response, request: Request, content: Content) -> bool:
         """Let a client on the same host read the data directly from this process's memory.

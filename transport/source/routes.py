@@ -156,13 +156,11 @@ def respond(request: Request, token: str, board: Board) -> Response:
         response.headers["Allow"] = "GET, HEAD"
         return response
     parts = request.path.split("/")
-    if len(parts) != 4 or parts[:2] != ["", "v1"]:
+    if len(parts) != 4 or parts[:2] != ["", "v1"] or parts[3] not in ("answer", *_ROUTES):
         return error(404, "no such path; try /v1/<version>/manifest")
     version, what = unquote(parts[2]), parts[3]
     if what == "answer":
         return _checked(board.answer(request.query.get("to", "")))
-    if what not in _ROUTES:
-        return error(404, "no such path; try /v1/<version>/manifest")
     fetch = request.headers.get(FETCH, "")
     publication = board.wait(version, _wait_s(request), fetch=fetch, partial=what in ("have", "data"))
     if publication is None:

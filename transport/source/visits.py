@@ -8,7 +8,6 @@ neither, only the rest of the current response is kept.
 from __future__ import annotations
 
 import base64
-import binascii
 import threading
 import time
 from typing import Final, Protocol
@@ -139,7 +138,7 @@ def _parse(have: str, num_chunks: int) -> Mask | None:
     """
     try:
         raw = base64.b64decode(have, validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         return None
     if len(raw) != -(-num_chunks // 8):
         return None
