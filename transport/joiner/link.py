@@ -83,11 +83,6 @@ class Link:
         self._ahead = b""  # Body bytes that arrived together with the headers.
 
     @property
-    def is_open(self) -> bool:
-        """Return True if the connection to the source is open."""
-        return self._sock is not None
-
-    @property
     def is_local(self) -> bool:
         """Return True if the source is on this host."""
         try:
