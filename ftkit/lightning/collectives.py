@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from torch.distributed.device_mesh import DeviceMesh
 
 from ftkit.algorithms.gather import all_gather
 from ftkit.errors import ConfigError
@@ -18,10 +17,6 @@ from ftkit.manager import Manager, driver_of
 
 class Collectives(Sections):
     """The methods of the strategy through which replicas exchange values."""
-
-    manager: Manager | None
-    _mesh: DeviceMesh | None = None
-    """The device mesh over which this replica shards its model, or None without sharding."""
 
     @property
     def _reachable(self) -> Manager | None:

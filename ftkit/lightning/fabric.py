@@ -16,24 +16,24 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
-from torch.distributed.device_mesh import DeviceMesh
 
 from ftkit.algorithms.clip import clip_grad_norm_
 from ftkit.algorithms.gather import all_gather
 from ftkit.algorithms.hsdp import shard
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.frameworks.numbers import gather, reduce
-from ftkit.frameworks.prepared import Prepared, is_sharded, place_of, place_to_save, planned_place
+from ftkit.frameworks.prepared import Prepared, is_sharded, place_of, place_to_save
 from ftkit.lightning import create_parallel, first_of
-from ftkit.lightning.checkpoints import UnreadableCheckpoint, is_confirmed, make_atomic
+from ftkit.lightning.checkpoints import is_confirmed, make_atomic
+from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.loose_metrics import connect_metrics, disconnect_metrics
 from ftkit.lightning.objects import broadcast
-from ftkit.lightning.options import Options, check_processes, refuse_group
+from ftkit.lightning.options import refuse_group
 from ftkit.lightning.parallel import FabricWithinGroup
-from ftkit.lightning.place import device_at, tell_rank
+from ftkit.lightning.place import tell_rank
 from ftkit.lightning.ranks import (
     RanksOfGroup,
     load_whole_model,
@@ -50,11 +50,6 @@ __all__ = ["FtkitStrategy", "ModelParallelStrategy"]
 logger = logging.getLogger(__name__)
 
 _PACKAGES = ("lightning.fabric", "lightning_fabric")
-
-if TYPE_CHECKING:
-    Base: Any
-else:
-    Base = object  # the next base class is Fabric's Strategy
 
 
 class FtkitStrategy:
@@ -109,31 +104,14 @@ def _strategy_of(package: Any, shard: bool | None) -> Any:
     return type("FtkitStrategy", (ours, strategies.Strategy), {})
 
 
-class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
+class _ReplicaStrategy(CommonStrategy):
     """Fabric's strategy for replicas whose processes each hold the whole model."""
 
-    shards = False
-    """Whether a replica has several processes, over which the models are sharded."""
-    _mesh: DeviceMesh | None = None
-    """The device mesh over which this replica shards its models, or None without sharding."""
-
-    def __init__(
-        self,
-        *,
-        accelerator: Any = None,
-        parallel_devices: list[torch.device] | None = None,
-        checkpoint_io: Any = None,
-        precision: Any = None,
-        **settings: Any,
-    ) -> None:
-        self._options = Options(settings)
-        super().__init__(**self._options.parallel)
-        self.accelerator, self.checkpoint_io, self.precision = accelerator, checkpoint_io, precision
-        # Fabric fills in these two attributes from `devices` and `num_nodes`.
-        self.parallel_devices = parallel_devices
-        self._num_nodes = 1
-        self._device_index = self._num_frozen = 0
-        self._unreadable = UnreadableCheckpoint()
+    def __init__(self, *, precision: Any = None, **settings: Any) -> None:
+        super().__init__(**settings)
+        self.precision = precision
+        self._num_nodes = 1  # Fabric fills this in from `num_nodes`.
+        self._num_frozen = 0
         self.global_rank = self.local_rank = 0
         self.world_size = 1
         self._backward_sync_control = self
@@ -144,7 +122,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
         That includes the models, optimizers and loaders. The object is created when Fabric launches.
         """
-        prepared = Prepared(tensor_parallel=getattr(self, "tensor_parallel", 1), **self._options.manager)
+        prepared = Prepared(tensor_parallel=self.tensor_parallel, **self._options.manager)
         if not self.shards:
             driver_of(prepared.manager).replicate_ranks()
         driver_of(prepared.manager).on_quorum(self._update_rank)
@@ -161,15 +139,6 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         """The `num_nodes` argument that the script has passed to Fabric."""
         return self._num_nodes
 
-    @property
-    def distributed_sampler_kwargs(self) -> dict[str, int]:
-        """The `num_replicas` and `rank` that Fabric passes to a DistributedSampler.
-
-        They are based on the expected number of replicas, not on how many are alive.
-        """
-        rank, size = planned_place(self.manager, self._prepared.tensor_parallel)
-        return {"num_replicas": size, "rank": rank}
-
     def epochs(self, number: int) -> Iterator[int]:
         """Yield the numbers of the remaining epochs, starting with the one that the job is in."""
         try:
@@ -182,11 +151,7 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
 
         This replica does not join the job yet. It joins when the script reads the first batch.
         """
-        num_devices = len(self.parallel_devices or ()) or 1
-        check_processes(self.manager, num_devices, self.num_nodes)
-        if self.manager.settings.group_world_size == 1:
-            self._device_index = planned_place(self.manager)[0] % num_devices
-        self._options.choose_backend(self.manager, self.root_device)
+        self._choose_device(self.manager)
         if self.checkpoint_io is not None:
             make_atomic(self.checkpoint_io)
         connect_metrics(self._prepared)
@@ -197,11 +162,6 @@ class _ReplicaStrategy(Base):  # type: ignore[misc]  # see above
         self.global_rank, self.world_size = place_of(self.manager)
         self.local_rank = self.global_rank  # `fabric.print` checks the local rank
         tell_rank(self.global_rank)
-
-    @property
-    def root_device(self) -> torch.device:
-        """The device of this process."""
-        return device_at(self.parallel_devices, self._device_index)
 
     @property
     def is_global_zero(self) -> bool:

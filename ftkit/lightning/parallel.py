@@ -8,7 +8,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch.distributed as dist
 
@@ -17,14 +17,10 @@ from ftkit.errors import ConfigError
 from ftkit.frameworks.group import any_in_group, shared_folder
 from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.saving import readable, staged
-
-if TYPE_CHECKING:
-    Base: Any
-else:
-    Base = object  # the next base class is Lightning's ModelParallelStrategy
+from ftkit.lightning.common import Base
 
 
-class WithinGroup(Base):  # type: ignore[misc]  # see above
+class WithinGroup(Base):  # type: ignore[misc]  # the next base class is Lightning's ModelParallelStrategy
     """Sits between ftkit's strategy and Lightning's, and shows the latter only this replica's ranks."""
 
     global_rank = local_rank = 0  # ftkit assigns these, whereas Lightning reads them from the environment

@@ -7,28 +7,24 @@ hold the full model, like those of a single process.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.checkpoint import state_dict as states
-from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor
 
 from ftkit.errors import ConfigError
 from ftkit.frameworks.group import gather_in_group
+from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.objects import deserialize, serialize
 from ftkit.runtime.state.registry import reshard
 from transport.errors import UnsupportedState
 
-if TYPE_CHECKING:
-    Base: Any
-else:
-    Base = object  # the next base class is the strategy for one process per replica
 
-
-class RanksOfGroup(Base):  # type: ignore[misc]  # see above
+class RanksOfGroup(CommonStrategy):
     """The methods that a strategy needs when one replica consists of several processes.
 
     The sharded strategies for the Trainer and for Fabric both inherit from this class.
@@ -45,7 +41,7 @@ class RanksOfGroup(Base):  # type: ignore[misc]  # see above
         if not dist.is_initialized():  # logged values and decisions are reduced on the CPU
             backend = "cpu:gloo,cuda:nccl" if on_gpu else "gloo"
             dist.init_process_group(backend, device_id=self.root_device if on_gpu else None)
-        self._mesh: DeviceMesh | None = init_device_mesh(self.root_device.type, (dist.get_world_size(),))
+        self._mesh = init_device_mesh(self.root_device.type, (dist.get_world_size(),))
         self.global_rank = self.global_rank or dist.get_rank()  # only one rank writes, also outside a fit
         super().setup_environment()
 

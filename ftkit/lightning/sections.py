@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from ftkit.lightning.common import CommonStrategy
 from ftkit.manager import Manager
 
-if TYPE_CHECKING:
-    Base: Any
-else:
-    Base = object  # the next base class is Lightning's SingleDeviceStrategy
 
-
-class Sections(Base):  # type: ignore[misc]  # see above
+class Sections(CommonStrategy):
     """The methods of the strategy that may take much longer than a step."""
 
     manager: Manager | None

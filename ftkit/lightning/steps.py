@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -20,6 +20,7 @@ from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError
 from ftkit.frameworks.rounds import Round
 from ftkit.lightning import lightning_inside as inside
+from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import MetricsBefore, metrics_of
 from ftkit.lightning.progress import count_batches, count_updates
@@ -27,11 +28,6 @@ from ftkit.manager import Manager, driver_of
 from ftkit.runtime.state.optimizer_state import ScheduleBefore, needs_closure, nested_optimizers
 
 logger = logging.getLogger(__name__)
-
-if TYPE_CHECKING:
-    Base: Any
-else:
-    Base = object  # the next base class is Lightning's SingleDeviceStrategy
 
 
 class _NotCommitted(BaseException):
@@ -45,7 +41,7 @@ class _Rehearsed(BaseException):
     """Raised to end the batch with which a replica has rehearsed, before Lightning counts and logs it."""
 
 
-class Steps(Base):  # type: ignore[misc]  # see above
+class Steps(CommonStrategy):
     """The methods of the strategy that run a training step."""
 
     manager: Manager | None

@@ -8,25 +8,23 @@ from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
-import torch
-
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.replica import Replica
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.numbers import gather
-from ftkit.frameworks.prepared import is_sharded, place_of, place_to_save, planned_place
+from ftkit.frameworks.prepared import is_sharded, place_of, place_to_save
 from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.trainings import settings_of_training
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import past
-from ftkit.lightning.checkpoints import UnreadableCheckpoint, is_confirmed, make_atomic
+from ftkit.lightning.checkpoints import is_confirmed, make_atomic
 from ftkit.lightning.collectives import Collectives
 from ftkit.lightning.loaders import TrainingLoaders, whole
 from ftkit.lightning.metrics import SharedMetrics
 from ftkit.lightning.objects import broadcast
-from ftkit.lightning.options import Options, check_converted, check_processes, check_trainer
-from ftkit.lightning.place import device_at, one_at_a_time, tell_rank
+from ftkit.lightning.options import check_converted, check_trainer
+from ftkit.lightning.place import one_at_a_time, tell_rank
 from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
 from ftkit.manager import Manager, driver_of
@@ -37,30 +35,16 @@ class ReplicaStrategy(Steps, Collectives):
 
     _stop: type[Exception]
     """Lightning's exception that ends a fit as if it had finished."""
-    shards = False
-    """Whether a replica has several processes, over which the model is sharded."""
     _shared: SharedState
     model: Any
 
-    def __init__(
-        self,
-        *,
-        accelerator: Any = None,
-        parallel_devices: list[torch.device] | None = None,
-        checkpoint_io: Any = None,
-        precision_plugin: Any = None,
-        **settings: Any,
-    ) -> None:
+    def __init__(self, *, precision_plugin: Any = None, **settings: Any) -> None:
         """Check the options; the manager is created when a fit begins."""
-        self._options = Options(settings)
-        super().__init__(**self._options.parallel)
-        self.accelerator, self.checkpoint_io = accelerator, checkpoint_io
+        super().__init__(**settings)
         self.precision_plugin = precision_plugin
-        # The Trainer fills in these three attributes from `devices`, `num_nodes` and `sync_batchnorm`.
-        self.parallel_devices = parallel_devices
+        # The Trainer fills in these two attributes from `num_nodes` and `sync_batchnorm`.
         self.num_nodes = 1
         self._layer_sync: Any = None
-        self._device_index = 0
         self._splits_data = False
         """The value of the Trainer's `use_distributed_sampler` argument."""
         self.manager: Manager | None = None
@@ -69,20 +53,9 @@ class ReplicaStrategy(Steps, Collectives):
         """Whether this replica has begun a step of the running fit."""
         self._replica: Replica | None = None
         self._metrics: SharedMetrics | None = None
-        self._unreadable = UnreadableCheckpoint()
         self._on_sigterm: Any = None
         self._until_teardown = ExitStack()
         self._reset_steps()
-
-    @property
-    def root_device(self) -> torch.device:
-        """The device of this process."""
-        return device_at(self.parallel_devices, self._device_index)
-
-    @property
-    def tensor_parallel(self) -> int:
-        """The number of consecutive ranks that read the same batches."""
-        return getattr(super(), "tensor_parallel", 1)
 
     @property
     def is_distributed(self) -> bool:
@@ -93,15 +66,6 @@ class ReplicaStrategy(Steps, Collectives):
     def is_global_zero(self) -> bool:
         """Whether this replica writes logs and checkpoints."""
         return bool(self.global_rank == 0)
-
-    @property
-    def distributed_sampler_kwargs(self) -> dict[str, int]:
-        """The `num_replicas` and `rank` for a DistributedSampler.
-
-        They are based on the expected number of replicas, not on how many are alive.
-        """
-        rank, size = (0, 1) if self.manager is None else planned_place(self.manager, self.tensor_parallel)
-        return {"num_replicas": size, "rank": rank}
 
     @property
     def _trainer(self) -> Any:
@@ -164,11 +128,7 @@ class ReplicaStrategy(Steps, Collectives):
         self._on_sigterm = signal.getsignal(signal.SIGTERM)
         if self._on_sigterm is not found:  # Lightning is about to record the handler that it restores later
             signal.signal(signal.SIGTERM, found)
-        num_devices = len(self.parallel_devices or ()) or 1
-        check_processes(manager, num_devices, self.num_nodes)
-        if manager.settings.group_world_size == 1:
-            self._device_index = planned_place(manager)[0] % num_devices
-        self._options.choose_backend(manager, self.root_device)
+        self._choose_device(manager)
         self._update_rank()
         hooks = inside.intercepted(
             trainer,
