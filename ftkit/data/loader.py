@@ -103,7 +103,7 @@ class MicroBatches:
             yield self._load(part)
 
 
-class _Iteration(Iterator[Any]):
+class Iteration(Iterator[Any]):
     """The iterator that `iter(loader)` returns.
 
     Calling `iter()` on this object does not rewind the loader, so `itertools.islice` or a second `for` loop
@@ -283,7 +283,7 @@ class DataLoader:
                 "outer loop over epochs"
             )
         self._cursor.rewind()
-        return _Iteration(self.__next__)
+        return Iteration(self.__next__)
 
     def __next__(self) -> Any:
         """Begin a training step, and return this rank's batch.

@@ -10,6 +10,7 @@ import copy
 import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from itertools import chain, islice
 from typing import Any
 
@@ -197,7 +198,9 @@ class _Shards(_Stream):
         if world_size != self._world_size:
             size = (loader.batch_size or 1) * (1 if self.splits_batches else world_size)
             padded = IterableDatasetShard(dataset, batch_size=size, drop_last=loader.drop_last)
-            collate = _CollateRanks(loader.collate_fn, world_size, batched=loader.batch_size is not None)
+            collate = partial(
+                _collate_ranks, loader.collate_fn, world_size, batched=loader.batch_size is not None
+            )
             sampler = torch.utils.data.BatchSampler(loader.sampler, size, drop_last=False)
             self._loaders = [_like(loader, dataset=padded, batch_sampler=sampler, collate_fn=collate)]
             self._world_size = world_size
@@ -227,13 +230,8 @@ def _like(loader: Any, **attributes: Any) -> Any:
     return other
 
 
-class _CollateRanks:
+def _collate_ranks(collate: Any, world_size: int, samples: list[Any], *, batched: bool) -> list[Any]:
     """Collate the samples of one step into one batch for each rank."""
-
-    def __init__(self, collate: Any, world_size: int, *, batched: bool) -> None:
-        self._collate, self._world_size, self._batched = collate, world_size, batched
-
-    def __call__(self, samples: list[Any]) -> list[Any]:
-        each = len(samples) // self._world_size
-        parts = [samples[at : at + each] for at in range(0, len(samples), each)]
-        return [self._collate(part if self._batched else part[0]) for part in parts]
+    each = len(samples) // world_size
+    parts = [samples[at : at + each] for at in range(0, len(samples), each)]
+    return [collate(part if batched else part[0]) for part in parts]

@@ -23,6 +23,7 @@ from typing import Any
 
 import msgspec
 
+from ftkit.data.loader import Iteration
 from ftkit.data.stream import Span, StreamPosition, num_positions
 from ftkit.errors import FtkitError, JobMismatch
 from ftkit.frameworks import sharding
@@ -176,7 +177,7 @@ class Batches(LoaderProxy):
         self._driver.declare_data(lambda: False, self._close)
 
     def _use(self, loader: Any) -> None:
-        split, planned = None, self._manager.planned_replicas() * self._num_ranks
+        split, planned = None, self._planned_size()
         if self._splits:
             from ftkit.frameworks import accelerated  # Accelerate is optional
 
@@ -216,12 +217,11 @@ class Batches(LoaderProxy):
             return -(-len(self._loader) // self._world_size())
         return self._source.num_steps(self._world_size())
 
+    def _planned_size(self) -> int:
+        return self._manager.planned_replicas() * self._num_ranks
+
     def _world_size(self) -> int:
-        return (
-            self._manager.planned_replicas() * self._num_ranks
-            if self._is_planned
-            else self._source.world_size
-        )
+        return self._planned_size() if self._is_planned else self._source.world_size
 
     @property
     def data_epoch(self) -> int:
@@ -266,7 +266,7 @@ class Batches(LoaderProxy):
         if loop is not None and self.is_at_end:
             self._next_loop = loop + 1
         self._loop = None
-        return _Iteration(self)
+        return Iteration(self.__next__)
 
     def __next__(self) -> Any:
         """Return this rank's next batch. If no training step is running, begin one first."""
@@ -579,28 +579,6 @@ class Batches(LoaderProxy):
         return _Place(int(state.get("epoch", 0)), StreamPosition(read))
 
 
-class _Iteration(Iterator[Any]):
-    """The iterator that `iter(batches)` returns.
-
-    Calling `iter()` on this object does not restart anything. A second loop over it continues where the first
-    one stopped.
-    """
-
-    def __init__(self, batches: Batches) -> None:
-        self._batches = batches
-
-    def __next__(self) -> Any:
-        return next(self._batches)
-
-
 def real_loader(batches: Batches) -> Any:
     """Return the loader behind the proxy."""
     return batches._loader
-
-
-def deal(manager: Manager, loader: Any, follow: Follow, **options: Any) -> Batches:
-    """Create a `Batches` object, which yields this rank's batches of `loader`.
-
-    The docstring of `Batches` lists the options.
-    """
-    return Batches(manager, loader, follow, **options)

@@ -292,7 +292,6 @@ class PreparedLoader(LoaderProxy):
     batches.
     """
 
-    _splits: Any = None
     _is_plain = False
 
     def __init__(self, prepared: Prepared, loader: Any, name: str, splits: Any = None) -> None:
@@ -304,7 +303,7 @@ class PreparedLoader(LoaderProxy):
             loader,
             lambda _: None,
             name=name,
-            splits=splits or self._splits,
+            splits=splits,
             restarts=True,
             tensor_parallel=prepared.tensor_parallel,
             is_plain=self._is_plain,

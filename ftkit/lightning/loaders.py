@@ -9,10 +9,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import DistributedSampler
 
 from ftkit.errors import ConfigError
-from ftkit.frameworks.batches import Batches, deal
+from ftkit.frameworks.batches import Batches
+from ftkit.frameworks.proxy import length_of
+from ftkit.frameworks.sharding import has_indices
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.progress import set_num_batches
 from ftkit.manager import Manager
@@ -21,10 +23,8 @@ logger = logging.getLogger(__name__)
 
 
 def _length(loader: Any) -> float:
-    try:
-        return len(loader)
-    except (TypeError, NotImplementedError):
-        return math.inf
+    length = length_of(loader)
+    return math.inf if length is None else length
 
 
 class TrainingLoaders:
@@ -39,7 +39,8 @@ class TrainingLoaders:
 
     def __init__(self, manager: Manager, trainer: Any, *, splits: bool, on_step: Callable[[], None]) -> None:
         self._manager, self._trainer, self._splits, self._on_step = manager, trainer, splits, on_step
-        self._batches: list[Batches] = []
+        self.batches: list[Batches] = []
+        """ftkit's wrappers around the training loaders. Lightning reads its batches from these wrappers."""
         self._sources: list[Any] = []
         """The loaders as the script has given them."""
         self._remaining: dict[int, int | None] = {}
@@ -66,12 +67,12 @@ class TrainingLoaders:
     def process(self, loader: Any) -> Batches:
         """Wrap the next training loader in a proxy that yields this replica's batches."""
         number, self._next = self._next, self._next + 1
-        if number < len(self._batches):
+        if number < len(self.batches):
             self._replace(number, loader)
-            return self._batches[number]
+            return self.batches[number]
         if self._manager.quorum_id:
             raise ConfigError("train_dataloader() must return the same number of loaders in every epoch")
-        batches = deal(
+        batches = Batches(
             self._manager,
             self._distributed(loader),
             partial(self._follow, number),
@@ -82,13 +83,13 @@ class TrainingLoaders:
         )
         if number < len(self.resumed):
             batches.load_state_dict(self.resumed[number])
-        self._batches.append(batches)
+        self.batches.append(batches)
         self._sources.append(loader)
         self._planned.append(_length(batches))
         return batches
 
     def _replace(self, number: int, loader: Any) -> None:
-        batches = self._batches[number]
+        batches = self.batches[number]
         if loader is not batches:  # a CombinedLoader that is returned again already holds the stand-ins
             self._sources[number] = loader
             batches.replace(self._distributed(loader))
@@ -96,12 +97,7 @@ class TrainingLoaders:
 
     def _distributed(self, loader: Any) -> Any:
         """Return the loader with the DistributedSampler that Lightning would give it under DDP."""
-        splits = (
-            self._splits
-            and isinstance(loader, DataLoader)
-            and not isinstance(loader.sampler, DistributedSampler)
-            and not isinstance(loader.dataset, IterableDataset)
-        )
+        splits = self._splits and has_indices(loader) and not isinstance(loader.sampler, DistributedSampler)
         return inside.as_under_ddp(self._trainer, loader, splits=splits)
 
     def reload(self, epoch: float) -> None:
@@ -144,20 +140,15 @@ class TrainingLoaders:
         """
         self._remaining[number] = remaining
         if inside.combined_mode(self._trainer) == "min_size":
-            if number == len(self._batches) - 1:
+            if number == len(self.batches) - 1:
                 known = [left for left in self._remaining.values() if left is not None]
                 set_num_batches(self._trainer, min(known, default=None), min(self._planned))
         elif number == self._planned.index(max(self._planned)):
             set_num_batches(self._trainer, remaining, max(self._planned))
 
-    @property
-    def batches(self) -> Sequence[Batches]:
-        """ftkit's wrappers around the training loaders. Lightning reads its batches from these wrappers."""
-        return self._batches
-
     def state_dict(self) -> list[Any]:
         """Return the positions of the loaders, for a checkpoint."""
-        return [batches.state_dict() for batches in self._batches]
+        return [batches.state_dict() for batches in self.batches]
 
     def release(self) -> None:
         """Replace ftkit's wrappers in Lightning's `CombinedLoader` with the script's original loaders.

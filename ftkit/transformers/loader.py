@@ -16,7 +16,7 @@ from accelerate.utils import send_to_device
 from packaging.version import Version
 
 from ftkit.accelerate.processes import Processes
-from ftkit.frameworks.batches import deal, planned_world_size
+from ftkit.frameworks.batches import Batches, planned_world_size
 from ftkit.frameworks.proxy import LoaderProxy, inner_loader
 from ftkit.frameworks.sharding import sharder_of
 from ftkit.manager import Manager
@@ -46,7 +46,7 @@ class EpochLoader(LoaderProxy):
             # A subclass may return a loader that Accelerate has not prepared and that shards itself.
             is_sharded = inner_loader(loader) is loader and sharder_of(loader) is not None
             config = None if is_sharded else trainer.accelerator.dataloader_config
-            self.batches = deal(manager, loader, self._follow, name="data", splits=config)
+            self.batches = Batches(manager, loader, self._follow, name="data", splits=config)
         try:
             self._num_batches: int | None = len(self.batches)  # the same on all replicas
         except TypeError:
