@@ -10,6 +10,7 @@ from typing import Any
 
 from ftkit.frameworks.group import first_rank_folders, shared_folder
 from ftkit.frameworks.prepared import Prepared, holds_shards
+from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.saving import LoadFailure, numbered, readable, staged, with_older
 from ftkit.manager import driver_of
 
@@ -74,14 +75,12 @@ class Checkpoints:
         if is_automatic:
             project.iteration = max(project.iteration, max(self._automatic(), default=-1) + 1)
             output_dir = Path(project.project_dir, "checkpoints", f"{_PREFIX}{project.iteration}")
-        project.automatic_checkpoint_naming = False  # Accelerate would delete old checkpoints first
         rank = self._manager.settings.group_rank
         place = staged(Path(output_dir), f"{self._manager.replica_id}.{rank}", together=is_main)
-        try:
-            with self._manager.section("saving"), shared_folder(place) if shards else place as staging:
-                write(str(staging))
-        finally:
-            project.automatic_checkpoint_naming = is_automatic
+        # With automatic naming, Accelerate would delete old checkpoints first.
+        unnamed = patched(project, automatic_checkpoint_naming=False)
+        with unnamed, self._manager.section("saving"), shared_folder(place) if shards else place as staging:
+            write(str(staging))
         if is_automatic and is_main and project.total_limit is not None:
             folders = list(self._automatic().values())
             kept = [folder for folder in folders if _is_committed(folder)][: max(project.total_limit, 1)]

@@ -340,12 +340,8 @@ class _ReplicaStrategy(CommonStrategy):
         The job's step and data position are restored too if `state` holds an optimizer and this replica has
         not joined the job yet.
         """
-        optimizers = (
-            [o for o in state.values() if isinstance(o, torch.optim.Optimizer)]
-            if isinstance(state, dict)
-            else []
-        )
-        resumes = bool(optimizers) and not self.manager.quorum_id
+        parts = state.values() if isinstance(state, dict) else ()
+        resumes = any(isinstance(p, torch.optim.Optimizer) for p in parts) and not self.manager.quorum_id
         try:
             found: dict[str, Any] = super().load_checkpoint(path, state, *args, **kwargs)
         except Exception as error:  # a damaged file raises errors of many types

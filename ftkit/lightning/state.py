@@ -90,14 +90,12 @@ class SharedState:
 
     def validate(self, run: Callable[[], Any]) -> Any:
         """Call Lightning's validation loop `run`, and remember what a checkpoint needs to repeat it."""
-        self._before_validation = {
+        before = {
             **save_place(self._trainer, clone=lambda part: part),  # a callback may hold a whole model
             "attributes": self.attributes.save(),
         }
-        try:
+        with patched(self, _before_validation=before):
             return run()
-        finally:
-            self._before_validation = {}
 
     def pause_validation(self, save: Callable[[], None]) -> None:
         """Call `save`, which may write a checkpoint that resumes at the start of the running validation."""
