@@ -25,7 +25,7 @@ class NodeSupervisor(Supervisor):
 
     def _conclude(self) -> int:
         # Only one group of the job reports that training has finished, but that holds for all of them.
-        finished = any(self._status.has_finished(group.name) for group in self._groups)
+        finished = any(self._status.outcome(group.name).finished for group in self._groups)
         verdicts = {}
         for group in self._groups:
             code = group.last_code

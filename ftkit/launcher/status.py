@@ -104,44 +104,21 @@ class StatusTracker:
         group.runs = group.trains = False
         group.missed = True
 
-    def has_joined(self, name: str) -> bool:
-        """Return True if the group's script has contacted the job since the group was last started.
-
-        Any status message from the group's helper process (keeper) counts as contact.
-        """
-        return self._groups[name].joined
-
-    def has_left(self, name: str) -> bool:
-        """Return True if the group has left on request since its last start."""
-        end = self._groups[name].end
-        return end is not None and end.asked
-
-    def was_asked(self, name: str) -> bool:
-        """Return True if the group has trained since its last start and then left on request."""
-        return self._groups[name].was_in_quorum and self.has_left(name)
+    def was_in_quorum(self, name: str) -> bool:
+        """Return True if the group has been in a quorum since its last start."""
+        return self._groups[name].was_in_quorum
 
     def trains(self, name: str) -> bool:
         """Return True if the group has committed a step since its last start, and still runs."""
         return self._groups[name].trains
 
-    def has_trained(self, name: str) -> bool:
-        """Return True if the group has trained since its last start and did not leave on request."""
-        return self._groups[name].was_in_quorum and not self.was_asked(name)
-
-    def has_finished(self, name: str) -> bool:
-        """Return True if the group has reported since its last start that training is complete."""
-        end = self._groups[name].end
-        return end is not None and end.finished
-
     def outcome(self, name: str) -> Outcome:
         """Return what the group has reported about its exit since its last start."""
-        asked, finished, unsaved = self.has_left(name), self.has_finished(name), self.has_failed_to_save(name)
-        return Outcome(joined=self.has_joined(name), asked=asked, finished=finished, unsaved=unsaved)
-
-    def finished(self, name: str) -> list[str]:
-        """Return the lines to print for a group that exited successfully without being stopped."""
-        never = not self.has_joined(name)
-        return [f"{name}: its script exited without joining job {self._job}"] if never else []
+        joined, end = self._groups[name].joined, self._groups[name].end
+        if end is None:
+            return Outcome(joined=joined)
+        unsaved = self.has_failed_to_save(name)
+        return Outcome(joined=joined, asked=end.asked, finished=end.finished, unsaved=unsaved)
 
     def receive(self, message: StatusMessage, now: float) -> list[str]:
         """Process one status message, and return the lines to print immediately."""
@@ -233,7 +210,7 @@ class StatusTracker:
 
     def have_all_left(self) -> bool:
         """Return True if every replica group has left on request without completing training."""
-        return all(self.has_left(name) and not self.has_finished(name) for name in self._groups)
+        return all(outcome.asked and not outcome.finished for outcome in map(self.outcome, self._groups))
 
     def has_failed_to_save(self, name: str) -> bool:
         """Return True if the group exited at the job's latest step, and saving that step has failed.

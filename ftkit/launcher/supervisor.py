@@ -122,16 +122,16 @@ class Supervisor(ProcessLoop[GroupMachine]):
         if output := self._outputs.get((group.name, rank)):
             output.join(_LAST_OUTPUT_S)
         self._read_status()
-        group.joined |= self._status.has_joined(group.name)
-        was_asked = self._status.has_left if self._spec.is_scheduled else self._status.was_asked
-        group.was_asked = was_asked(group.name)
-        group.has_failed_to_save = self._status.has_failed_to_save(group.name)
+        reported, was_in_quorum = self._status.outcome(group.name), self._status.was_in_quorum(group.name)
+        group.joined |= reported.joined
+        group.was_asked = reported.asked and (was_in_quorum or self._spec.is_scheduled)
+        group.has_failed_to_save = reported.unsaved
         self._apply(group, group.rank_exited(rank, code, now))
-        if code != 0 and self._status.has_finished(group.name):
+        if code != 0 and reported.finished:
             self._failed_after = group.name, shell_code(code)
-        self._trained_well |= group.exit_code == 0 and self._status.has_trained(group.name)
-        if group.exit_code == 0 and not self._signals:
-            self._say(*self._status.finished(group.name))
+        self._trained_well |= group.exit_code == 0 and was_in_quorum and not reported.asked
+        if group.exit_code == 0 and not self._signals and not reported.joined:
+            self._say(f"{group.name}: its script exited without joining job {self._context.job}")
 
     def _clean_up(self) -> None:
         for standbys in self._standbys.values():
