@@ -72,7 +72,7 @@ def _setting(
     `read` is the function that parses the value. Pass None as `default` for a setting that is unset by
     default or is computed from other settings. `shown` describes the default in the help text.
     """
-    text = shown or ("none" if default is None else values.write(default))
+    text = shown or (str(default).lower() if isinstance(default, bool | None) else values.write(default))
     kept = {"help": help, "read": read, "default": default, "default_text": text, "secret": secret}
     return dataclasses.field(repr=not secret, metadata={**kept, "also": tuple(also.split())})
 
@@ -141,7 +141,6 @@ class Settings(DeprecatedSettingsNames):
         "train without peers, keeper and etcd, for tests and debugging; this sets `min_replicas` to 1",
         values.read_bool,
         False,
-        shown="false",
     )
     min_replicas: int = _setting("fewest replica groups that may commit a step", values.whole(1), 1)
     max_replicas: int = _setting(
@@ -244,13 +243,12 @@ class Settings(DeprecatedSettingsNames):
         10,
     )
     init_sync: bool = _setting(
-        "at step 0 all members receive the first member's state", values.read_bool, True, shown="true"
+        "at step 0 all members receive the first member's state", values.read_bool, True
     )
     rehearse: bool = _setting(
         "a replica that starts into a running job runs one uncommitted step by itself before it joins",
         values.read_bool,
         True,
-        shown="true",
     )
     replicated_ranks: bool | None = _setting(
         "whether the ranks of a replica group hold copies of the model, as under DDP, or parts of it",
@@ -294,7 +292,6 @@ class Settings(DeprecatedSettingsNames):
         "drain a consistently slow replica if the job is faster without it, never below `min_replicas`",
         values.read_bool,
         False,
-        shown="false",
     )
     log_format: str = _setting(
         "`text`, or `json` for one JSON object per line from launchers, trainers and keepers",
@@ -305,7 +302,6 @@ class Settings(DeprecatedSettingsNames):
         "export events as OpenTelemetry log records, as the standard `OTEL_*` variables specify",
         values.read_bool,
         False,
-        shown="false",
     )
     keeper_log: str = _setting("lowest log level of the keeper", values.one_of(*values.LEVELS), "WARNING")
     stats_interval: float = _setting(
@@ -324,8 +320,7 @@ class Settings(DeprecatedSettingsNames):
         that lists all problems.
         """
         environ = cleaned(os.environ if environ is None else environ)
-        known = {field.name: field for field in FIELDS}
-        problems = [values.unknown(name, known) for name in explicit if name not in known]
+        problems = [values.unknown(name, _BY_NAME) for name in explicit if name not in _BY_NAME]
         variables = [field.variables[0] for field in FIELDS]
         for message in unknown_variables(
             environ, variables, (STATUS_PIPE, LAUNCH_TIME, RUN_TIME, REPLICA_INDEX, KEEPER_AHEAD, DEBUG)
@@ -335,11 +330,8 @@ class Settings(DeprecatedSettingsNames):
         origin: dict[str, str] = {}
         for field in FIELDS:
             raw, origin[field.name] = _lookup(field, explicit, environ)
-            if raw is None:
-                found[field.name] = field.default
-                continue
             try:
-                found[field.name] = field.read(raw)
+                found[field.name] = field.default if raw is None else field.read(raw)
             except ValueError as error:
                 text = values.without_password(raw if isinstance(raw, str) else repr(raw))
                 problems.append(f"{origin[field.name]}{'' if field.secret else '=' + text}: {error}")
@@ -429,6 +421,7 @@ FIELDS: tuple[Field, ...] = tuple(
     Field(name=f.name, **f.metadata) for f in dataclasses.fields(Settings) if f.metadata
 )
 """All settings, in the order of their definition. docs/settings.md is generated from them."""
+_BY_NAME = {field.name: field for field in FIELDS}
 
 
 def add_arguments(
@@ -440,8 +433,7 @@ def add_arguments(
     in the help text.
     """
     target = parser.add_argument_group(title, about) if title else parser
-    known = {field.name: field for field in FIELDS}
-    for field in (known[name] for name in fields):
+    for field in (_BY_NAME[name] for name in fields):
         text = f"{field.help} [{field.variables[0]}; default: {field.default_text}]".replace("`", "")
         text = text.replace("%", "%%")
         kind: dict[str, Any] = {"action": argparse.BooleanOptionalAction}
@@ -488,8 +480,7 @@ def debugging() -> bool:
 
 def is_set(name: str) -> bool:
     """Return whether an environment variable gives a value for a setting."""
-    field = next(field for field in FIELDS if field.name == name)
-    return _lookup(field, {}, cleaned(os.environ))[0] is not None
+    return _lookup(_BY_NAME[name], {}, cleaned(os.environ))[0] is not None
 
 
 def given(name: str, arguments: Mapping[str, object]) -> str | None:
@@ -498,7 +489,7 @@ def given(name: str, arguments: Mapping[str, object]) -> str | None:
     The value comes from `arguments`, the environment or the default, in that order. The result is None if the
     value is invalid or missing.
     """
-    field = next(field for field in FIELDS if field.name == name)
+    field = _BY_NAME[name]
     raw = _lookup(field, arguments, cleaned(os.environ))[0]
     try:
         value = field.default if raw is None else field.read(raw)
@@ -593,12 +584,11 @@ def _choose_address(found: dict[str, Any], gloo: tuple[str, ...]) -> None:
 def as_variables(settings: Mapping[str, object]) -> dict[str, str]:
     """Convert settings to `FTKIT_` variables, and omit those that are None."""
     texts: dict[str, str] = {}
-    known = {field.name for field in FIELDS}
     for name, value in settings.items():
         if name == "address_rule":  # `dataclasses.asdict` includes it.
             continue
-        if name not in known:
-            raise ConfigError(values.unknown(name, known))
+        if name not in _BY_NAME:
+            raise ConfigError(values.unknown(name, _BY_NAME))
         if value is not None:
             texts[f"FTKIT_{name.upper()}"] = values.write(value)
     return texts
