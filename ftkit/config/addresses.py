@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 import ipaddress
-import itertools
 import logging
 import queue
 import socket
@@ -95,9 +94,7 @@ class AddressRule:
         """
         if self.gloo:
             return _choose(GLOO_INTERFACES, self.gloo[0], current)
-        hosts = [
-            (urlsplit(text).hostname or "", urlsplit(text).port or values.DEFAULT_PORT) for text in self.etcd
-        ]
+        hosts = [(url.hostname or "", url.port or values.DEFAULT_PORT) for url in map(urlsplit, self.etcd)]
         if all(values.is_loopback(host) for host, _ in hosts):  # This includes an embedded etcd.
             return LOOPBACK
         address = _source(hosts)
@@ -145,9 +142,7 @@ def _is_selector(text: str) -> bool:
 
 def _choose(setting: str, text: str, current: str) -> str:
     """Return an address of this host that matches an item of the comma-separated list `text`."""
-    found = list(
-        itertools.chain.from_iterable(_matches(item, alone=item == text) for item in text.split(","))
-    )
+    found = [address for item in text.split(",") for address in _matches(item, alone=item == text)]
     if not found:
         raise ConfigError(
             f"{setting} is {text}, but {_no_match('address that matches it')}. "
@@ -226,10 +221,7 @@ def _local_address(host: str, port: int) -> str | None:
     except (OSError, UnicodeError):
         return None
     for family, kind, proto, _, target in found:
-        try:
-            with socket.socket(family, kind, proto) as probe:
-                probe.connect(target)
-                return str(probe.getsockname()[0])
-        except OSError:
-            continue
+        with suppress(OSError), socket.socket(family, kind, proto) as probe:
+            probe.connect(target)
+            return str(probe.getsockname()[0])
     return None

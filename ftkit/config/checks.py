@@ -89,14 +89,13 @@ def _group_problems(
     return problems
 
 
-def etcd_problems(found: Mapping[str, object]) -> list[str]:
+def etcd_problems(found: Mapping[str, Any]) -> list[str]:
     """Return a message for each contradiction among the settings of the etcd connection."""
     problems = []
     for one, other in (("etcd_cert", "etcd_key"), ("etcd_key", "etcd_cert")):
         if found[one] is not None and found[other] is None:
             problems.append(f"{one} is given without {other}: a client certificate needs both")
     urls = found["etcd"]
-    assert isinstance(urls, tuple)
     if urls[0].startswith("http://"):
         problems += [
             f"{name} is given but etcd ({urls[0]}) is not https; use an https:// URL, or unset {name}"

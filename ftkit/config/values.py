@@ -13,6 +13,7 @@ import math
 import os
 import re
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import timedelta
 from urllib.parse import urlsplit
 
@@ -156,7 +157,7 @@ def one_of(*names: str, refusal: str = "") -> Reader:
     return read
 
 
-def whole(least: int, most: int | None = None) -> Reader:
+def whole(least: int, most: int | None = None) -> Callable[[object], int]:
     """Return a parser for integers from `least` to `most`, inclusive."""
 
     def read(raw: object) -> int:
@@ -294,15 +295,11 @@ def is_loopback(host: str) -> bool:
 
 def _number(raw: object, what: str) -> float:
     """Read a finite number. A boolean is not accepted."""
-    if isinstance(raw, bool) or not isinstance(raw, (int, float, str)):
-        raise ValueError(f"must be {what}")
-    try:
-        number = float(raw)
-    except (ValueError, OverflowError):
-        raise ValueError(f"must be {what}") from None
-    if not math.isfinite(number):
-        raise ValueError(f"must be {what}")
-    return number
+    if isinstance(raw, (int, float, str)) and not isinstance(raw, bool):
+        with suppress(ValueError, OverflowError):
+            if math.isfinite(number := float(raw)):
+                return number
+    raise ValueError(f"must be {what}")
 
 
 def _endpoint(text: str) -> str:

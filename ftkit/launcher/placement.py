@@ -111,8 +111,6 @@ def _number(environ: Mapping[str, str], name: str) -> int | None:
     if not (text := environ.get(name)):
         return None
     try:
-        number = whole(0)(text)
+        return whole(0)(text)
     except ValueError as error:
         raise ConfigError(f"{name}={text}: {error}") from None
-    assert isinstance(number, int)
-    return number
