@@ -91,9 +91,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     most = LaunchSpec.max_restarts
     text = (
         f"consecutive restarts per group, at most {EARLY_RESTARTS} before it has joined the job; -1: no "
-        "limit "
+        f"limit (default: {most})"
     )
-    text += f"(default: {most})"
     ends.add_argument("--max-restarts", type=argument(whole(-1)), default=most, metavar="N", help=text)
     add_standby(ends)
     text = (
@@ -158,7 +157,9 @@ def program(args: argparse.Namespace) -> tuple[str, ...]:
 
 def run(args: argparse.Namespace) -> int:
     """Launch the groups and return the exit code after all of them have exited."""
-    settings, chosen = _settings(args)
+    default_etcd = None if names_etcd(args) else EMBEDDED
+    # RANK and WORLD_SIZE in the launcher's own environment do not apply to the groups.
+    settings = Settings.from_arguments(args, etcd=default_etcd, group_rank=0, group_world_size=1)
     spec = _spec(args, settings)
     environ = child_environment()
     environ.pop(STATUS_PIPE, None)  # Drop the status pipe of an enclosing launch.
@@ -170,7 +171,8 @@ def run(args: argparse.Namespace) -> int:
     say = partial(Console(sys.stderr, colour=False, width=spec.label_width).line, "ftkit")
     with launch_context(settings.job, environ, say) as context, contextlib.ExitStack() as stack:
         if settings.embedded:
-            say(f"starting an etcd for this run{chosen}")
+            why = " (neither --etcd nor FTKIT_ETCD nor ETCDCTL_ENDPOINTS names one)" if default_etcd else ""
+            say(f"starting an etcd for this run{why}")
             url = stack.enter_context(embedded_etcd(context.folder, say))
             # These variables configure a different etcd, whose certificates do not apply to the embedded one.
             environ = {k: v for k, v in environ.items() if not k.startswith(("ETCDCTL_", "FTKIT_ETCD_"))}
@@ -184,16 +186,6 @@ def run(args: argparse.Namespace) -> int:
         say(f"starting {groups} of {spec.num_ranks} rank(s): {without_secrets(spec.argv)}")
         own = {LAUNCH_TIME: str(time.time()), STATUS_PIPE: context.pipe.path}
         return Supervisor(context, spec, environ | own, console).run()
-
-
-def _settings(args: argparse.Namespace) -> tuple[Settings, str]:
-    """Return the settings, and a note for the user if the embedded etcd was chosen by default."""
-    # RANK and WORLD_SIZE in the launcher's own environment do not apply to the groups.
-    fixed: dict[str, object] = {"group_rank": 0, "group_world_size": 1}
-    if names_etcd(args):
-        return Settings.from_arguments(args, **fixed), ""
-    settings = Settings.from_arguments(args, etcd=EMBEDDED, **fixed)
-    return settings, " (neither --etcd nor FTKIT_ETCD nor ETCDCTL_ENDPOINTS names one)"
 
 
 def _spec(args: argparse.Namespace, settings: Settings) -> LaunchSpec:

@@ -154,7 +154,7 @@ def _run(words: list[str], debug: bool) -> int:
 
         logging.basicConfig(level=logging.DEBUG, stream=sys.stderr)
     args.after_dashes = rest
-    if rest is not None and args.command not in ("launch", "run"):
+    if rest is not None and args.command not in _LAUNCHERS:
         parser.error(f"`ftkit {args.command}` accepts no arguments after --")
     code: int = command.run(args)
     return code
