@@ -15,15 +15,18 @@ from __future__ import annotations
 import argparse
 import sys
 import time
+from contextlib import suppress
+from itertools import islice
 
 import msgspec
 
 from ftkit.cli.connect import add_connection, open_etcd, settle
 from ftkit.cli.flags import add_duration, add_json
-from ftkit.dashboard.job import names_of_jobs, read
+from ftkit.dashboard.job import read
 from ftkit.dashboard.report import Dater, report
 from ftkit.dashboard.text import render
-from ftkit.errors import ConfigError, EtcdUnavailable
+from ftkit.errors import ConfigError, EtcdAuthError, EtcdUnavailable
+from ftkit.etcd.jobs import job_names
 from ftkit.etcd.space import SpaceGauge
 
 EXAMPLES = """\
@@ -32,6 +35,8 @@ examples:
   ftkit status --watch                 refresh every 2 s, until Ctrl-C
   ftkit status --json | jq .state      training, stalled, forming, waiting or empty
 """
+_FEW = 10
+"""The maximum number of other jobs to list when the requested job does not exist."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -53,7 +58,8 @@ def run(args: argparse.Namespace) -> int:
     def once() -> str:
         job = read(etcd, settings.job)
         if job.config is None:
-            job.others = [name for name in names_of_jobs(etcd) if name != settings.job]
+            with suppress(EtcdAuthError):  # The user may have access to only one job.
+                job.others = [name for name in islice(job_names(etcd), _FEW) if name != settings.job]
         found = report(job, settings.policy(), now=time.monotonic(), wall=time.time(), dater=dater)
         if (space := gauge.read()) is not None and space.is_low:
             found = msgspec.structs.replace(found, warnings=(*found.warnings, space.warning))

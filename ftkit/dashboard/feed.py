@@ -55,7 +55,6 @@ class Feed(Closing):
         self._watch = Watch(etcd, *self._board.range, self._list, self._change, self._answered, self._failed)
 
     def close(self) -> None:
-        """Stop following the job."""
         """Stop watching etcd.
 
         This method does not wait for the watching thread to end. During an etcd outage, that would take

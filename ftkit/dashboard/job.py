@@ -8,23 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Abort, Control, Departed, Finished, JobConfig, Quorum, Record, Ticket
-from ftkit.errors import EtcdAuthError
 from ftkit.etcd.keys import KINDS, JobKeys, NewestCheckpoint, Stats
 
 if TYPE_CHECKING:
     from ftkit.etcd.client import Etcd
 
 T = TypeVar("T")
-
-_FEW = 10
-"""The maximum number of other jobs to list when the requested job does not exist."""
 
 
 @dataclass(slots=True)
@@ -82,13 +77,3 @@ def read(etcd: Etcd, name: str) -> Job:
     keys = JobKeys(name)
     found, _ = etcd.range(keys.prefix, keys.timeline)
     return parse(name, {kv.key: kv.value for kv in found})
-
-
-def names_of_jobs(etcd: Etcd) -> list[str]:
-    """Return the names of the first few jobs. Only one key per job is read, because a job can have many."""
-    from ftkit.etcd.jobs import job_names  # This import is slow, so it is deferred.
-
-    try:
-        return list(islice(job_names(etcd), _FEW))
-    except EtcdAuthError:  # The user may have access to only one job.
-        return []

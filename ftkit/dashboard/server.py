@@ -69,7 +69,6 @@ class Server(http.server.ThreadingHTTPServer):
                 f"cannot listen on {host}:{port} ({error.strerror or error}); choose another address or port "
                 "with --listen"
             ) from None
-        self._thread = threading.Thread(target=self.serve_forever, name="dashboard server", daemon=True)
 
     def server_bind(self) -> None:
         """Bind the socket without looking up the fully qualified host name, which is slow and not needed."""
@@ -77,7 +76,7 @@ class Server(http.server.ThreadingHTTPServer):
         self.server_name, self.server_port = self.server_address[:2]  # type: ignore[assignment]
 
     def __enter__(self) -> Server:
-        self._thread.start()
+        threading.Thread(target=self.serve_forever, name="dashboard server", daemon=True).start()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -166,14 +165,11 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     def _send_health(self) -> None:
         """Answer with 200 if the dashboard can read etcd, even if the job is unhealthy."""
         snapshot = self.server.feed.snapshot()
-        error = _NOT_READ if snapshot is None else snapshot.etcd_error
-        job = (
-            {}
-            if snapshot is None
-            else {"job": snapshot.job, "health": snapshot.health, "problem": snapshot.problem}
-        )
-        status = HTTPStatus.SERVICE_UNAVAILABLE if error else HTTPStatus.OK
-        self._send(msgspec.json.encode({"etcd_error": error, **job}), "application/json", status)
+        body = {"etcd_error": _NOT_READ if snapshot is None else snapshot.etcd_error}
+        if snapshot is not None:
+            body |= {"job": snapshot.job, "health": snapshot.health, "problem": snapshot.problem}
+        status = HTTPStatus.SERVICE_UNAVAILABLE if body["etcd_error"] else HTTPStatus.OK
+        self._send(msgspec.json.encode(body), "application/json", status)
 
     def _send_events(self) -> None:
         """Stream the job's status once a second as server-sent events, until either side disconnects."""
