@@ -1,8 +1,8 @@
 """The background thread of local training, which joins quorums, transfers state and runs rounds.
 
 It decides when a round starts, is retried, or waits for a quorum. The caller supplies the work of a round
-(`Round`). The thread communicates with other replicas through `Peers`, and with the training thread through
-`Handover`.
+(`FragmentRound`). The thread communicates with other replicas through `Peers`, and with the training thread
+through `Handover`.
 
 The round threads of one replica group perform the same operations in the same order. Before they act on
 anything that could differ between ranks, they agree on it (`Peers.in_group`).
@@ -13,12 +13,11 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from typing import Generic, Protocol, TypeVar
 
-from ftkit.core.model import Version
 from ftkit.errors import AlreadyFinished, FtkitError, GroupError, Left
 from ftkit.local.checkpoints import InnerState
 from ftkit.local.handover import Handover, Request, State
+from ftkit.local.rounds import FragmentRound, Place
 from ftkit.runtime.drivers.peers import Peers
 
 logger = logging.getLogger(__name__)
@@ -29,75 +28,11 @@ PARTING_S = 10.0
 The limit does not include the time that the replicas then need to finish their current optimizer steps.
 """
 
-Place = TypeVar("Place")
-PlaceOf = TypeVar("PlaceOf", covariant=True)
 
-
-class Round(Protocol[PlaceOf]):
-    """The work that the background thread does to average the model across the replicas once.
-
-    One such synchronization is called a round. `RoundThread` decides when to call each method.
-    """
-
-    def ahead(self) -> int:
-        """Return the number of inner steps that this replica has taken since the last round."""
-
-    def place(self, version: Version) -> PlaceOf:
-        """Return the outcome of the last synchronization round or state transfer.
-
-        `version` is the resulting version of the global parameters.
-        """
-
-    def asks(self) -> bool:
-        """Return True if this replica cannot train until the replicas synchronize.
-
-        For example, a replica that has just joined has no samples assigned yet.
-        """
-
-    def copy(self) -> None:
-        """Copy the model's current parameters into the snapshot for this round."""
-
-    def prepare(self, peers: Peers) -> None:
-        """Turn the copied weights into the update that this replica will send.
-
-        Training can continue meanwhile, because only the copy is used.
-        """
-
-    def meet(self, peers: Peers) -> None:
-        """Wait until all replicas are ready to synchronize. Raise `GroupError` if communication fails."""
-
-    def reduce(self, peers: Peers) -> None:
-        """All-reduce the update in the snapshot over the replicas.
-
-        Raises `GroupError` if communication fails, in which case the call can be repeated.
-        """
-
-    def apply(self, *, unchanged: bool) -> None:
-        """Update the shared weights with the result of the all-reduce.
-
-        `unchanged` is True if training has been paused since the model's weights were copied.
-        """
-
-    def reckon(self) -> None:
-        """Hash the global parameters that this round changed, so the next round can detect divergence.
-
-        This method runs after the round is committed, so it does not delay the other replicas.
-        """
-
-    def load(self, state: object) -> None:
-        """Load the global parameters received from the other replicas."""
-
-    def joined(self) -> None:
-        """Signal that an attempt to join the other replicas is over, whether or not it succeeded.
-
-        No state is being sent or received any more, so the state can be unlocked.
-        """
-
-
-class RoundThread(Generic[Place]):
+class RoundThread:
     """The background thread that synchronizes the replicas. The training thread starts and stops it."""
 
-    def __init__(self, peers: Peers, round_: Round[Place], *, num_fragments: int = 1) -> None:
+    def __init__(self, peers: Peers, round_: FragmentRound, *, num_fragments: int) -> None:
         self._peers = peers
         self._round = round_
         self._num_fragments = num_fragments

@@ -62,7 +62,7 @@ class Place:
 class FragmentRound:
     """Performs the synchronization rounds of DiLoCo. Each round averages one part of the model.
 
-    This class implements `ftkit.local.round_thread.Round`.
+    `RoundThread` decides when to call each method.
     """
 
     def __init__(
@@ -143,7 +143,10 @@ class FragmentRound:
         return self._schedule.fragment(self.number)
 
     def place(self, version: Version) -> Place:
-        """Return the outcome of the last synchronization round or state transfer."""
+        """Return the outcome of the last synchronization round or state transfer.
+
+        `version` is the resulting version of the global parameters.
+        """
         flags = self.scheduled, self.asked_for, self.sound
         return Place(self.number, version, self._members, self.inner_steps, *flags, self._allocator.allocated)
 
@@ -156,7 +159,7 @@ class FragmentRound:
         return 0 if self.scheduled and self.merged < self.number else self.since
 
     def asks(self) -> bool:
-        """Return True if this replica has no samples to train on yet.
+        """Return True if this replica has no samples to train on yet, for example after joining.
 
         Samples are assigned during a synchronization, so the replica needs one right away.
         """
@@ -169,7 +172,10 @@ class FragmentRound:
         self._global.take(self.fragment)
 
     def prepare(self, peers: Peers) -> None:
-        """Turn the copied weights into the update that this replica will send (its pseudo-gradient)."""
+        """Turn the copied weights into the update that this replica will send (its pseudo-gradient).
+
+        Training can continue meanwhile, because only the copy is used.
+        """
         broken = not self._global.subtract(self.fragment)
         self.sound = not peers.in_group([broken])[0]
 
@@ -178,6 +184,8 @@ class FragmentRound:
 
         Each replica compares its hash of the weights with that of the first replica. A replica that differs
         fetches the state again. If it differs twice in a row, it raises `FtkitError`.
+
+        Raises `GroupError` if communication fails.
         """
         mine = self._digest
         numbers = [
@@ -201,7 +209,10 @@ class FragmentRound:
         peers.heal("this replica's global parameters diverged from its peers'")
 
     def reduce(self, peers: Peers) -> None:
-        """All-reduce the weighted pseudo-gradients of the replicas."""
+        """All-reduce the weighted pseudo-gradients of the replicas.
+
+        Raises `GroupError` if communication fails, in which case the call can be repeated.
+        """
         weight = self.weight if self.sound else 0
         self._total, self._members = peers.total(weight), peers.members()
         if self._deals:
@@ -236,7 +247,10 @@ class FragmentRound:
         return {name: Report(*row) for name, row in zip(self._members, numbers.tolist(), strict=True)}
 
     def apply(self, *, unchanged: bool) -> None:
-        """Update the global parameters with the reduced sum, and prepare the merge."""
+        """Update the global parameters with the reduced sum, and prepare the merge.
+
+        `unchanged` is True if training has been paused since the model's weights were copied.
+        """
         p = self.fragment
         with self._lock:
             if self._total:
@@ -252,7 +266,10 @@ class FragmentRound:
             self.number += 1
 
     def reckon(self) -> None:
-        """Hash the values that the last round changed, so that the next round can compare them."""
+        """Hash the values that the last round changed, so that the next round can compare them.
+
+        This method runs after the round is committed, so it does not delay the other replicas.
+        """
         values = self._global.values[self._schedule.fragment(self.number - 1)]
         self._digest = xxhash.xxh3_64_intdigest(values.numpy().data) >> 1
 
@@ -270,7 +287,10 @@ class FragmentRound:
         return self._state(self._global.live_state())
 
     def joined(self) -> None:
-        """Release the lock on the global parameters that `save` took, once an attempt to join has ended."""
+        """Release the lock on the global parameters that `save` took, once an attempt to join has ended.
+
+        Whether or not the attempt succeeded, no state is being sent or received any more.
+        """
         if self._open:
             self._open = False
             self._lock.release()
