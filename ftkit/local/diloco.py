@@ -317,13 +317,12 @@ class DiLoCo:
                     rounds.wait()
             elif self._round.since < self._due and not rounds.wanted and not blocked:
                 return
+            elif rounds.in_quorum and self._schedule.delay is None and not blocked:
+                self._round.scheduled, self._round.asked_for = self._round.since >= self._due, False
+                self._round.stream = self._allocator.fingerprint()
+                rounds.gather()
             elif rounds.in_quorum:
-                if self._schedule.delay is None and not blocked:
-                    self._round.scheduled, self._round.asked_for = self._round.since >= self._due, False
-                    self._round.stream = self._allocator.fingerprint()
-                    rounds.gather()
-                else:
-                    self._offer()
+                self._offer()
             elif late:
                 with self._waiting():
                     rounds.wait()

@@ -71,8 +71,8 @@ class Fragment:
 
     names: tuple[str, ...]
     parameters: tuple[torch.Tensor, ...]
-    buffers: tuple[torch.Tensor, ...] = ()
-    slots: tuple[tuple[nn.Module, str, torch.Size], ...] = ()
+    buffers: tuple[torch.Tensor, ...]
+    slots: tuple[tuple[nn.Module, str, torch.Size], ...]
     """Where each buffer lives: its module, its attribute name and its initial shape.
 
     A module may assign a new tensor to a buffer during training. Buffers are therefore looked up again by
@@ -82,8 +82,6 @@ class Fragment:
     @property
     def tensors(self) -> tuple[torch.Tensor, ...]:
         """All tensors of the fragment: first the parameters, then the buffers."""
-        if not self.slots:
-            return self.parameters + self.buffers
         return self.parameters + tuple(map(_current, self.slots, self.buffers))
 
 

@@ -41,6 +41,11 @@ from transport.state.tensors import as_shard_of
 _SLICE = 2**18
 """The number of elements that are processed at a time, so that they stay in the CPU cache."""
 
+_NOT_NESTEROV = (
+    "the outer optimizer state from a peer or checkpoint does not match DiLoCo's default, SGD "
+    "with momentum; pass the same `outer_optimizer` on all replicas and after a restart"
+)
+
 
 def _numbers(tensor: torch.Tensor) -> torch.Tensor:
     """Return this rank's shard of a tensor, viewing complex numbers as pairs of real numbers."""
@@ -441,10 +446,7 @@ class Nesterov:
     def load_state_dict(self, state: object) -> None:
         """Load the momentum buffers and the round counts."""
         if not isinstance(state, dict) or len(state.get("moments", ())) != len(self._moments):
-            raise FtkitError(
-                "the outer optimizer state from a peer or checkpoint does not match DiLoCo's default, SGD "
-                "with momentum; pass the same `outer_optimizer` on all replicas and after a restart"
-            )
+            raise FtkitError(_NOT_NESTEROV)
         _copy_all(self._moments, state["moments"], "momentum buffers")
         self._rounds = [int(number) for number in state["rounds"]]
 
@@ -455,10 +457,7 @@ class Nesterov:
     def load_live_state(self, state: Any) -> None:
         """Load the result of `live_state`."""
         if not isinstance(state, dict) or "moments" not in state:
-            raise FtkitError(
-                "the outer optimizer state from a peer or checkpoint does not match DiLoCo's default, SGD "
-                "with momentum; pass the same `outer_optimizer` on all replicas and after a restart"
-            )
+            raise FtkitError(_NOT_NESTEROV)
         _copy_all(self._shards, state["moments"], "momentum buffers")
         self._rounds = [int(number) for number in state["rounds"]]
 
