@@ -18,7 +18,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
-from typing import Any, ClassVar, NamedTuple
+from functools import partial
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
@@ -42,19 +43,6 @@ DEFAULT_TIMEOUT_S = 60.0
 
 _DRAIN_S = 30.0
 """The seconds that `abort` waits for pending operations, which normally end within milliseconds."""
-
-
-class _Absent(NamedTuple):
-    """The error to raise while there is no underlying torch process group.
-
-    For example, `configure` has not been called yet, or the group was aborted.
-    """
-
-    kind: type[GroupError]
-    why: str
-
-    def error(self) -> GroupError:
-        return self.kind(self.why)
 
 
 class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
@@ -84,7 +72,13 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         self._session: Session | None = None
         self._attempt: Attempt | None = None
         self._leftovers: list[Session] = []
-        self._absent = _Absent(GroupError, "the process group is not configured; call configure() first")
+        self._absent: Callable[[], GroupError] = partial(
+            GroupError, "the process group is not configured; call configure() first"
+        )
+        """Creates the error to raise while there is no underlying torch process group.
+
+        For example, `configure` has not been called yet, or the group was aborted.
+        """
         self._closed = False
         sockets.hidden.add(self)
 
@@ -183,14 +177,13 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
     def _end_session(self, reason: str, *, gently: bool = False) -> None:
         with self._lock:
             session = self._session
-            if session is not None and gently:
+            if session is None:
+                return
+            if gently:
                 session.prune()
                 gently = session.error is None and session.aborted is None and not session.pending
-            if session is not None:
-                session.aborted = session.aborted or reason
-                self._absent = _Absent(Aborted, reason)
-        if session is None:
-            return
+            session.aborted = session.aborted or reason
+            self._absent = partial(Aborted, reason)
         # If two threads abort at once, both wait for the operations to end, and one retires the session.
         drained = gently or session.drain(_DRAIN_S)
         if not drained:
@@ -253,12 +246,8 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
 
     def errored(self) -> Exception | None:
         """Return the error that has made the current group unusable, or None if the group is healthy."""
-        session = self._session
-        if session is None:
-            return self._absent.error()
-        if session.aborted is None:
-            session.prune()
-        return session.problem()
+        found = self._usable()
+        return found if isinstance(found, GroupError) else None
 
     def session(self) -> Session:
         """Return the `Session` that wraps the current torch process group.
@@ -267,7 +256,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         """
         session = self._session
         if session is None or session.aborted is not None:
-            raise self._absent.error()
+            raise self._absent()
         return session
 
     def _as_torch_group(self) -> dist.ProcessGroup:
@@ -286,28 +275,28 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
         self._lock = threading.Lock()
         self._configuring = threading.Lock()
         self._session, self._attempt, self._leftovers = None, None, []
-        self._absent = _Absent(
+        self._absent = partial(
             GroupError, "the process group belongs to the parent process; call configure() in this process"
         )
 
-    def _usable(self) -> Session | FailedWork:
-        """Return the `Session` on which to launch a collective. The caller must hold the lock.
+    def _usable(self) -> Session | GroupError:
+        """Return the `Session` on which to launch a collective. A caller that launches must hold the lock.
 
-        If the group is aborted, broken or not configured, return a FailedWork instead. Its `wait()` raises
-        the error.
+        If the group is aborted, broken or not configured, return the error instead.
         """
         session = self._session
         if session is None:
-            return FailedWork(self._absent.error())
+            return self._absent()
         if session.aborted is None:
             session.prune()
-        problem = session.problem()
-        return session if problem is None else FailedWork(problem)
+        return session.problem() or session
 
     def _launch(self, start: Callable[[Any], Work], *, tracked: bool = True) -> Work:
         with self._lock:
-            session = self._usable()
-            return session if isinstance(session, FailedWork) else session.launch(start, tracked=tracked)
+            found = self._usable()
+            if isinstance(found, GroupError):
+                return FailedWork(found)
+            return found.launch(start, tracked=tracked)
 
     def call_backend(self, collective: str, /, *args: Any, **named: Any) -> Work:
         """Launch the collective of this name with the arguments of torch's own process groups."""

@@ -223,8 +223,8 @@ class ProcessGroupNCCL(ProcessGroup):
         first, so that another thread can still call `abort`.
         """
         with self._lock:
-            session = self._usable()
-        return session if isinstance(session, FailedWork) else session.launch(start, tracked=tracked)
+            found = self._usable()
+        return FailedWork(found) if isinstance(found, GroupError) else found.launch(start, tracked=tracked)
 
     def script_waits(self) -> AbstractContextManager[None]:
         """Mark a `with` block in which the training script does not use its own NCCL communicators."""

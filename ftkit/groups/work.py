@@ -36,14 +36,15 @@ class Owner(Protocol):
     `Session` implements this interface.
     """
 
-    aborted: str | None
-    error: str | None
     released: bool
     """Whether the process group has been aborted and the abort has finished.
 
     From then on, no operation can write to a tensor. It is therefore safe to stop waiting for a blocked
     operation.
     """
+
+    def problem(self) -> GroupError | None:
+        """Return the error that has made the process group unusable, or None if the group is healthy."""
 
     def failed(self, message: str) -> GroupError:
         """Record a failed operation, and return the error that its caller should see."""
@@ -181,19 +182,6 @@ class PeerWork(Work):
         return self._inner.source_rank()
 
 
-class StreamOwner(Protocol):
-    """What a `StreamWork` needs to know about the NCCL process group that runs its collective."""
-
-    def problem(self) -> GroupError | None:
-        """Return the error that has made the process group unusable, or None if the group is healthy."""
-
-    def failed(self, message: str) -> GroupError:
-        """Record a failed operation, and return the error that its caller should see."""
-
-    def ended(self, work: Work) -> None:
-        """Mark a collective as ended."""
-
-
 class StreamWork(Work):
     """A collective on a device's stream, which may run long after its launch.
 
@@ -205,7 +193,7 @@ class StreamWork(Work):
     in_stream_order = True
     """Whether `wait()` blocks only the CUDA stream. It is False for a barrier, which blocks the CPU too."""
 
-    def __init__(self, inner: Work, owner: StreamOwner) -> None:
+    def __init__(self, inner: Work, owner: Owner) -> None:
         super().__init__()
         self._inner = inner
         self._owner = owner
