@@ -432,10 +432,7 @@ class BallotBox:
 
     def abort(self, why: str = "") -> None:
         """Interrupt a running vote or `configure` immediately. This is thread safe and idempotent."""
-        with self._lock:
-            self._aborted = True
-            self._over = self._over or why or "voting was aborted"
-        self._shut_down()
+        self._fail(why or "voting was aborted", aborted=True)
 
     def close(self) -> None:
         """Interrupt any running vote, and close the sockets."""
@@ -450,17 +447,16 @@ class BallotBox:
         for sock in self._all():
             sock.close()
 
-    def _shut_down(self) -> None:
+    def _fail(self, why: str, *, aborted: bool = False) -> None:
+        """Record why voting has ended, unless it had ended before, and interrupt all waits."""
+        with self._lock:
+            self._aborted |= aborted
+            self._over = self._over or why
         link = self._link
         if link is not None:
             link.shut_down()
         for sock in self._all():
             net.shut_down(sock)
-
-    def _fail(self, why: str) -> None:
-        with self._lock:
-            self._over = self._over or why
-        self._shut_down()
 
     def _check(self) -> None:
         if self._over is not None:

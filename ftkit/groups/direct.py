@@ -58,8 +58,9 @@ class DirectWork(HalvedWork):
 
     def __init__(self, group: ProcessGroup, tensor: torch.Tensor) -> None:
         super().__init__(group, tensor)
-        self._key = tensor.shape, tensor.dtype, tensor.device, group.size, torch.is_inference_mode_enabled()
-        self._buffers = buffers = _spare.pop(self._key, None) or _Buffers(tensor, group.size)
+        size = self._session.size
+        self._key = tensor.shape, tensor.dtype, tensor.device, size, torch.is_inference_mode_enabled()
+        self._buffers = buffers = _spare.pop(self._key, None) or _Buffers(tensor, size)
         buffers.copies.copy_(tensor)
         self._inner = group.alltoall_single(buffers.received, buffers.sent, [], [])
         self._turned = True

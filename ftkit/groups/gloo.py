@@ -238,9 +238,8 @@ class _GlooSession(Session):
         self._devices = devices
 
     def sever(self) -> bool:
-        severed = [
-            device.shut_down() for device in self._devices
-        ]  # Every device is cut, whatever the results.
+        # Every device is cut, whatever the results.
+        severed = [device.shut_down() for device in self._devices]
         return all(severed)
 
     def at_rest(self) -> bool:

@@ -151,12 +151,10 @@ class QuantizedWork(HalvedWork):
         The contributions of the ranks are added in rank order.
         """
         total, part = self._parts[0], self._parts.new_empty(self._count)
-        for rank, data in enumerate(self._theirs):
-            if rank == 0:
-                self._codec.decode(data, total)
-            else:
-                self._codec.decode(data, part)
-                total.add_(part)
+        self._codec.decode(self._theirs[0], total)
+        for data in self._theirs[1:]:
+            self._codec.decode(data, part)
+            total.add_(part)
         self._codec.encode(total, self._mine[0])
         # Count the rounding error of the sum as something that this rank did not send.
         if self._sent is not None:

@@ -114,14 +114,11 @@ def borrow(descriptor: Descriptor) -> socket.socket | None:
     except OSError:
         return None
     status = os.fstat(copy)
-    if status.st_ino != descriptor.inode or not stat.S_ISSOCK(status.st_mode):
-        os.close(copy)
-        return None
-    try:
-        return socket.socket(fileno=copy)
-    except OSError:
-        os.close(copy)
-        return None
+    if status.st_ino == descriptor.inode and stat.S_ISSOCK(status.st_mode):
+        with suppress(OSError):
+            return socket.socket(fileno=copy)
+    os.close(copy)
+    return None
 
 
 def is_listening(descriptor: Descriptor) -> bool:
@@ -267,8 +264,7 @@ class Hidden:
 
     def __init__(self) -> None:
         self._owners: dict[int, weakref.ref[Hideable]] = {}
-        if hasattr(os, "register_at_fork"):
-            os.register_at_fork(after_in_child=self._in_child)
+        os.register_at_fork(after_in_child=self._in_child)
 
     def add(self, owner: Hideable) -> None:
         """Make sure that the connections of `owner` are closed in every forked child process.
