@@ -17,7 +17,6 @@ from torch.distributed.tensor import DTensor
 from ftkit.algorithms.buckets import BUCKET_BYTES, FIRST_BUCKET_BYTES, plan_buckets
 from ftkit.algorithms.sparse import restore_sparse
 from ftkit.algorithms.torch_inside import copy_all
-from ftkit.groups.quantized import Codec
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.state.host_copy import HostCopy
 from ftkit.runtime.step.collectives import Collective
@@ -73,12 +72,7 @@ class Bucket:
     """
 
     def __init__(
-        self,
-        parameters: list[torch.Tensor],
-        dtype: torch.dtype,
-        *,
-        is_first: bool = True,
-        has_flag: bool = False,
+        self, parameters: list[torch.Tensor], dtype: torch.dtype, *, is_first: bool, has_flag: bool
     ) -> None:
         """Compute where each parameter's gradient goes in the flat tensor.
 
@@ -267,12 +261,6 @@ def make_buckets(
     ]
 
 
-def send(manager: Manager, buckets: list[Bucket], codec: Codec | None = None) -> list[Collective]:
-    """Fill all buckets with the current gradients, and start averaging them."""
-    driver = driver_of(manager)
-    return [driver.reduce_bucket(b.fill(), b.refill, b is buckets[-1], codec=codec) for b in buckets]
-
-
 def hand_out(
     manager: Manager,
     buckets: list[Bucket],
@@ -309,7 +297,8 @@ def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torc
     buckets, own = make_buckets(trained, has_flag=True), [p.grad for p in trained]
     if buckets:
         buckets[-1].flag = any(grad is not None and grad.is_sparse for grad in own)
-    is_flagged = hand_out(manager, buckets, send(manager, buckets))
+    averages = [driver.reduce_bucket(b.fill(), b.refill, b is buckets[-1]) for b in buckets]
+    is_flagged = hand_out(manager, buckets, averages)
     if is_flagged():
         restore_sparse(manager, trained, own)
     driver.passes.note_averaged(math.inf)

@@ -79,7 +79,7 @@ class Replica:
         bucket_bytes: int,
         reduce_dtype: torch.dtype | None = None,
         codec: Codec | None = None,
-        options: DDPOptions | None = None,
+        options: DDPOptions,
         by_wrapper: bool = False,
         is_pipeline: bool = False,
     ) -> None:
@@ -91,7 +91,7 @@ class Replica:
         """
         self._manager, self._modules = manager, modules
         self._driver = driver_of(manager)
-        self._options = options = options or DDPOptions()
+        self._options = options
         self._model = Inventory(modules)
         self._model.check(manager.settings.group_world_size)
         self.parameters: Set[torch.Tensor] = self._model.names.keys()
@@ -472,13 +472,10 @@ class Replica:
             passes.note_used(parameter)
         if not self.syncs_gradients or passes.more_follow or self._in_schedule or number == OUTSIDE:
             return
-        if (
-            self._by_wrapper
-            and running is None
-            and (self.last_backward == number or self._expects_in == passes.step)
-        ):
-            running = self._begin(number, parameter)  # the loss does not depend on the output's own gradient
         if self._by_wrapper:
+            if running is None and (self.last_backward == number or self._expects_in == passes.step):
+                # The loss does not depend on the output's own gradient.
+                running = self._begin(number, parameter)
             if running is None:
                 if not self._has_told:
                     self._has_told = True
@@ -490,9 +487,8 @@ class Replica:
                         self._names.get(parameter, "a parameter"),
                     )
                 return
-            running.nested |= number != running.number
-            number = running.number  # reentrant checkpointing runs nested backward passes
-        if running is None or running.number != number:
+            running.nested |= number != running.number  # reentrant checkpointing runs nested backward passes
+        elif running is None or running.number != number:
             running = self._begin(number, parameter)
         if not running.averages:
             return
