@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from functools import partial
 
 import pytest
 import torch
@@ -29,8 +30,8 @@ def pair(monkeypatch):
 
 
 def receive(source, joiner, outline, into):
-    callbacks = {"progress": lambda _: None, "before_write": lambda: None}
-    return joiner.receive(source.transport.address, outline, into, deadline_s=60, **callbacks)
+    fetch = partial(joiner.transport.fetch_offer, source.transport.address, deadline_s=60, verify=False)
+    return joiner.fill(outline, lambda: None, into, fetch)
 
 
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])

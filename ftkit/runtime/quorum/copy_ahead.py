@@ -56,6 +56,8 @@ REST = 50
 
 COMPARED_ON_CPU, COMPARED_ON_GPU = 4e9, 1e11
 """The assumed bytes per second at which a heal compares tensors."""
+_Fetch = Callable[..., tuple[str, list[str]]]
+"""`HTTPTransport.fetch_offer` for one source. It takes the tensors to fill."""
 
 
 class Copy(NamedTuple):
@@ -164,7 +166,7 @@ class CopyAhead:
             return lowest > 0
         # The first rank decides on the step, so that all ranks get their outlines from one step boundary.
         is_first = self._settings.group_rank == 0
-        downloads = is_first or not self._state.is_equal_on_ranks
+        downloads = self._healer.downloads
         answer = self._ask(live, source, NEXT) if is_first else None
         (step,) = self._agree([-1 if answer is None else answer.version.step])
         if step < 0:
@@ -191,9 +193,7 @@ class CopyAhead:
         if self._load(live, received, own):
             self._conclude(answer, moved + kept, seconds)
         if downloads:
-            self.record(
-                "copied_ahead", source=source.replica_id, bytes=moved, bytes_kept=kept, seconds=seconds
-            )
+            self._record_copy(source, moved, kept, seconds)
             text = "copied %.1f MB from %s in %.3f s before joining; %.1f MB were already present"
             logger.info(text, moved / 1e6, source.replica_id, seconds, kept / 1e6)
         return True
@@ -212,30 +212,25 @@ class CopyAhead:
         return self._stopping or bool(self._mailbox.fatal or self._rank.leaving)
 
     @contextmanager
-    def _reporting(self, source: msg.Source) -> Iterator[tuple[TransferReport, Callable[[Progress], None]]]:
-        """Yield a report, and a progress callback that feeds it and ends a transfer that must stop."""
+    def _downloading(self, live: LiveState, source: msg.Source) -> Iterator[tuple[TransferReport, _Fetch]]:
+        """Yield a report, and a fetch from `source` that feeds it and ends when this replica must stop."""
 
         def update(progress: Progress) -> None:
             report.update(progress)
             if self._must_stop():
                 raise TransportAborted("this replica no longer needs the copy")
 
+        fetch, limit_s = live.transport.fetch_offer, self._settings.heal_timeout
         with TransferReport(f"copying the state of {source.replica_id}", self._progress.transfer) as report:
-            yield report, update
+            yield report, partial(fetch, source.address, deadline_s=limit_s, progress=update, verify=False)
 
     def _receive(
         self, live: LiveState, source: msg.Source, answer: Answer, own: object
     ) -> tuple[object, int, int]:
         """Return the peer's state, and the numbers of bytes that were sent and that were already present."""
-        with self._reporting(source) as (report, update):
-            receive = partial(
-                live.receive,
-                source.address,
-                answer.outline,
-                deadline_s=self._settings.heal_timeout,
-                progress=update,
-                before_write=self._rank.begin_heal,  # I5: the state becomes a mixture of two.
-            )
+        with self._downloading(live, source) as (report, fetch):
+            # I5: the state becomes a mixture of two.
+            receive = partial(live.fill, answer.outline, self._rank.begin_heal, fetch=fetch)
             try:
                 received = receive(own)
             except StateMismatch:
@@ -326,27 +321,16 @@ class CopyAhead:
         into = {
             name: memory for name, memory in live.memories().items() if memory.data_ptr() not in self._trained
         }
-        if (
-            not into
-            or not source.shards_alike
-            or (self._state.is_equal_on_ranks and self._settings.group_rank)
-        ):
+        if not into or not source.shards_alike or not self._healer.downloads:
             return
-        with self._reporting(source) as (report, update):
-            fetch = partial(
-                live.transport.fetch_offer,
-                deadline_s=self._settings.heal_timeout,
-                progress=update,
-                before_write=self._rank.begin_heal,
-                verify=False,
-            )
-            if not fetch(source.address, into)[1]:  # This peer has offered nothing yet.
+        with self._downloading(live, source) as (report, fetch):
+            if not fetch(into, before_write=self._rank.begin_heal)[1]:  # This peer has offered nothing yet.
                 live.transport.ask(source.address, NEXT)
         if report.last is not None and (moved := report.last.bytes_done - report.last.bytes_kept):
-            kept, seconds = report.last.bytes_kept, report.last.elapsed_s
-            self.record(
-                "copied_ahead", source=source.replica_id, bytes=moved, bytes_kept=kept, seconds=seconds
-            )
+            self._record_copy(source, moved, report.last.bytes_kept, report.last.elapsed_s)
+
+    def _record_copy(self, source: msg.Source, moved: int, kept: int, seconds: float) -> None:
+        self.record("copied_ahead", source=source.replica_id, bytes=moved, bytes_kept=kept, seconds=seconds)
 
     def _choose_source(self) -> msg.Source | None:
         """Ask the keeper for a training replica to copy from. After a failure, choose another one."""

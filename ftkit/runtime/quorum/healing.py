@@ -324,7 +324,7 @@ class Healer:
             if not plan.heals:
                 changes = self._others_failed and self._state.beside_training and self.can_lend
                 self._transport.publish(name, state, **({"snapshot": True} if changes else {}))
-            elif self._downloads:
+            elif self.downloads:
                 with report, self._connections.script_waits():
                     received = self._receive(name, state, plan, records, rank, report)
                 is_rebuild = int(self._state.is_rebuild(received, state))
@@ -341,7 +341,7 @@ class Healer:
             rank.begin_heal()
             with report, self._connections.script_waits():
                 received = self.pass_on(
-                    0, received, into=state, progress=None if self._downloads else report.update
+                    0, received, into=state, progress=None if self.downloads else report.update
                 )
         try:
             self._state.load(received, is_rebuild=bool(is_rebuild))
@@ -351,7 +351,7 @@ class Healer:
         return report.last, None
 
     @property
-    def _downloads(self) -> bool:
+    def downloads(self) -> bool:
         """Whether this rank downloads from other groups. Of ranks with equal states, only the first does."""
         return self._group_rank == 0 or not self._state.is_equal_on_ranks
 
@@ -452,7 +452,7 @@ class Healer:
         found: object = {}
         try:
             self._begin(quorum_id, name)
-            if self._downloads:
+            if self.downloads:
                 found = self._transport.fetch(
                     [source.transports[self._group_rank]], name, None, deadline_s=limit_s
                 )

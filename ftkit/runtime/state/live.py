@@ -77,29 +77,12 @@ class LiveState:
         self.regions = {name: region for name, region in self.regions.items() if region.exists}
         self.transport.offer(self.regions)
 
-    def receive(
-        self,
-        address: str,
-        outline: Outline,
-        into: object,
-        *,
-        deadline_s: float,
-        progress: Callable[[Progress], None],
-        before_write: Callable[[], None],
-    ) -> object:
-        """Fill the tensors of `into` from an outline and from the peer that sent it, and return the state."""
-
-        def fetch(large: Mapping[str, torch.Tensor]) -> None:
-            self.transport.fetch_offer(address, large, deadline_s=deadline_s, progress=progress, verify=False)
-
-        return self.fill(outline, before_write, into, fetch)
-
     @staticmethod
     def fill(
         outline: Outline,
         before_write: Callable[[], None],
         into: object,
-        fetch: Callable[[Mapping[str, torch.Tensor]], None] | None = None,
+        fetch: Callable[[Mapping[str, torch.Tensor]], object] | None = None,
     ) -> object:
         """Fill the tensors of `into` from an outline, and return the state.
 
@@ -132,13 +115,7 @@ class LiveState:
         return {name: found for name, one in self.regions.items() if (found := one.memory()) is not None}
 
     def fetch(
-        self,
-        address: str,
-        pieces: Mapping[str, range],
-        *,
-        deadline_s: float,
-        paced: bool = False,
-        stop: Callable[[], bool] = bool,
+        self, address: str, pieces: Mapping[str, range], *, deadline_s: float, stop: Callable[[], bool] = bool
     ) -> bool:
         """Overwrite the chosen pieces of the named tensors with a peer's, and return whether all arrived.
 
@@ -153,7 +130,7 @@ class LiveState:
         into = {name: memory for name, region in regions if (memory := region.memory()) is not None}
         try:
             _, names = self.transport.fetch_offer(
-                address, into, deadline_s=deadline_s, progress=check, verify=False, pieces=pieces, paced=paced
+                address, into, deadline_s=deadline_s, progress=check, verify=False, pieces=pieces, paced=False
             )
         except TransportError:
             return False
