@@ -15,7 +15,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, suppress
 from functools import partial
 
 import torch
@@ -30,6 +30,7 @@ from ftkit.runtime.checkpoints.checkpointer import Checkpointer
 from ftkit.runtime.checkpoints.contents import Reason
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.digest import plain_tensors
 
@@ -41,13 +42,6 @@ MEET_S, MEETINGS = 1.0, 8
 """For how many seconds a rank waits for the other ranks of its group, and before how many batches."""
 _WATCHED, _ELEMENTS = 8, 32
 """About how many parameters, and how many elements of each, are compared to notice replaced weights."""
-
-
-class _Hook(partial[None]):
-    """A module hook that does nothing in a copied or pickled module."""
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return getattr, (nullcontext(), "__exit__")
 
 
 class ValidationSave(Feature):
@@ -120,10 +114,10 @@ class ValidationSave(Feature):
         self._since = min(self._since, time.monotonic())
         if self._is_due and not (self._hooks or self._driver.reports_validation):
             is_sharded = self._num_ranks > 1 or any(isinstance(one, DTensor) for one in self._watched)
-            hook = _Hook(self._before_forward, is_sharded)
             for model in self._driver.state.models():
                 with suppress(RuntimeError):  # TorchScript modules do not accept hooks.
                     for module in [model] if is_sharded else [*model.modules()]:
+                        hook = UncopiedHook(partial(self._before_forward, is_sharded, module))
                         self._hooks.append(module.register_forward_pre_hook(hook, prepend=True))
 
     @property

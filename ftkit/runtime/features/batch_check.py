@@ -12,11 +12,10 @@ import logging
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from typing import Any
 
 import torch
-from torch.utils.hooks import RemovableHandle
 
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.state.host_copy import HostCopy
@@ -79,7 +78,7 @@ class BatchCheck(Feature):
         A match suggests that the script has restarted its data from the beginning.
         """
         self._has_stepped = False
-        self._handles: list[RemovableHandle] = []
+        self._hooks = ExitStack()
         self._steps_left = 0
         self._hash = 0
         """The hash of the current step's inputs, or 0 if there were none."""
@@ -102,14 +101,12 @@ class BatchCheck(Feature):
             self._before = set()
         for model in self._models():
             with suppress(RuntimeError):  # TorchScript modules do not accept hooks.
-                self._handles.append(
-                    model.register_forward_pre_hook(UncopiedHook(self._add), with_kwargs=True)
-                )
+                handle = model.register_forward_pre_hook(UncopiedHook(self._add), with_kwargs=True)
+                self._hooks.enter_context(handle)
 
     def stop(self) -> None:
         """Remove the hooks."""
-        while self._handles:
-            self._handles.pop().remove()
+        self._hooks.close()
         self._steps_left = 0
         self.on_abort()
 
