@@ -55,13 +55,8 @@ def running_script() -> FrameType | None:
     interpreter.
     """
     program = vars(sys.modules["__main__"])
-    frame: FrameType | None = sys._getframe()
-    found = None
-    while frame is not None and "__file__" in program:
-        if frame.f_globals is program and frame.f_code.co_name == "<module>":
-            found = frame
-        frame = frame.f_back
-    return found
+    found = [frame for frame in stack() if frame.f_globals is program and frame.f_code.co_name == "<module>"]
+    return found[-1] if found and "__file__" in program else None
 
 
 def has_run_to_its_end(script: FrameType | None) -> bool | None:

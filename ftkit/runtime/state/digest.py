@@ -151,11 +151,9 @@ def _replicated(
     `tensor` is the parameter itself, or a tensor of its optimizer state. The order is the same on all
     replicas.
     """
-    seen: set[int] = set()
     stepped = [(o, p) for o in optimizers for group in o.param_groups for p in group["params"]]
-    for parameter in (*parameters, *(p for _, p in stepped)):
-        if id(parameter) not in seen and parameter not in exempt:
-            seen.add(id(parameter))
+    for parameter in dict.fromkeys([*parameters, *(p for _, p in stepped)]):
+        if parameter not in exempt:
             yield parameter, parameter
     for optimizer, parameter in stepped:
         if parameter not in exempt:

@@ -344,14 +344,10 @@ class StateRegistry:
         self, optimizer: torch.optim.Optimizer, create_state: CreateState | None = None
     ) -> None:
         """Declare an optimizer, whose parameters and state must be equal on all replicas."""
-        self._in_optimizers.update(parameters_of(optimizer))
+        mine = set(parameters_of(optimizer))
+        self._in_optimizers |= mine
         self._create_state = create_state or self._create_state
-        mine = {id(p) for group in optimizer.param_groups for p in group["params"]}
-        replaced = [
-            index
-            for index, other in enumerate(self._optimizers)
-            if not mine.isdisjoint(id(p) for group in other.param_groups for p in group["params"])
-        ]
+        replaced = [i for i, other in enumerate(self._optimizers) if mine.intersection(parameters_of(other))]
         self._optimizers = [other for index, other in enumerate(self._optimizers) if index not in replaced]
         # A replacement keeps the position, because a joiner matches its optimizers by position.
         self._optimizers.insert(replaced[0] if replaced else len(self._optimizers), optimizer)
@@ -463,10 +459,9 @@ class StateRegistry:
 
         def counts(parameter: torch.Tensor, tensor: torch.Tensor) -> bool:
             number = self._numbers.get(parameter)
-            divided = number is not None and tensor.shape == parameter.shape
-            return (
-                shard_table.represents(self._numbers[parameter]) if divided else shard_table.plane.represents
-            )
+            if number is not None and tensor.shape == parameter.shape:
+                return shard_table.represents(number)
+            return shard_table.plane.represents
 
         return total(self.stored_parameters(), self._optimizers, counts, self.divergence.exempt)
 
@@ -475,7 +470,7 @@ class StateRegistry:
 
         With CPU offload, FSDP2 keeps parameters and gradients on the host.
         """
-        found = {p.device for model in self._models.values() for p in model.parameters() if p.requires_grad}
+        found = {p.device for p in self.declared_parameters() if p.requires_grad}
         if {device.type for device in found} != {"cuda"}:
             return None
         return min(found, key=lambda device: device.index or 0)

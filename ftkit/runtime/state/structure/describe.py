@@ -150,9 +150,8 @@ class Description:
         for key, buffer in buffers_of(module).items():
             if buffer is None or declared.is_local(join(spec.path, key)):
                 continue
-            is_declared = spec.origin is not None and (spec.origin, key) in declared.buffers
-            is_unchanged = is_declared and declared.buffers[spec.origin or "", key] == shape_of(buffer)
-            if key in spec.non_persistent or not is_unchanged:
+            before = "new" if spec.origin is None else declared.buffers.get((spec.origin, key), "new")
+            if key in spec.non_persistent or before != shape_of(buffer):
                 self._send(join(name, spec.path, key), buffer)
         for hook in spec.hooks:
             if hook.kind == derived.PRUNE:  # further pruning ranks the weights of the last forward pass
