@@ -118,7 +118,7 @@ class Engine:
         self.opened = ExitStack()
         with ExitStack() as failure:  # If creating a component fails, this closes the others.
             failure.push(self.opened)
-            self._open(self.opened, pg, transport, user_data)
+            self._open(pg, transport, user_data)
             failure.pop_all()
         atexit.register(_shut_down, weakref.ref(self), running_script())
         if self.checkpoints is not None:
@@ -133,15 +133,9 @@ class Engine:
 
         install_sigterm(notify, self.opened)
 
-    def _open(
-        self,
-        opened: ExitStack,
-        pg: ProcessGroup | None,
-        transport: Transport | None,
-        user_data: dict[str, str],
-    ) -> None:
+    def _open(self, pg: ProcessGroup | None, transport: Transport | None, user_data: dict[str, str]) -> None:
         """Create the components in the order of their dependencies."""
-        settings = self.settings
+        settings, opened = self.settings, self.opened
         start_reporting(settings, self.timeline, partial(_position, weakref.ref(self)), opened)
         self.mailbox = Mailbox()
         address = Address(settings.bind, settings.advertise)

@@ -209,11 +209,8 @@ class Checkpointer(Feature):
         group's ranks again.
         """
         phase = self._rank.phase
-        if phase in (
-            Phase.COMPUTING,
-            Phase.OUT,
-            Phase.LEAVING,
-        ):  # The step was salvaged, or the quorum is over.
+        # In these phases, the step was salvaged, or the quorum is over.
+        if phase in (Phase.COMPUTING, Phase.OUT, Phase.LEAVING):
             self._looks = self._saves = False
         elif may_block and self._looks and phase is not Phase.MEETING:
             self._looks = False

@@ -85,7 +85,7 @@ class Connections:
         self._settings = settings
         self._bind = settings.bind
         self.data = data
-        self.votes = self._box(settings.collective_timeout)
+        self.votes = self._box()
         self.group_votes: BallotBox | None = None
         """The channel to the other ranks of this group, open from `connect_group` until `close`."""
         self._group_store = ""
@@ -122,8 +122,8 @@ class Connections:
         self._lock = threading.Lock()
         self._aborted: str | None = "not configured yet"
 
-    def _box(self, timeout_s: float) -> BallotBox:
-        return BallotBox(timeout_s=timeout_s, hostname=self.host())
+    def _box(self) -> BallotBox:
+        return BallotBox(timeout_s=self._settings.collective_timeout, hostname=self.host())
 
     def host(self) -> str:
         """Return the address to listen on, or "" if the network route to the peers determines it."""
@@ -144,10 +144,8 @@ class Connections:
         if settings.group_world_size == 1 or self.group_votes is not None:
             return
         host = LOOPBACK if settings.is_on_one_host else self.host()
-        self.group_votes, self._group_store = (
-            BallotBox(timeout_s=settings.quorum_timeout, hostname=host),
-            store,
-        )
+        self.group_votes = BallotBox(timeout_s=settings.quorum_timeout, hostname=host)
+        self._group_store = store
         place = (settings.group_rank, settings.group_world_size)
         self.group_votes.configure(store, f"{settings.job}/group_votes", *place, timeout_s=settings.timeout)
 
@@ -200,7 +198,7 @@ class Connections:
             ahead = self._ahead.pop(quorum.id, None)
             self.close_previous()
             self._previous = self.votes
-            self.votes = self._box(self._settings.collective_timeout) if ahead is None else ahead
+            self.votes = self._box() if ahead is None else ahead
         if ahead is None:
             self._configure(self.votes, quorum, records)
             if quorum.after:
@@ -261,7 +259,7 @@ class Connections:
 
         Raises GroupError if a member is missing, or if the NCCL group could not be prepared.
         """
-        votes = self._box(self._settings.collective_timeout)
+        votes = self._box()
         with self._lock:
             self._ahead[quorum.id] = votes
         self._configure(votes, quorum, records)

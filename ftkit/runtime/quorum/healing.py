@@ -142,11 +142,9 @@ class Healer:
         groups must call this method.
         """
         shard_table = self._connections.shard_table
-        return (
-            self._state.digest()
-            if shard_table is None
-            else self._connections.add_up(self._state.total(shard_table))
-        )
+        if shard_table is None:
+            return self._state.digest()
+        return self._connections.add_up(self._state.total(shard_table))
 
     def compare(self, rank: Rank) -> list[int]:
         """Check whether the replicas hold the same state, by exchanging hashes.
