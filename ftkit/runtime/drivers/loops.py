@@ -323,8 +323,8 @@ class Loops(Feature):
         self._rewind, self._num_commits = None, self._num_commits + 1
         self._has_left_data = self._saved_after_break = False
         driver = self._driver
-        is_own = self._watch.is_own() and not driver.is_local
-        if self._read_early and is_own and self._num_commits == 2 < driver.current_step():
+        is_outdated = self._read_early and self._num_commits == 2 < driver.current_step()
+        if is_outdated and self._watch.is_own() and not driver.is_local:
             logger.warning(_READ_EARLY, driver.current_step() - 2)
 
     def on_abort(self) -> None:

@@ -430,7 +430,7 @@ class Connections:
         return self._launching_since if forming is None or forming.has_ended else self._forming_since
 
     def _wait_formed(self) -> None:
-        if self._forming is not None:
+        if self._forming is not None and not self._forming.has_ended:
             self._forming.wait()
 
     def reduce(
