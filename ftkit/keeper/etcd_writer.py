@@ -28,6 +28,7 @@ from ftkit.keeper.admission import Admission, Admitted
 logger = logging.getLogger(__name__)
 
 PROOF_TTL_S = 3600
+"""How many seconds the record of an exit stays in etcd at least. It may stay twice as long."""
 _RETRIES = 10
 _TWICE_BYTES = 100_000
 """The size limit, in bytes, up to which both copies of a quorum are written in one etcd request.
@@ -94,7 +95,7 @@ class EtcdWriter:
         self._ticket_revision = 0
         self._held_with = 0
         """The lease that this keeper had when it last tried to write its keys."""
-        self._proof_lease = 0
+        self._proof_lease, self._proof_granted = 0, 0.0
         self._abort_seen: ev.Changed | None = None
         self._thread = threading.Thread(target=self._run, name="keeper writer", daemon=True)
 
@@ -294,10 +295,17 @@ class EtcdWriter:
         if self._lease.id:
             try:
                 self._etcd.put(self._keys.stats_of(self._replica_id), encode(stats), self._lease.id)
+                self._prepare_proof()
             except EtcdError as error:
                 logger.debug("could not write this replica's metrics to etcd: %s", error)
 
     # -- the end -----------------------------------------------------------------------------------
+
+    def _prepare_proof(self) -> None:
+        """Hold a lease for the record of this member's exit, so that survivors do not wait for its grant."""
+        now = time.monotonic()
+        if not self._proof_lease or now > self._proof_granted + PROOF_TTL_S:
+            self._proof_lease, self._proof_granted = self._etcd.grant(2 * PROOF_TTL_S), now
 
     def _depart(self, effect: ev.Depart) -> bool:
         """Record this member's exit in etcd.
@@ -306,7 +314,7 @@ class EtcdWriter:
         aborted.
         """
         try:
-            self._proof_lease = self._proof_lease or self._etcd.grant(PROOF_TTL_S)
+            self._prepare_proof()
             if not self._prove(effect):
                 return False
         except LeaseLost:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,8 +13,9 @@ import pytest
 from ftkit.core import events as ev
 from ftkit.core.model import FRESH, Abort, Departed, Quorum, QuorumMember, Record, Ticket
 from ftkit.etcd.client import Etcd, EtcdSettings
-from ftkit.etcd.keys import JobKeys, encode
+from ftkit.etcd.keys import JobKeys, Stats, encode
 from ftkit.etcd.lease import LeaseKeeper
+from ftkit.keeper import etcd_writer
 from ftkit.keeper.etcd_writer import EtcdWriter
 from tests.conftest import wait_until
 
@@ -128,6 +131,26 @@ def test_a_death_is_recorded_with_one_transaction_and_no_read(scene: Scene, monk
     assert not scene.etcd.begun.acquire(timeout=0.2)
     assert not read
     assert get(scene.keys.abort).value == encode(ABORT)
+
+
+@pytest.mark.parametrize("fate", ["kept", "revoked", "old"])
+def test_the_lease_for_a_death_is_granted_in_advance_and_replaced_if_unusable(
+    scene: Scene, fate: str, monkeypatch: pytest.MonkeyPatch
+):
+    grant, granted = scene.etcd.grant, []
+    monkeypatch.setattr(scene.etcd, "grant", lambda ttl_s: granted.append(grant(ttl_s)) or granted[-1])
+    scene.etcd.let.release(10)
+    scene.writer.submit(Stats(replica_id="a"))
+    wait_until(lambda: granted)
+    if fate == "revoked":
+        scene.etcd.revoke(granted[0])
+    elif fate == "old":
+        later = time.monotonic() + etcd_writer.PROOF_TTL_S + 1
+        monkeypatch.setattr(etcd_writer, "time", SimpleNamespace(monotonic=lambda: later))
+    scene.writer.submit(ev.Depart(DEPARTED, ABORT))
+    wait_until(lambda: ev.Vanished() in scene.posted)
+    assert len(granted) == (1 if fate == "kept" else 2)
+    assert scene.etcd.get(scene.keys.departed_of("a")).lease == granted[-1]
 
 
 @pytest.mark.parametrize("is_seen", [False, True])
