@@ -74,7 +74,7 @@ docs: $(STAMP)
 	@echo "Open build/site/index.html"
 
 chaos: $(STAMP)
-	@$(BIN)/python -m pytest -m long $(ARGS)
+	@$(BIN)/python -m pytest -m long -n 2 --maxschedchunk 1 $(ARGS)
 
 soak: $(STAMP)
 	@$(BIN)/python scripts/chaos.py --default-settings --groups 3 --seconds $$(($(MINUTES) * 60)) --seed $(SEED) $(ARGS)
