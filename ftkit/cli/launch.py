@@ -25,7 +25,7 @@ from functools import partial
 from pathlib import Path
 
 from ftkit.cli.connect import CONNECTION, names_etcd
-from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, child_environment
+from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, child_environment, is_set
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.run import LAUNCH_TIME
 from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole, without_secrets
@@ -224,10 +224,12 @@ def _spec(args: argparse.Namespace, settings: Settings) -> LaunchSpec:
 def _status_command(settings: Settings, url: str) -> str:
     """Return the `ftkit status` command line for this job. It never includes the password."""
     words = ["ftkit", "status"]
-    if url != USUAL_PLACE:
+    if url != USUAL_PLACE or is_set("etcd"):  # A flag of the launch may have overridden the variable.
         words += ["--etcd", url]
     if not settings.embedded:
         certificates = {name: getattr(settings, name) for name in ("etcd_ca_cert", "etcd_cert", "etcd_key")}
         for name, path in certificates.items():
             words += [] if path is None else [f"--{name.replace('_', '-')}", path]
-    return shlex.join(words if settings.job == "default" else [*words, "--job", settings.job])
+    if settings.job != "default" or is_set("job"):
+        words += ["--job", settings.job]
+    return shlex.join(words)

@@ -32,7 +32,7 @@ def embedded_etcd(folder: str, say: Callable[[str], None]) -> Iterator[str]:
     If etcd dies, it is restarted with its data. Otherwise failed replicas could not rejoin the job, and
     another launch might take etcd's port.
     """
-    from ftkit.etcd.embedded import EtcdServer  # This import loads grpc, so it is deferred.
+    from ftkit.etcd.embedded import EtcdServer  # This import is slow, so it is deferred.
 
     server = EtcdServer(data_dir=Path(folder, "usual"), client_port=DEFAULT_PORT)
     try:

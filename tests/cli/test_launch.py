@@ -388,6 +388,13 @@ def test_https_without_ca_certificates_gives_a_clear_error(start: Start) -> None
     assert "can listen on" in doctor.text, "the other checks are made"
 
 
+def test_the_printed_status_command_overrides_the_variables_that_the_launch_did(start: Start, etcd_url: str):
+    words = ("--etcd", etcd_url, "--job", "default")
+    run = start("launch", "--groups", 1, *words, "--", "true", env={"FTKIT_JOB": "other"})
+    run.says(f"ftkit status --etcd {etcd_url} --job default")
+    assert run.wait() == 0
+
+
 def test_the_printed_status_command_includes_all_connection_flags(start: Start, tmp_path: Path) -> None:
     (tmp_path / "my ca.pem").touch()
     words = ("--etcd", "127.0.0.1:1", "--etcd-ca-cert", "my ca.pem", "--job", "llm-7")
