@@ -10,7 +10,7 @@ from statistics import median
 import msgspec
 
 from ftkit.lab.demo.recovery import Recovery, Resume, incidents, measure, measure_resume
-from ftkit.lab.demo.show import ShownJob
+from ftkit.lab.demo.show import MIN_ROUNDS, MIN_STEPS, ShownJob
 from ftkit.lab.history import History
 from ftkit.lab.oracle.local import all_is_sent_once, no_step_undone
 from ftkit.lab.oracle.outcome import Outcome
@@ -71,7 +71,7 @@ def learned(losses: Sequence[float], *, by_rounds: bool = False) -> Claim:
     A round of local training has several steps, so fewer rounds than steps are needed.
     """
     name, size = "the model learns", 2 if by_rounds else 5
-    if len(losses) < (6 if by_rounds else 20):
+    if len(losses) < (MIN_ROUNDS if by_rounds else MIN_STEPS):
         return Claim(name=name, ok=False, detail=f"only {len(losses)} steps")
     first, last = sum(losses[:size]) / size, sum(losses[-size:]) / size
     return Claim(name=name, ok=last < first - 0.5, detail=f"loss {first:.2f} to {last:.2f} nats per byte")

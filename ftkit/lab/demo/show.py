@@ -21,6 +21,8 @@ CALM_S = 1.0
 
 The wait keeps the cost of one fault separate from the cost of the previous fault.
 """
+MIN_STEPS, MIN_ROUNDS = 20, 6
+"""How many steps, or rounds of local training, the report needs to show that the model learns."""
 
 
 def stage(
@@ -114,4 +116,6 @@ class ShownJob(LocalJob):
                 self.kill_everything()
             until = max(begun + seconds, time.monotonic() + 0.1 * seconds)
             self.wait(lambda: time.monotonic() >= until, 2 * seconds)
+            needed = MIN_ROUNDS if self.history.trains_locally else MIN_STEPS
+            self.wait(lambda: len(self.history.lineage()) >= needed, PATIENCE_S)
             self._display.note(self.trouble or "demo finished: asking all groups to leave", time.monotonic())
