@@ -13,6 +13,8 @@ from pathlib import Path
 import torch
 
 import ftkit
+from ftkit.manager import driver_of
+from ftkit.runtime.feature import Feature, Numbers
 
 
 def say(**row: object) -> None:
@@ -43,6 +45,14 @@ def main() -> None:
             else:
                 time.sleep(order["seconds"])
 
+    class AfterTheVote(Feature):
+        def ballot(self) -> Numbers:
+            return Numbers()
+
+        def committed(self, reduced: Numbers) -> None:
+            stop_here("committed")
+
+    driver_of(manager).add_feature(AfterTheVote())
     model[0].register_forward_hook(lambda *_: stop_here("forward"))
     model[0].weight.register_hook(lambda _: stop_here("backward"))
     inner.register_step_pre_hook(lambda *_: stop_here("update"))

@@ -53,6 +53,7 @@ def status(c: Cluster) -> dict:
     [
         ("backward", False),
         ("update", True),
+        pytest.param("committed", False, marks=extended),
         pytest.param("forward", False, marks=extended),
         pytest.param("forward", True, marks=extended),
         pytest.param("backward", True, marks=extended),

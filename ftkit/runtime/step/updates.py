@@ -72,6 +72,8 @@ class Updates:
         An optimizer has no entry until its behavior has been observed.
         """
         self._is_open = False
+        self.is_voting = False
+        """Whether an `optimizer.step()` call is running the vote, including the features' parts of it."""
         self.last_voted_in: int | None = None
         """The value of `Passes.step` when the replicas last decided whether to commit a step."""
         self.committed = False
@@ -121,8 +123,8 @@ class Updates:
         """
         if len(self._wrappers) == 1:  # Most scripts have one optimizer, which needs no bookkeeping.
             self._is_open = False
-            self.committed = voter.should_commit()
-            self._is_open, self.last_voted_in, self._stepped = True, self._passes.step, [optimizer]
+            self._run_vote(voter)
+            self._stepped = [optimizer]
             return self.committed
         turns = self._passes.turns
         wrapper = next((w for w in self.wrappers if w.optimizer is optimizer), None)
@@ -141,11 +143,18 @@ class Updates:
                 self._shares.setdefault(wrapper, False)
                 turns.optimizers.add(wrapper)
             turns.take(optimizer)
-            self.committed = voter.should_commit()
-            self._is_open, self.last_voted_in = True, self._passes.step
+            self._run_vote(voter)
         self._stepped.append(optimizer)
         self._expected = [w for w in self.wrappers if w.optimizer not in self._stepped and self._is_fed(w)]
         return self.committed
+
+    def _run_vote(self, voter: Voter) -> None:
+        self.is_voting = True
+        try:
+            self.committed = voter.should_commit()
+            self._is_open, self.last_voted_in = True, self._passes.step
+        finally:
+            self.is_voting = False
 
     def finish(
         self, optimizer: torch.optim.Optimizer, voter: Voter, error: BaseException | None = None

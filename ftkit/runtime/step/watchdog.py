@@ -83,6 +83,8 @@ class Watchdog:
         An update counts only inside `ftkit.Optimizer`, because other scripts need not report its end.
         """
         step, passes = self._step, self._step.passes
+        if passes.updates.is_voting:
+            return True
         if step.committing:
             return passes.updates.is_between_steps and not passes.updates.is_incomplete
         has_computed = passes.num_forwards + passes.num_begun > 0
