@@ -26,7 +26,12 @@ from ftkit.etcd.ports import free_ports
 from ftkit.lab.bench.trainer import place as take_device
 from tests.runtime import warm
 
-ANSWER_S = 40.0
+ANSWER_S = 100.0
+"""A case that takes longer counts as hung.
+
+Linux divides the cores equally among sessions. All these ranks share pytest's session, whereas each rank of a
+launcher has its own. A case can therefore run several times slower beside a test that uses a launcher.
+"""
 
 
 @dataclass(frozen=True)

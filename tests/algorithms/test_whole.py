@@ -105,8 +105,8 @@ class Job:
         def has_ended() -> bool:
             return all(t.process.poll() is not None for t in running)
 
-        while not has_ended():  # The deadline applies to each 64 KiB of output, and not to the whole run.
-            due = running[0].log.stat().st_size + (64 << 10)
+        while not has_ended():  # The deadline applies to each 8 KiB of output, and not to the whole run.
+            due = running[0].log.stat().st_size + (8 << 10)
             wait_for(
                 lambda due=due: has_ended() or running[0].log.stat().st_size > due, "the end of the data"
             )
