@@ -55,7 +55,7 @@ def test_the_readme_of_a_release_has_no_relative_links(package: Any) -> None:
     assert f'"{page}/raw/v1.2.3/docs/site/pace-light.svg"' in readme
 
 
-@pytest.mark.timeout(600)  # torch is installed once more
+@pytest.mark.timeout(900)  # torch is installed once more
 @pytest.mark.slow
 @pytest.mark.extended
 def test_the_package_trains_in_a_clean_environment() -> None:
