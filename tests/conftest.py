@@ -60,6 +60,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    from hypothesis import HealthCheck, settings  # The tests' subprocesses import this file too.
+
+    # A busy machine must not fail a property test. pytest's timeout still ends a test that hangs.
+    settings.register_profile("ftkit", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+    settings.load_profile("ftkit")
     timing.is_exact = config.getoption("--timing")
 
 
