@@ -26,9 +26,11 @@ def readable(history: History) -> Outcome:
 
     Every line must be parsable. A line that was cut short by a crash is not a violation.
     """
-    check, torn = Check("the log is whole"), sum(line.type == TORN for line in history.unreadable)
+    check, torn = Check("the log is whole"), 0
     for line in history.unreadable:
-        if line.type != TORN:
+        if line.type == TORN:
+            torn += 1
+        else:
             check.complain(line, f"unreadable: {line.error}")
     what = f"lines of {len(history.files)} files, {len(history.lives)} processes"
     return check.outcome(history.num_lines, what + (f", {torn} torn" if torn else ""), "the log is empty")
@@ -194,11 +196,12 @@ def no_superseded_commit(history: History) -> Outcome:
     steps: dict[int, list[Line]] = defaultdict(list)
     for line in history.commits_of_all:
         steps[line.epoch].append(line)
+    began_with = _states_at_entry(history)
     highest: Line | None = None
     for quorum_id, lines in sorted(steps.items()):
         low, high = (choose(lines, key=lambda line: line.step) for choose in (min, max))
         if highest is not None and highest.step > low.step:
-            if _is_resumed(history, quorum_id, low.step):
+            if _is_resumed(*began_with[quorum_id], low.step):
                 highest = None
             else:
                 text = f"although quorum {quorum_id} had continued at step {low.step} ({low.where})"
@@ -208,19 +211,34 @@ def no_superseded_commit(history: History) -> Outcome:
     return check.outcome(len(steps), "quorums")
 
 
-def _is_resumed(history: History, quorum_id: int, first: int) -> bool:
+def _states_at_entry(history: History) -> dict[int, tuple[list[Version], list[Version]]]:
+    """Return the state versions with which the replicas entered each quorum, keyed by quorum id.
+
+    Each value is a pair of lists. The first list holds the versions that were loaded from checkpoints. The
+    second list holds the versions that were carried over from an earlier quorum.
+    """
+    found: dict[int, tuple[list[Version], list[Version]]] = defaultdict(lambda: ([], []))
+    for life in history.lives:
+        before, checkpoint = None, life.checkpoint
+        for line in life.commits:
+            if before is None and checkpoint is not None:
+                found[line.epoch][0].append(checkpoint)
+            elif before is not None and before.epoch != line.epoch:
+                found[line.epoch][1].append(before.state)
+            before = line
+    return found
+
+
+def _is_resumed(checkpoints: list[Version], states: list[Version], first: int) -> bool:
     """Return whether a resume from a checkpoint explains why training went back to step `first`.
 
-    The replicas entered the quorum `quorum_id` with two kinds of state versions. Some had loaded theirs from
-    a checkpoint. The others still had theirs in memory, from an earlier quorum.
+    `checkpoints` lists the state versions that replicas had loaded from checkpoints. `states` lists the
+    versions that other replicas still had in memory.
 
     The newest checkpoint must be from before step `first`. No replica may have discarded a newer state in
     favour of that checkpoint.
     """
-    new_lives = [life for life in history.lives if life.commits and life.commits[0].epoch == quorum_id]
-    newest = max((life.checkpoint for life in new_lives if life.checkpoint is not None), default=None)
-    pairs = (pair for life in history.lives for pair in itertools.pairwise(life.commits))
-    states = [before.state for before, line in pairs if line.epoch == quorum_id and before.epoch != quorum_id]
+    newest = max(checkpoints, default=None)
     given_up = [state for state in states if newest is not None and state > newest and state.step >= first]
     return newest is not None and newest.step < first and not given_up
 
