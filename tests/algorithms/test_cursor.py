@@ -24,7 +24,7 @@ class Replica:
         self.cursor = Cursor(self.manager, self.stream, batch_size=batch_size)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(batch_size=st.integers(1, 5), data=st.data())
 @pytest.mark.slow
 def test_each_sample_counts_once_through_any_sequence_of_faults(batch_size: int, data: st.DataObject) -> None:

@@ -323,7 +323,7 @@ some_events: st.SearchStrategy[ev.Event] = st.one_of(
 
 
 @given(st.lists(st.tuples(some_events, st.sampled_from([0.0, 0.1, 1.0, 40.0])), max_size=40))
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=400)
 @pytest.mark.slow
 def test_a_member_keeps_its_promises_for_any_sequence_of_events(story: list[tuple[ev.Event, float]]) -> None:
     """It never goes back, never spins, and never enters a quorum that it has left or that excludes it."""

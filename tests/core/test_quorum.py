@@ -309,7 +309,7 @@ policies = st.builds(
 
 
 @given(views(), policies, st.integers(0, 80).map(float))
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=500)
 def test_the_reference_implementation_makes_the_same_decision(seen: View, policy: Policy, now: float) -> None:
     """If the two implementations differ, one of them is wrong."""
     decision = decide(seen, policy, now)
@@ -321,7 +321,7 @@ def test_the_reference_implementation_makes_the_same_decision(seen: View, policy
 
 
 @given(views(), policies, st.integers(0, 80).map(float))
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=500)
 @pytest.mark.slow
 def test_a_wait_with_a_deadline_is_over_at_that_deadline(seen: View, policy: Policy, now: float) -> None:
     """The state machine would otherwise wake up repeatedly for nothing."""
@@ -337,7 +337,7 @@ def test_a_wait_with_a_deadline_is_over_at_that_deadline(seen: View, policy: Pol
 
 
 @given(views(), policies, st.integers(0, 80).map(float))
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 def test_every_proposal_is_valid(seen: View, policy: Policy, now: float) -> None:
     """Its members are sorted, live and within the limits, its id is new, and one state is complete."""
     decision = decide(seen, policy, now)
@@ -386,7 +386,6 @@ def test_all_members_try_again_if_too_few_would_remain() -> None:
     st.dictionaries(st.sampled_from("abcde"), st.sets(st.sampled_from("abcde"))),
     st.integers(1, 3),
 )
-@settings(deadline=None)
 def test_a_proposal_has_all_members_or_only_members_that_reach_each_other(
     steps: dict[str, int], apart: dict[str, set[str]], least: int
 ) -> None:

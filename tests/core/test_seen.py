@@ -154,7 +154,7 @@ def news(draw: st.DrawFn) -> ev.Listed | ev.Changed:
 
 
 @given(st.lists(news(), max_size=25))
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100)
 @pytest.mark.slow
 def test_incremental_updates_give_the_same_view_as_a_full_scan(script: list) -> None:
     """A change has the same cost in a job of any size, because only the affected member is examined."""

@@ -213,7 +213,6 @@ def live(examples: int) -> None:
         max_examples=examples,
         stateful_step_count=6,
         derandomize=True,
-        deadline=None,
         phases=[Phase.generate],
         report_multiple_bugs=False,
         suppress_health_check=list(HealthCheck),

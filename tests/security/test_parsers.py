@@ -66,7 +66,7 @@ def test_nothing_that_is_sent_breaks_a_parser(name: str, caplog: pytest.LogCaptu
     caplog.set_level(logging.CRITICAL)
 
     @given(noise)
-    @settings(max_examples=120, deadline=None, suppress_health_check=list(HealthCheck), database=None)
+    @settings(max_examples=120, suppress_health_check=list(HealthCheck), database=None)
     def attack(data: bytes) -> None:
         TARGETS[name](data)
 

@@ -134,7 +134,7 @@ schedules = st.builds(
 
 
 @given(schedules)
-@settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=150, suppress_health_check=list(HealthCheck))
 @pytest.mark.slow
 def test_no_short_schedule_breaks_an_invariant(schedule: Schedule) -> None:
     """Random seeds find more violations, but hypothesis shrinks them to shorter schedules."""

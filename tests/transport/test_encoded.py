@@ -119,7 +119,7 @@ plain = st.recursive(
 )
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(plain)
 @pytest.mark.slow
 def test_any_nesting_of_plain_values_round_trips(assert_same: Same, state: Any) -> None:
