@@ -285,12 +285,17 @@ class LocalJob(Closing):
         """Return the names of the replica groups that are currently making progress.
 
         Each rank of such a group has committed a step within the last `FRESH_S` seconds. That commit must be
-        newer than the last fault that affected the group.
+        newer than the last fault that affected the group. A commit of a killed process does not count: the
+        kill is logged before the signal is sent, and the process may log one more step in between.
         """
         found, fresh = set(), max(self.lasting.over_at, time.monotonic() - FRESH_S)
         for name in self.names:
-            since = max([fresh, *(f.monotonic for f in self.history.faults if f.replica in (name, ""))])
-            if all(last is not None and last.monotonic > since for last in self.history.last_commits(name)):
+            faults = [f for f in self.history.faults if f.replica in (name, "")]
+            since = max([fresh, *(f.monotonic for f in faults)])
+            # Only recent kills matter, because a long run reuses pids.
+            killed = {f.pid for f in faults if f.kind == "SIGKILL" and f.monotonic > fresh - FRESH_S}
+            commits = self.history.last_commits(name)
+            if all(c is not None and c.monotonic > since and c.pid not in killed for c in commits):
                 found.add(name)
         return found
 
