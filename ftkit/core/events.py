@@ -322,7 +322,8 @@ class PutQuorum(msgspec.Struct, frozen=True):
 
     The write has these conditions. A mod revision of 0 means that the key must not exist.
 
-    * The key `epoch` has the mod revision `revision`.
+    * The key `epoch` has the mod revision `revision`, and holds the quorum `replaces` unless that is None.
+      The revision alone is not enough, because an etcd that has lost its data reuses revisions.
     * No member listed in `absent` has a member key. The new quorum replaces these members although they are
       not known to be dead.
     * The key `finished` has the mod revision `finished_revision`, unless that field is None. This condition
@@ -342,6 +343,7 @@ class PutQuorum(msgspec.Struct, frozen=True):
     absent: tuple[str, ...] = ()
     by_time: bool = False
     finished_revision: int | None = None
+    replaces: Quorum | None = None
 
 
 class WatchTickets(msgspec.Struct, frozen=True):

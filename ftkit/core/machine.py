@@ -535,7 +535,7 @@ class Member:
             # Joining replicas were faster, and their quorum has the same id as ours. Continue with a higher
             # id.
             last = msgspec.structs.replace(last, id=last.id + 1)
-        self._emit("restore", ev.PutQuorum(last, self.seen.quorum_revision))
+        self._emit("restore", ev.PutQuorum(last, self.seen.quorum_revision, replaces=seen))
         return True
 
     def _watch_over(self, running: Quorum) -> None:

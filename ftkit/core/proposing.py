@@ -85,4 +85,6 @@ class Proposing:
         by_time = has_lost or decision.id > quorum_id(seen) + 1  # a member knows a later quorum than etcd
         # A planned change may race with a member that finishes, and must not delete its report.
         finished_revision = seen.finished_revision if at_work is None else None
-        return ev.PutQuorum(quorum, seen.quorum_revision, decision.absent, by_time, finished_revision)
+        return ev.PutQuorum(
+            quorum, seen.quorum_revision, decision.absent, by_time, finished_revision, replaces=seen.quorum
+        )

@@ -383,6 +383,12 @@ class EtcdWriter:
 
         Several keepers may try this at once, and the first write wins. The others post `ProposalFailed`.
         """
+        if effect.replaces is not None:
+            # The transaction cannot compare the value, because releases encode a quorum differently.
+            stored = self._etcd.get(self._keys.quorum)
+            if stored is None or decode("epoch", stored.key, stored.value) != effect.replaces:
+                self._post(ev.ProposalFailed())
+                return
         quorum, now = effect.quorum, time.time()
         number = max(quorum.id, number_by_time(now)) if effect.by_time else quorum.id
         quorum = msgspec.structs.replace(quorum, id=number, time=quorum.time or now)

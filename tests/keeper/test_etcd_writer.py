@@ -13,7 +13,7 @@ import pytest
 from ftkit.core import events as ev
 from ftkit.core.model import FRESH, Abort, Departed, Quorum, QuorumMember, Record, Ticket
 from ftkit.etcd.client import Etcd, EtcdSettings
-from ftkit.etcd.keys import JobKeys, Stats, encode
+from ftkit.etcd.keys import JobKeys, Stats, decode, encode
 from ftkit.etcd.lease import LeaseKeeper
 from ftkit.keeper import etcd_writer
 from ftkit.keeper.etcd_writer import EtcdWriter
@@ -177,3 +177,13 @@ def test_a_quorum_and_its_copy_are_one_write_unless_etcd_would_refuse_that(scene
     quorum, copy = scene.etcd.get(scene.keys.quorum), scene.etcd.get(scene.keys.timeline_of(1))
     assert copy.value == quorum.value
     assert (copy.mod_revision == quorum.mod_revision) == (2 * len(quorum.value) < 1_500_000)
+
+
+@pytest.mark.parametrize(("stored", "result"), [(2, 3), (900, 900)])
+def test_a_proposal_replaces_only_the_quorum_that_its_proposer_has_seen(scene: Scene, stored, result):
+    """In an etcd that has lost its data, another quorum may have the revision that the proposer knows."""
+    revision = scene.etcd.put(scene.keys.quorum, b'{"seats": [], "id": %d}' % stored)
+    scene.writer.submit(ev.PutQuorum(Quorum(id=3, members=()), revision, replaces=Quorum(id=2, members=())))
+    scene.etcd.let.release(10)
+    wait_until(lambda: ev.ProposalFailed() in scene.posted or scene.etcd.get(scene.keys.timeline_of(3)))
+    assert decode("epoch", "", scene.etcd.get(scene.keys.quorum).value).id == result

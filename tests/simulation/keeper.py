@@ -379,6 +379,8 @@ class Keeper:
     def _put_quorum(self, effect: ev.PutQuorum) -> object:
         if self.etcd.revision_of("epoch") != effect.revision:
             return "changed"
+        if effect.replaces not in (None, self.etcd.get("epoch")):
+            return "changed"
         if any(self.etcd.get(f"members/{r}") is not None for r in effect.absent):
             return "changed"
         if effect.finished_revision not in (None, self.etcd.revision_of("finished")):

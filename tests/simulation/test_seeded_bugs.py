@@ -448,6 +448,14 @@ def members_of_the_last_quorum_train_on(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(proposing, "final_step", lambda seen_, run_: None)
 
 
+def a_proposal_compares_only_the_revision(patch: pytest.MonkeyPatch) -> None:
+    """A member with a stale view overwrites a quorum that has the same revision in an emptied etcd."""
+    put = keeper.Keeper._put_quorum
+    patch.setattr(
+        keeper.Keeper, "_put_quorum", lambda self, e: put(self, msgspec.structs.replace(e, replaces=None))
+    )
+
+
 def a_proposal_ignores_an_end_that_it_has_not_seen(patch: pytest.MonkeyPatch) -> None:
     """The proposer knows that a member has left, but its watch has not yet shown `finished`."""
     put = keeper.Keeper._put_quorum
@@ -705,6 +713,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (a_restored_quorum_is_taken_for_the_newest, "I9", lambda: itertools.islice(WIPED_PLAN(), 98, None)),
     (a_joiner_that_leaves_is_proposed_again, "I6", lambda: [draw_any(951035478)]),
     (revisions_outlive_their_lease, "I6", lambda: [draw_any(1200019721)]),
+    (a_proposal_compares_only_the_revision, "I2", lambda: [draw_any(961003881)]),
 ]
 
 
