@@ -331,6 +331,7 @@ def test_the_core_gets_its_limits():
     policy = resolve(min_replicas=2, max_replicas=4, timeout=7, lease_ttl=3).policy()
     assert (policy.min_replicas, policy.max_replicas, policy.join_timeout) == (2, 4, 7.0)
     assert (policy.outage_grace, policy.takeover_after) == (60.0, 90.0)
+    assert policy.busy_timeout == 70.0
 
 
 def test_settings_are_passed_to_another_process_by_variables_and_by_json():

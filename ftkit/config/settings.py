@@ -23,6 +23,7 @@ from ftkit.config.checks import clashes
 from ftkit.config.environment import cleaned, unknown_variables
 from ftkit.config.run import LAUNCH_TIME, RUN_TIME, resumable, run_of
 from ftkit.config.values import Reader
+from ftkit.core.hang import SECTION_TIMEOUTS
 from ftkit.core.model import Policy, Run
 from ftkit.errors import ConfigError
 
@@ -378,6 +379,7 @@ class Settings(DeprecatedSettingsNames):
             gather_window=self.gather_window,
             takeover_after=self.takeover_after,
             outage_grace=self.outage_grace,
+            busy_timeout=SECTION_TIMEOUTS * self.timeout,
         )
 
     @property

@@ -23,6 +23,12 @@ The fraction is below 1 because most members never reach the full timeout. The f
 ends the wait for all of them.
 """
 
+SECTION_TIMEOUTS = 10
+"""The time limit of work that is expected to be slow, as a multiple of the `timeout` setting.
+
+The limit applies to the script's work between two steps, and by default to a `Manager.section` block.
+"""
+
 
 class Activity(NamedTuple):
     """A snapshot of what the training threads of a replica group are doing, used to detect a hang."""

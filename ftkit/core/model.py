@@ -370,3 +370,5 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     gather_window: float = 0.1
     takeover_after: float = 90.0
     outage_grace: float = 60.0
+    busy_timeout: float = 0.0
+    """How long members that lack the state wait for a live member that may hold it (invariant I16)."""

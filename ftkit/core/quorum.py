@@ -314,12 +314,19 @@ def _wait_to_replace(
 
     The second reason applies if the members that request a new quorum have not yet received the newest state.
     `begun` is then the time at which they first asked. A joining replica cannot supply that state, because it
-    lacks the steps that the current quorum has committed.
+    lacks the steps that the current quorum has committed. A live member may be evaluating, and its keeper
+    claims the state only after a complaint, so that member gets at least `busy_timeout` (invariant I16).
     """
     alive = [s.replica_id for s in unproven if is_live(view, s)]
     if alive and begun is None:
         return Wait(
             reason=f"quorum {quorum_id(view)} is held by {_names(alive)}, which did not request a new quorum"
+        )
+    if alive and begun is not None and now < begun + policy.busy_timeout:
+        return Wait(
+            reason=f"only {_names(alive)} may hold the state of quorum {quorum_id(view)}; the other replicas "
+            f"wait {policy.busy_timeout:g} s for a script that is busy or hangs",
+            until=begun + policy.busy_timeout,
         )
     since = max((_missing_since(view, s, begun, now) for s in unproven), default=None)
     if since is None or now >= since + policy.takeover_after:

@@ -11,16 +11,10 @@ from typing import Protocol
 
 from ftkit.config import Settings
 from ftkit.core import events as ev
-from ftkit.core.hang import PATIENCE, Activity, HangDetector, Verdict
+from ftkit.core.hang import PATIENCE, SECTION_TIMEOUTS, Activity, HangDetector, Verdict
 from ftkit.keeper.progress import RankProgress, StepPhase
 
 logger = logging.getLogger(__name__)
-
-SECTION_TIMEOUTS = 10
-"""The time limit of work that is expected to be slow, as a multiple of the `timeout` setting.
-
-The limit applies to the script's work between two steps, and by default to a `Manager.section` block.
-"""
 
 SILENT_S = 0.5
 """The seconds of silence after which the keeper assumes that a rank is stuck while holding the GIL.

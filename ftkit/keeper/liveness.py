@@ -20,7 +20,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from ftkit.keeper.hangs import SECTION_TIMEOUTS, SILENT_S
+from ftkit.core.hang import SECTION_TIMEOUTS
+from ftkit.keeper.hangs import SILENT_S
 from ftkit.keeper.linux import open_pidfd, send_signal
 from ftkit.keeper.processes import exit_status, is_ending, process_state
 from ftkit.keeper.progress import RankProgress, StepPhase

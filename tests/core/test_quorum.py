@@ -167,6 +167,17 @@ def test_rule_4_a_member_that_has_not_healed_waits_for_the_holders_of_the_state(
     assert names(decide(seen, POLICY, 80.0)) == "bc"
 
 
+def test_rule_4_a_live_holder_of_the_state_gets_the_time_of_an_evaluation() -> None:
+    """I16: the quorum has failed while a evaluates, and b has not received the state yet."""
+    policy = Policy(takeover_after=90.0, busy_timeout=600.0)
+    current = quorum(8, {"a": V(7, 100), "b": FRESH})
+    busy = view("ab", [ticket("b", 9)], current)
+    assert "only a may hold the state of quorum 8" in reason(decide(busy, policy, 599.0))
+    assert names(decide(busy, policy, 600.0)) == "b"
+    vanished = view("b", [ticket("b", 9)], current, gone_since={"a": 0.0})
+    assert names(decide(vanished, policy, 90.0)) == "b"
+
+
 def test_rule_4_a_joiner_with_the_initial_state_of_the_quorum_does_not_replace_its_members() -> None:
     """I1: a continued from step 100, while c was restored from a checkpoint of that step."""
     current = quorum(8, {"a": V(7, 100), "b": FRESH})

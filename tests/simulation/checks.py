@@ -52,6 +52,8 @@ class Checks:
         self.has_drifted = False
         self.given_up: dict[int, set[str]] = {}
         self.num_quorums = 0
+        self.formed_at = 0.0
+        """The time at which the newest quorum was written."""
         self.num_failed = self.num_catching_up = 0
         self.failures: list[tuple[float, str, str]] = []
         self.last_commit = 0.0
@@ -114,10 +116,18 @@ class Checks:
         )
         emptied = self._number(value)
         self.given_up[value.id] = {
-            t.incarnation for t in self.job.trainers() if t.leaves or t.fenced() or emptied
+            t.incarnation
+            for t in self.job.trainers()
+            if t.leaves or t.fenced() or emptied or self._is_overdue(t)
         }
+        self.formed_at = self.job.world.now
         self.clusters.setdefault((value.id, value.members), self.job.etcd.cluster)
         self._agree(value)
+
+    def _is_overdue(self, trainer: Trainer) -> bool:
+        """Return whether a group has hung in the newest quorum for longer than I16 protects its state."""
+        since = max(self.hung_at.get(trainer.incarnation, 0.0), self.formed_at)
+        return any(p.is_stuck for p in trainer.ranks) and self.job.world.now - since >= BETWEEN_STEPS_S
 
     def _planned_size(self, first: Quorum) -> None:
         """I12: the first quorum has the expected size, or its members have waited for the others."""

@@ -17,7 +17,7 @@ from simulation.checks import Checks
 from simulation.faults import HANGS, KINDS, LIVES, REFUSALS, Fault, draw, relief, strike
 from simulation.replica import Job, Replica
 from simulation.saving import Directory, SavingProcess
-from simulation.trainer import COLLECTIVE_S, SALVAGE_S
+from simulation.trainer import BETWEEN_STEPS_S, COLLECTIVE_S, SALVAGE_S
 from simulation.world import Violation, World, tell
 
 from ftkit.core.machine import Member
@@ -52,6 +52,7 @@ class Schedule:
     num_ranks: int = 1
     min_replicas: int = 1
     max_replicas: int = 0
+    busy_timeout: float = BETWEEN_STEPS_S
     expected_replicas: int = 0
     start_spread: float = 0.0
     """The replicas start at random times within this many seconds; 0: almost together."""
@@ -120,7 +121,7 @@ def run(
     """Run a schedule to its end or to the first violation."""
     world = World(seed=schedule.seed, keep_story=keep_story)
     sizes = {name: getattr(schedule, name) for name in ("min_replicas", "max_replicas", "expected_replicas")}
-    policy = msgspec.structs.replace(POLICY, **sizes)
+    policy = msgspec.structs.replace(POLICY, busy_timeout=schedule.busy_timeout, **sizes)
     job = Job(world, policy, TTL_S, member_class, schedule.num_ranks)
     job.num_questions, job.num_places = schedule.num_questions, schedule.num_places
     job.num_steps, job.overshoot = schedule.num_steps, schedule.overshoot

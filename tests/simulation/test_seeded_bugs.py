@@ -172,6 +172,16 @@ def take_over_without_waiting_for_the_state(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(quorum, "_wait_to_replace", impatient)
 
 
+def a_busy_holder_is_replaced_like_a_vanished_one(patch: pytest.MonkeyPatch) -> None:
+    """Members that lack the state wait only `takeover_after` for a live member that holds it."""
+    wait = quorum._wait_to_replace
+
+    def impatient(view: Any, unproven: Any, policy: Policy, now: float, begun: float | None) -> Any:
+        return wait(view, unproven, msgspec.structs.replace(policy, busy_timeout=0.0), now, begun)
+
+    patch.setattr(quorum, "_wait_to_replace", impatient)
+
+
 def a_refusal_is_a_proof_of_death(patch: pytest.MonkeyPatch) -> None:
     """The members give up the newest state as soon as its only holder refuses a connection."""
     reason = quorum.exit_reason
@@ -598,6 +608,7 @@ MUTE = scripted(
     Fault(3.5, "bad updates", 0, 5.0),
     Fault(3.5, "lost tickets", 0, 14.0),
     Fault(3.6, "join"),
+    busy_timeout=0.0,  # a longer wait would hide the bug
     num_replicas=2,
 )
 """One member's state is broken, and the member with a complete state cannot write its ticket."""
@@ -714,6 +725,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (a_joiner_that_leaves_is_proposed_again, "I6", lambda: [draw_any(951035478)]),
     (revisions_outlive_their_lease, "I6", lambda: [draw_any(1200019721)]),
     (a_proposal_compares_only_the_revision, "I2", lambda: [draw_any(961003881)]),
+    (a_busy_holder_is_replaced_like_a_vanished_one, "I1", lambda: [draw_any(1301002730)]),
 ]
 
 
