@@ -157,6 +157,8 @@ def main(argv: list[str] | None = None) -> int:
         settings={**(saves if "kill-in-save" in kinds else {}), "catch_up": args.catch_up or None},
         etcd_servers=args.etcd_servers,
         etcd_auth=args.etcd_auth,
+        # glibc otherwise raises this threshold and keeps freed tensors, which would look like a leak.
+        wrap=("env", f"MALLOC_MMAP_THRESHOLD_={128 * 1024}"),
     )
     job = ChaosJob(setup, machines=bool(set(kinds) & set(PARTITIONS)))
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the job gracefully on SIGTERM.

@@ -169,6 +169,8 @@ class Setup:
     timeout: float = 20.0
     settings: Mapping[str, object] = field(default_factory=dict)
     """Additional ftkit settings."""
+    wrap: Sequence[str] = ()
+    """A command prefix for each launcher, such as `env NAME=value`."""
     etcd_servers: int = 1
     etcd_auth: bool = False
     look_s: float = LOOK_S
@@ -246,7 +248,7 @@ class LocalJob(Closing):
         log = self.logs / f"launch-{name}.{self._num_launched}.log"
         settings = {"lease_ttl": setup.lease_ttl, "timeout": setup.timeout, **setup.settings, **settings}
         settings["etcd_user"] = self.etcd.user or None
-        self.launches[name] = Launch(words, log=log, settings=settings, wrap=wrap)
+        self.launches[name] = Launch(words, log=log, settings=settings, wrap=(*wrap, *setup.wrap))
 
     def look(self) -> list[Line]:
         """Read and return the log lines that the trainers have written since the last call.
