@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import threading
 
 import pytest
 import schedulefree
@@ -11,6 +12,8 @@ from torch import nn
 
 import ftkit
 from ftkit.errors import ConfigError
+
+from .conftest import DEADLINE_S
 
 STEPS = 4
 X = torch.randn(STEPS, 2, 6, 3, dtype=torch.double, generator=torch.Generator().manual_seed(0))
@@ -100,6 +103,7 @@ def test_the_result_matches_one_process_after_a_heal_and_a_lost_step(replicas, m
     optimizer = make(reference.parameters())
     for x in X:
         update(optimizer, closure_of(reference, optimizer, x))
+    both_compute = threading.Barrier(2)
 
     def run(manager, i):
         model = copy.deepcopy(MODEL)
@@ -113,8 +117,10 @@ def test_the_result_matches_one_process_after_a_heal_and_a_lost_step(replicas, m
         committed = []
         while manager.current_step() < STEPS:
             step = optimizer.zero_grad()
-            if len(committed) == 1 and i == 1:
-                manager.report_error(RuntimeError("this step is lost"))
+            if len(committed) == 1:
+                both_compute.wait(DEADLINE_S)  # A replica that has not begun the step would not lose it.
+                if i == 1:
+                    manager.report_error(RuntimeError("this step is lost"))
             update(optimizer, closure_of(net, optimizer, X[step, i]))
             committed.append(optimizer.committed)
         assert committed == [True, False, True, True]
