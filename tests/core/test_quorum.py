@@ -309,6 +309,20 @@ def views(draw: st.DrawFn) -> View:
     )
 
 
+@st.composite
+def failed_quorums(draw: st.DrawFn) -> View:
+    """Draw views in which member a asks to replace its quorum. `views` rarely draws these."""
+    live = ["a", *(r for r in "bcd" if not draw(flags))]
+    tickets = [ticket(r, 4, draw(versions)) for r in live if r == "a" or draw(st.booleans())]
+    return msgspec.structs.replace(
+        draw(views()),
+        members={r: record(r) for r in live},
+        tickets={t.replica_id: t for t in tickets},
+        tickets_seen={t.replica_id: draw(st.sampled_from([0.0, 5.0])) for t in tickets},
+        quorum=quorum(3, {"a": draw(versions), "b": V(2, 3), "c": draw(versions)}),
+    )
+
+
 policies = st.builds(
     Policy,
     min_replicas=st.integers(1, 3),
@@ -316,10 +330,11 @@ policies = st.builds(
     join_timeout=st.just(10.0),
     gather_window=st.just(1.0),
     takeover_after=st.just(30.0),
+    busy_timeout=st.sampled_from([60.0, 20.0, 0.0]),
 )
 
 
-@given(views(), policies, st.integers(0, 80).map(float))
+@given(views() | failed_quorums(), policies, st.integers(0, 80).map(float))
 @settings(max_examples=500)
 def test_the_reference_implementation_makes_the_same_decision(seen: View, policy: Policy, now: float) -> None:
     """If the two implementations differ, one of them is wrong."""
@@ -331,7 +346,7 @@ def test_the_reference_implementation_makes_the_same_decision(seen: View, policy
         assert decision.reason
 
 
-@given(views(), policies, st.integers(0, 80).map(float))
+@given(views() | failed_quorums(), policies, st.integers(0, 80).map(float))
 @settings(max_examples=500)
 @pytest.mark.slow
 def test_a_wait_with_a_deadline_is_over_at_that_deadline(seen: View, policy: Policy, now: float) -> None:
@@ -347,7 +362,7 @@ def test_a_wait_with_a_deadline_is_over_at_that_deadline(seen: View, policy: Pol
     raise AssertionError(f"still waiting: {decision}")
 
 
-@given(views(), policies, st.integers(0, 80).map(float))
+@given(views() | failed_quorums(), policies, st.integers(0, 80).map(float))
 @settings(max_examples=200)
 def test_every_proposal_is_valid(seen: View, policy: Policy, now: float) -> None:
     """Its members are sorted, live and within the limits, its id is new, and one state is complete."""

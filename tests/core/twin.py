@@ -99,6 +99,8 @@ def twin(view: View, policy: Policy, now: float) -> Answer:
             if r in live:
                 if not old:
                     return "wait", None, None
+                if now < first + policy.busy_timeout:
+                    return "wait", first + policy.busy_timeout, None
                 since.append(first)
             else:
                 since.append(view.gone_since.get(r, now))
