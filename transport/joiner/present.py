@@ -135,24 +135,24 @@ class Comparison:
             return {}
         most = min(context.settings.streams, len(os.sched_getaffinity(0))) if kind == "pieces" else 1
         count = max(1, min(most, ends[-1] // BYTES_PER_THREAD))
-        cuts = [0, *(bisect_right(ends, ends[-1] * (n + 1) // count) for n in range(count))]
-        shares = [numbers[low:high] for low, high in pairwise(cuts)]
+        bounds = [0, *(bisect_right(ends, ends[-1] * (n + 1) // count) for n in range(count))]
+        batches = [numbers[low:high] for low, high in pairwise(bounds)]
         done: list[list[int]] = []
         ours: dict[int, bytes] = {}
         theirs: dict[int, bytes] = {}
 
         def collect(
-            into: dict[int, bytes], compute: Callable[[str, list[int]], list[bytes]], share: list[int]
+            into: dict[int, bytes], compute: Callable[[str, list[int]], list[bytes]], batch: list[int]
         ) -> None:
-            found = compute(kind, share)
+            found = compute(kind, batch)
             with context.changed:
-                into.update(zip(share, found, strict=False))
-                done.append(share)
+                into.update(zip(batch, found, strict=False))
+                done.append(batch)
                 context.changed.notify_all()
 
-        for share in shares:
-            context.start_thread(partial(collect, theirs, self._ask_sources, share))
-            context.start_thread(partial(collect, ours, self._ours, share))
+        for batch in batches:
+            context.start_thread(partial(collect, theirs, self._ask_sources, batch))
+            context.start_thread(partial(collect, ours, self._ours, batch))
         while len(done) < 2 * count:
             self._check()
             with context.changed:

@@ -53,7 +53,7 @@ class _Ledger(Check):
         self._first: dict[int, Line] = {}
         self._count = 0
 
-    def use(self, line: Line, shares: int) -> None:
+    def use(self, line: Line, num_ranks: int) -> None:
         """Count one use of each sample in the batch that `line` records.
 
         A sample may be used once per pass over the dataset. Any further use is recorded as a violation.
@@ -61,7 +61,7 @@ class _Ledger(Check):
         self._count += len(line.samples)
         # Count the data epochs started so far. A batch may extend into the next epoch, and samples that must
         # be reassigned lag behind by a batch or two.
-        slack = 2 * shares * len(line.samples)
+        slack = 2 * num_ranks * len(line.samples)
         passes = 1 if not self._length else -(-(self._count + slack) // self._length)
         for sample in line.samples:
             self.used[sample] += 1

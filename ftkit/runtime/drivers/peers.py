@@ -135,9 +135,9 @@ class Peers(Feature):
         quorums, inner = self._step.quorums, self.inner
         quorum, names, healer = quorums.quorum, self.members(), quorums.healer
         assert quorum is not None, "a quorum has been joined"
-        shares = inner is not None and healer.can_lend
-        place = (len(names) - names.index(self.name)) if shares and old else 0
-        asked, first = self.agree([shares and new, place])
+        lends = inner is not None and healer.can_lend
+        place = (len(names) - names.index(self.name)) if lends and old else 0
+        asked, first = self.agree([lends and new, place])
         if not (asked and first):
             return
         with healer.lending(quorum.id):
