@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 
 FTKIT = Path(__file__).resolve().parent.parent / "ftkit"
-ADAPTERS = ("accelerate", "frameworks", "lightning", "transformers")
+ADAPTERS = ("accelerate", "data", "frameworks", "lightning", "transformers")
 
 DEDICATED = {
     "algorithms/torch_inside.py",

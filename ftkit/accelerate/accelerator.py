@@ -21,10 +21,10 @@ from ftkit.accelerate import options
 from ftkit.accelerate.processes import Processes
 from ftkit.accelerate.saving import Checkpoints
 from ftkit.algorithms.optimizer import Optimizer
-from ftkit.frameworks.accelerated import LoaderState, is_prepared, without_models, without_wrappers
+from ftkit.data.accelerated import LoaderState, is_prepared, without_models, without_wrappers
+from ftkit.data.proxy import patched
 from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
-from ftkit.frameworks.proxy import patched
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.state.registry import can_be_sent

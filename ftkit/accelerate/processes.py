@@ -22,11 +22,11 @@ from accelerate import utils
 from accelerate.state import PartialState
 from accelerate.utils import DistributedType, recursively_apply
 
+from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks import numbers
 from ftkit.frameworks.group import any_in_group, gather_in_group
 from ftkit.frameworks.prepared import place_of
-from ftkit.frameworks.proxy import patched
 from ftkit.manager import Manager, driver_of
 
 

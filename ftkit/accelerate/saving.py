@@ -8,9 +8,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from ftkit.data.proxy import patched
 from ftkit.frameworks.group import first_rank_folders, shared_folder
 from ftkit.frameworks.prepared import Prepared, holds_shards
-from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.saving import LoadFailure, numbered, readable, staged, with_older
 from ftkit.manager import driver_of
 

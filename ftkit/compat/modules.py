@@ -15,7 +15,7 @@ from typing import Any
 from ftkit.compat import deprecated
 
 MOVED = {
-    "ftkit.algorithms.batches": "ftkit.frameworks.batches",
+    "ftkit.algorithms.batches": "ftkit.data.batches",
     "ftkit.algorithms.data": "ftkit.data.loader",
     "ftkit.algorithms.diloco": "ftkit.local.diloco",
     "ftkit.algorithms.local_sgd": "ftkit.local.local_sgd",
@@ -30,6 +30,7 @@ MOVED = {
     "ftkit.chaos.netns": "ftkit.lab.faults.netns",
     "ftkit.chaos.orders": "ftkit.lab.faults.orders",
     "ftkit.chaos.proxy": "ftkit.lab.faults.proxy",
+    "ftkit.frameworks.batches": "ftkit.data.batches",
     "ftkit.groups.recut": "ftkit.groups.mixed_sharding",
     "ftkit.keeper.embedded": "ftkit.etcd.embedded",
     "ftkit.keeper.news": "ftkit.keeper.status_pipe",

@@ -16,10 +16,10 @@ from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.ddp import DistributedDataParallel
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.data.loader import DataLoader
+from ftkit.data.proxy import length_of
+from ftkit.data.sharding import sharder_of
 from ftkit.errors import ConfigError
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, is_sharded
-from ftkit.frameworks.proxy import length_of
-from ftkit.frameworks.sharding import sharder_of
 from ftkit.manager import Manager, driver_of, loops_of
 from ftkit.runtime.state.loop_state import is_scheduler
 

@@ -21,12 +21,12 @@ from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
+from ftkit.data.batches import Batches, planned_world_size, real_loader
+from ftkit.data.proxy import LoaderProxy, inner_loader
+from ftkit.data.sharding import unsharded
+from ftkit.data.streamed import iterate_whole
 from ftkit.errors import JobMismatch, Overtaken
-from ftkit.frameworks.batches import Batches, planned_world_size, real_loader
-from ftkit.frameworks.proxy import LoaderProxy, inner_loader
 from ftkit.frameworks.rounds import Round
-from ftkit.frameworks.sharding import unsharded
-from ftkit.frameworks.streamed import iterate_whole
 from ftkit.frameworks.torch_inside import device_of
 from ftkit.manager import Manager, driver_of, loops_of
 

@@ -13,9 +13,6 @@ import torch
 from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_leaves
 
-KEPT_ITERATOR = "_iterator"
-"""The attribute in which a DataLoader keeps the iterator of its persistent workers."""
-
 
 def device_of(scaler: torch.amp.GradScaler) -> str:
     """Return the type of the device for which a gradient scaler was created."""

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from ftkit.frameworks.proxy import patched
+from ftkit.data.proxy import patched
 
 logger = logging.getLogger(__name__)
 

@@ -11,10 +11,10 @@ from typing import Any
 
 from torch.utils.data import DistributedSampler
 
+from ftkit.data.batches import Batches
+from ftkit.data.proxy import length_of
+from ftkit.data.sharding import has_indices
 from ftkit.errors import ConfigError
-from ftkit.frameworks.batches import Batches
-from ftkit.frameworks.proxy import length_of
-from ftkit.frameworks.sharding import has_indices
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.progress import set_num_batches
 from ftkit.manager import Manager

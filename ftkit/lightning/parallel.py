@@ -13,9 +13,9 @@ from typing import Any
 import torch.distributed as dist
 
 from ftkit.algorithms.optimizer import Optimizer
+from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError
 from ftkit.frameworks.group import any_in_group, shared_folder
-from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.saving import readable, staged
 from ftkit.lightning.common import Base
 

@@ -12,11 +12,11 @@ from typing import Any
 from torch import nn
 
 from ftkit.algorithms.hsdp import shard
+from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError
 from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.numbers import average_statistics, clip_alike
 from ftkit.frameworks.prepared import is_sharded
-from ftkit.frameworks.proxy import patched
 from ftkit.lightning.lightning_inside import unwrap_optimizer
 from ftkit.lightning.ranks import (
     RanksOfGroup,

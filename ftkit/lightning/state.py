@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 
+from ftkit.data.proxy import patched
 from ftkit.errors import FtkitError, JobMismatch
-from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.torch_inside import host_copy, remember_members
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import progress

@@ -10,10 +10,10 @@ from typing import Any
 
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.replica import Replica
+from ftkit.data.proxy import patched
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import is_sharded, place_of, place_to_save
-from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.trainings import settings_of_training
 from ftkit.lightning import lightning_inside as inside

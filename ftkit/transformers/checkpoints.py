@@ -14,9 +14,9 @@ from typing import Any
 from transformers.trainer import TRAINER_STATE_NAME
 
 from ftkit.checkpoint.store import CheckpointStore
+from ftkit.data.proxy import patched
 from ftkit.errors import FtkitError
 from ftkit.frameworks.group import shared_folder
-from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.saving import UNFINISHED, copy_missing, numbered, unfinished, with_older
 
 logger = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from typing import Any
 from accelerate import utils
 
 from ftkit.accelerate.processes import Processes
-from ftkit.frameworks.proxy import patched
+from ftkit.data.proxy import patched
 
 _METHODS = ("gather", "reduce", "pad_across_processes", "wait_for_everyone")
 

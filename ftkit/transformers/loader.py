@@ -16,9 +16,9 @@ from accelerate.utils import send_to_device
 from packaging.version import Version
 
 from ftkit.accelerate.processes import Processes
-from ftkit.frameworks.batches import Batches, planned_world_size
-from ftkit.frameworks.proxy import LoaderProxy, inner_loader
-from ftkit.frameworks.sharding import sharder_of
+from ftkit.data.batches import Batches, planned_world_size
+from ftkit.data.proxy import LoaderProxy, inner_loader
+from ftkit.data.sharding import sharder_of
 from ftkit.manager import Manager
 from ftkit.transformers.generations import PromptBatches, generates
 from ftkit.transformers.trainer_inside import batch_size_of

@@ -16,11 +16,11 @@ from ftkit.accelerate.options import ddp_options
 from ftkit.accelerate.processes import Processes
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
+from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks.group import any_in_group, first_rank_folders
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.prepared import place_of, replicate_model
-from ftkit.frameworks.proxy import patched
 from ftkit.frameworks.saving import LoadFailure
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.state.registry import reshard

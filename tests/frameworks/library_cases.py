@@ -31,8 +31,8 @@ from torchdata import nodes
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 import ftkit
+from ftkit.data.batches import Batches
 from ftkit.errors import ConfigError
-from ftkit.frameworks.batches import Batches
 from tests.algorithms.hsdp_world import Place, World, manager
 
 ARCHIVES, SAMPLES = 8, 32

@@ -24,9 +24,9 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from ftkit.data.batches import Batches
 from ftkit.data.stream import Stream, StreamPosition
 from ftkit.errors import ConfigError, JobMismatch
-from ftkit.frameworks.batches import Batches
 from tests.algorithms.scripted import ScriptedManager, World
 
 SIZE = 23

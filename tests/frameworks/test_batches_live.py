@@ -4,7 +4,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
 import ftkit
-from ftkit.frameworks.batches import Batches
+from ftkit.data.batches import Batches
 from tests.algorithms.conftest import replicas
 
 __all__ = ["replicas"]

@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 import ftkit
-from ftkit.frameworks.batches import Batches
+from ftkit.data.batches import Batches
 from tests.algorithms.conftest import replicas
 from tests.conftest import install_apart
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 FTKIT = Path(__file__).resolve().parents[2] / "ftkit"
-ADAPTERS = ("accelerate", "frameworks", "lightning", "transformers")
+ADAPTERS = ("accelerate", "data", "frameworks", "lightning", "transformers")
 
 TRAINER = "lightning/pytorch/trainer"
 CALLBACKS = "lightning/pytorch/callbacks"
@@ -25,9 +25,9 @@ USED = {
         "torch/amp/grad_scaler.py": "_device",
         "torch/nn/modules/module.py": "_buffers _modules _parameters",
         "torch/utils/_pytree.py": "_pytree tree_leaves(tree)",
-        "torch/utils/data/dataloader.py": "_iterator",
     },
-    "frameworks/accelerated.py": {
+    "data/torch_inside.py": {"torch/utils/data/dataloader.py": "_iterator"},
+    "data/accelerated.py": {
         "accelerate/accelerator.py": "_is_accelerate_prepared _models _optimizers",
         "accelerate/data_loader.py": (
             "BatchSamplerShard DataLoaderStateMixin IterableDatasetShard SeedableRandomSampler "
@@ -35,7 +35,7 @@ USED = {
         ),
     },
     # This layer cannot import the Lightning adapter, but must look through the sampler that Lightning adds.
-    "frameworks/sharding.py": {"lightning/fabric/utilities/distributed.py": "_sampler"},
+    "data/sharding.py": {"lightning/fabric/utilities/distributed.py": "_sampler"},
     "lightning/lightning_inside.py": {
         f"{CALLBACKS}/model_checkpoint.py": (
             "_defer_save_until_validation _last_checkpoint_saved _last_global_step_saved _train_time_interval"
@@ -160,6 +160,7 @@ def private_uses(source: str) -> set[str]:
 
 
 NOT_OF_A_FRAMEWORK = {
+    "data/allocator.py": {"_replace"},
     "lightning/__init__.py": {"_stop"},
     "transformers/state.py": {"_dataset"},
     "transformers/trainer_inside.py": {"_getframe"},

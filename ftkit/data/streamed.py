@@ -14,10 +14,10 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
+from ftkit.data import sharding
 from ftkit.data.prefetch import WorkerInit
-from ftkit.frameworks import sharding
-from ftkit.frameworks.proxy import inner_loader, patched
-from ftkit.frameworks.randomness import GLOBAL, Randomness, States, decode, encode
+from ftkit.data.proxy import inner_loader, patched
+from ftkit.data.randomness import GLOBAL, Randomness, States, decode, encode
 
 Split = Callable[[int], Iterator[Any]]
 """A function that takes a world size and yields the batches of all ranks for one epoch.

@@ -27,11 +27,11 @@ from accelerate.data_loader import (
 from accelerate.utils import concatenate, find_batch_size, slice_tensors
 from torch.utils.data import DataLoader
 
+from ftkit.data import sharding
+from ftkit.data.proxy import inner_loader, length_of, patched
+from ftkit.data.streamed import Split, iterate, iterate_whole
+from ftkit.data.torch_inside import KEPT_ITERATOR
 from ftkit.errors import ConfigError
-from ftkit.frameworks import sharding
-from ftkit.frameworks.proxy import inner_loader, length_of, patched
-from ftkit.frameworks.streamed import Split, iterate, iterate_whole
-from ftkit.frameworks.torch_inside import KEPT_ITERATOR
 from ftkit.runtime.state.registry import reshard
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from ftkit.frameworks.proxy import inner_loader, patched
+from ftkit.data.proxy import inner_loader, patched
 
 
 def has_indices(loader: Any) -> bool:

@@ -23,13 +23,13 @@ from typing import Any
 
 import msgspec
 
+from ftkit.data import sharding
+from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of
 from ftkit.data.loader import Iteration
+from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.stream import Span, StreamPosition, num_positions
+from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate
 from ftkit.errors import FtkitError, JobMismatch
-from ftkit.frameworks import sharding
-from ftkit.frameworks.indexed import IndexedEpoch, IndexedSource, batch_size_of
-from ftkit.frameworks.proxy import LoaderProxy, inner_loader, length_of
-from ftkit.frameworks.streamed import StreamedEpoch, StreamedSource, iterate
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.feature import Numbers
@@ -179,7 +179,7 @@ class Batches(LoaderProxy):
     def _use(self, loader: Any) -> None:
         split, planned = None, self._planned_size()
         if self._splits:
-            from ftkit.frameworks import accelerated  # Accelerate is optional
+            from ftkit.data import accelerated  # Accelerate is optional
 
             loader, split = accelerated.prepare(loader, self._splits, planned)
         self._loader, inner = loader, inner_loader(loader)

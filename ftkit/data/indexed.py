@@ -18,13 +18,13 @@ from typing import Any
 import torch
 
 from ftkit.algorithms.torch_inside import stop_workers
+from ftkit.data import sharding
 from ftkit.data.prefetch import WorkerInit
+from ftkit.data.proxy import inner_loader, patched
+from ftkit.data.randomness import GLOBAL, Randomness, States, changed, decode, encode
 from ftkit.data.stream import Stream, StreamPosition
+from ftkit.data.torch_inside import KEPT_ITERATOR
 from ftkit.errors import ConfigError
-from ftkit.frameworks import sharding
-from ftkit.frameworks.proxy import inner_loader, patched
-from ftkit.frameworks.randomness import GLOBAL, Randomness, States, changed, decode, encode
-from ftkit.frameworks.torch_inside import KEPT_ITERATOR
 
 _MISSING = object()
 
