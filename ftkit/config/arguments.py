@@ -38,6 +38,7 @@ class SettingArguments(TypedDict, total=False):
     collective_timeout: float | None
     rendezvous_timeout: float | None
     heal_timeout: float | None
+    same_host: bool | None
     heal_rate_floor: int | None
     join_timeout: float | None
     gather_window: float | None

@@ -187,6 +187,11 @@ class Settings(DeprecatedSettingsNames):
         ),
         "http",
     )
+    same_host: bool = _setting(
+        "a joiner reads the memory of a source on its own host directly, instead of through a socket",
+        values.read_bool,
+        True,
+    )
     heal_rate_floor: int = _setting(
         "log a warning if a peer sends the live state at fewer MB/s than this; 0: never", values.whole(0), 0
     )

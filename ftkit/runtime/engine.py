@@ -250,6 +250,7 @@ class Engine:
             token=self._job_token,
             bind=self.settings.bind,
             advertise=self.settings.advertise,
+            same_host=self.settings.same_host,
             min_rate=self.settings.heal_rate_floor * 1e6,
         )
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.lab.bench.figures import Progress, Row, chosen, median
-from ftkit.lab.bench.harness import scratch
+from ftkit.lab.bench.harness import OVER_SOCKETS, scratch
 from ftkit.lab.chaos.job import ChaosJob
 from ftkit.lab.demo.beside import train_in_step
 from ftkit.lab.faults.netns import missing
@@ -105,7 +105,7 @@ def _train(
         groups=args.groups,
         min_replicas=args.groups,
         lease_ttl=10,
-        settings={"timeout": 120.0},
+        settings={"timeout": 120.0, **OVER_SOCKETS},
     )
     with ChaosJob(setup, machines=True, bytes_per_s=args.link * 1e6 / 8, delay_s=args.delay / 1e3) as job:
         job.start()

@@ -19,6 +19,9 @@ from ftkit.lab.job import Launch, LocalJob, Setup
 
 Job = TypeVar("Job", bound=LocalJob)
 
+OVER_SOCKETS = {"same_host": False}
+"""The replicas of a benchmark stand for separate machines, so they must not read each other's memory."""
+
 
 @contextmanager
 def scratch(parent: Path | None = None) -> Iterator[Path]:
@@ -32,7 +35,7 @@ def launch(module: str, folder: Path, groups: int, ranks: int, /, *words: object
     encoded = write_flags(out=folder, **flags)
     options = ("--groups", groups, "--nproc-per-group", ranks, "--min-replicas", groups, "--max-restarts", 0)
     log = folder / f"{groups}-{ranks}.log"
-    settings = {"job": "bench", "stats_interval": 1e6}
+    settings = {"job": "bench", "stats_interval": 1e6, **OVER_SOCKETS}
     return Launch([*options, *words, "--", "-m", module, encoded], log=log, settings=settings)
 
 
@@ -55,6 +58,7 @@ def worker_job(make: Callable[[Setup], Job], worker: str, flags: Row, **setup: A
 
     The workers receive `flags` and the path of the job's journal. `setup` holds further fields of `Setup`.
     """
+    setup["settings"] = {**OVER_SOCKETS, **setup.get("settings", {})}
     with scratch() as folder:
         script = (Path(__file__).with_name(worker), write_flags(journal=folder / "journal", **flags))
         with make(Setup(folder=folder, script=script, **setup)) as job:

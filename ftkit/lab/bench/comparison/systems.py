@@ -97,6 +97,7 @@ def _label(system: str, variant: str, best: str = "preloaded imports") -> str:
 def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, _state_mib: int) -> System:
     """Return the configuration for ftkit. Each replica runs under its own `ftkit launch`."""
     flags = ["--healthy-after=0"]  # The kills follow each other so closely that they look like a crash loop.
+    flags += ["--no-same-host"]  # The other systems send their state through sockets too.
     flags += [] if variant == "default" else FTKIT
     flags += [] if variant else [f"--standby={__package__}.workload,ftkit.data.loader"]
 
