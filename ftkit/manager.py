@@ -174,7 +174,7 @@ class Manager(DeprecatedManagerNames):
             StateDiffers: this replica diverged from its peers twice in a row.
             FtkitError: the job refuses this replica.
         """
-        self._driver.rehearsal.forgo()
+        self._engine.rehearsal.forgo()
         return self._driver.start_step()
 
     def join(self) -> None:

@@ -40,6 +40,7 @@ LAYERS = {
     "ftkit.runtime.step": 4.3,
     "ftkit.runtime.checkpoints": 4.4,
     "ftkit.runtime.features": 4.4,
+    "ftkit.runtime.joining": 4.4,
     "ftkit.runtime.drivers": 4.5,
     "ftkit.runtime": 4.6,
     "ftkit.manager": 5,
@@ -64,6 +65,7 @@ NEIGHBOURS = {
     ("ftkit.compat.lab", "ftkit.lab"),
     ("ftkit.keeper", "ftkit.etcd"),
     ("ftkit.keeper", "ftkit.groups"),
+    ("ftkit.runtime.joining", "ftkit.runtime.features"),
     ("ftkit.data", "ftkit.algorithms"),
     ("ftkit.local", "ftkit.algorithms"),
     ("ftkit.local", "ftkit.data"),
@@ -405,6 +407,18 @@ def test_only_its_owner_assigns_the_record_of_passes():
         and ast.unparse(node.value).endswith("passes")
     ]
     assert not wrong, "\n".join(wrong)
+
+
+def test_only_their_owners_assign_the_role_and_choose_the_writer():
+    """Otherwise a replica could get a role that the table of transitions does not allow."""
+    found = {
+        (module_name(path), ast.unparse(node))
+        for path in sources("ftkit")
+        for node in nodes_of(path)
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        if node.attr in ("role", "saves") and LAYERS[unit_of(module_name(path))] < 8
+    }
+    assert found == {("ftkit.core.rank", "self.role"), ("ftkit.runtime.drivers.driver", "self.saves")}
 
 
 def test_libraries_do_not_print():

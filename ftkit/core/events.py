@@ -85,7 +85,7 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     shrink_only: bool = False
     few_will_do: bool = False
     """Whether a quorum smaller than `min_replicas` is acceptable; see `Ticket.few_will_do`."""
-    is_hot: bool = False
+    hot_spare: bool = False
     unreached: tuple[str, ...] = ()
     """The members whose hosts a rank could not reach when the last quorum failed to connect.
 

@@ -300,7 +300,7 @@ class Member:
             shrink_only=want.shrink_only,
             salvages=want.salvages,
             few_will_do=want.few_will_do,
-            is_hot=want.is_hot,
+            hot_spare=want.hot_spare,
             unreached=want.unreached,
             stood_still=self._yields > 0,
             trains_since=want.trains_since,

@@ -237,7 +237,9 @@ def _admit(view: View, candidates: Mapping[str, Ticket], old: list[str], policy:
         joiners = [r for r in joiners if candidates[r].version not in ours]
     if view.quorum is not None and 0 < policy.max_replicas < len(view.quorum.members):
         # A hot spare takes a free place at once. Its state would be outdated after a salvaged step.
-        hot = [r for r in sorted(set(candidates) - set(old)) if candidates[r].is_hot and view.quorum.entry(r)]
+        hot = [
+            r for r in sorted(set(candidates) - set(old)) if candidates[r].hot_spare and view.quorum.entry(r)
+        ]
         joiners = [*hot, *(r for r in joiners if r not in hot)]
     order = [*old, *joiners]
     limit = policy.max_replicas or len(order)

@@ -20,6 +20,7 @@ from ftkit.core.events import Want
 from ftkit.core.heal_plan import Plan, plan, without_healing
 from ftkit.core.loop import Loop
 from ftkit.core.model import BROKEN, FRESH, Quorum, Version, newest_quorums
+from ftkit.core.role import Role, RoleEvent
 from ftkit.core.vote import abstaining, ballot, tally
 
 LEAVE_S = 1.0
@@ -132,8 +133,8 @@ class Rank:
 
         Their `version` counts the steps, but does not identify their state. `plan` omits these members.
         """
-        self.is_hot = False
-        """Whether this replica asks to become a hot spare if the quorum is full; see `Ticket.is_hot`."""
+        self.role = Role.MEMBER
+        """What this replica may do. If a quorum fails, the role lasts until the next one has met."""
         self.error = ""
         """The reason why the current quorum has ended; empty while the quorum is healthy."""
         self.error_is_own = False
@@ -254,6 +255,10 @@ class Rank:
             return False
         self.following = quorum
         return True
+
+    def change_role(self, event: RoleEvent) -> None:
+        """Take the role that follows `event`."""
+        self.role = self.role.after(event)
 
     def must_meet(self, following: Quorum) -> bool:
         """Return whether the next quorum, `following`, consists only of current members.
@@ -401,12 +406,15 @@ class Rank:
         has_changed = self._failures > 0 and before != self._failed_with
         return self.has_waited or has_changed or any(entry.version < newest for entry in entries)
 
-    def want(self, *, offered: int, unreached: tuple[str, ...] = (), unsaved: bool = False) -> Want:
+    def want(
+        self, *, offered: int, unreached: tuple[str, ...] = (), unsaved: bool = False, hot_spare: bool = False
+    ) -> Want:
         """Build the message with which this rank asks for a new quorum.
 
         The message goes to the keeper, the helper process that talks to etcd for this replica group.
         `offered` is the id of the last quorum that the keeper has offered to this rank. With `unsaved`, a
         quorum of fewer than `min_replicas` members is accepted, so that its members can write a checkpoint.
+        With `hot_spare`, the rank asks to catch up in a quorum that is full.
         """
         return Want(
             version=self.version,
@@ -416,7 +424,7 @@ class Rank:
             left=self._left,
             shrink_only=self.resumes or self._is_in_the_middle or self._cannot_serve,
             few_will_do=(self._is_in_the_middle or unsaved) and not self.resumes,
-            is_hot=self.is_hot,
+            hot_spare=hot_spare,
             unreached=unreached,
             trains_since=self.trains_since,
             resumed=self._resumed,
@@ -447,6 +455,7 @@ class Rank:
         assert self.quorum is not None, "the rank is in a quorum"
         self.joins = self._resumed = False
         self._stop_catching_up()
+        self.change_role(RoleEvent.CATCHING_UP_ENDED)
         lost, differ, last, first, *numbers = greetings
         self.drift.found, self.drift.is_checked = bool(differ), False
         self.all_ask = last == -first > 0
@@ -591,6 +600,7 @@ class Rank:
     def resume(self, version: Version) -> None:
         """Record that this rank has loaded a checkpoint. The caller must then end the current quorum."""
         self.version, self.trains_since, self._resumed = version, None, True
+        self.change_role(RoleEvent.CATCHING_UP_ENDED)
 
     def healed(self) -> None:
         """Record that all members hold the same state."""
@@ -599,14 +609,9 @@ class Rank:
     # -- catching up -----------------------------------------------------------------------------------
 
     @property
-    def catches_up(self) -> bool:
-        """Whether this rank takes part in the steps without contributing."""
-        return self.replica_id in self.behind
-
-    @property
     def held(self) -> Version:
         """The version that this rank may claim to hold."""
-        return BROKEN if self.catches_up else self.version
+        return self.version if self.role.may_serve else BROKEN
 
     def may_postpone_heal(self) -> bool:
         """Return whether the members that are behind may catch up during the next steps before they heal.
@@ -624,7 +629,8 @@ class Rank:
         assert self.plan is not None, "a heal follows a plan"
         self.behind, self.version, self.phase = self.plan.healing, self.plan.version, Phase.READY
         self.plan = without_healing(self.plan, self.replica_id)
-        if self.catches_up:
+        if self.replica_id in self.behind:
+            self.change_role(RoleEvent.CATCHING_UP_BEGAN)
             self.trains_since = None
 
     @property
@@ -640,7 +646,7 @@ class Rank:
     @property
     def needs_heal(self) -> bool:
         """Whether the members that catch up must heal now, because too few others are going to stay."""
-        if self.leaving and not self.catches_up and self.plan is not None:
+        if self.leaving and self.role.may_contribute and self.plan is not None:
             return len(self.plan.sources) <= self._min_replicas or self._strands(self.following)
         return self._strands(self.following)
 
@@ -658,6 +664,7 @@ class Rank:
             held = [BROKEN if one.replica_id in self.behind else self.version for one in self.quorum.members]
             self.plan = plan(self.quorum, self.replica_id, versions=held)
             self._stop_catching_up()
+            self.change_role(RoleEvent.CATCHING_UP_ENDED)
             self._settle()
 
     def _stop_catching_up(self) -> None:
@@ -715,7 +722,7 @@ class Rank:
         numbers = ballot(
             ok=whole, next=following, quorum_id=self.quorum.id, step=step, digest=digest, taken=taken
         )
-        return abstaining(numbers) if self.catches_up else numbers
+        return numbers if self.role.may_contribute else abstaining(numbers)
 
     def count(self, reduced: Sequence[int] | None) -> list[int]:
         """Evaluate the replicas' vote on whether to commit the step, and return the result as integers.

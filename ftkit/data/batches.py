@@ -23,6 +23,7 @@ from typing import Any
 
 import msgspec
 
+from ftkit.core.role import Role
 from ftkit.data import sharding
 from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of
 from ftkit.data.loader import Iteration
@@ -474,7 +475,7 @@ class Batches(LoaderProxy):
     def _abort(self) -> None:
         reached = self._after or self._place
         self._reached = reached.within.position if reached.epoch == self._place.epoch else _FAR
-        self._num_failed += not self._driver.rehearses
+        self._num_failed += self._driver.role is not Role.REHEARSING
         self._after, self._assigned = None, []
 
     def _move_to(self, place: _Place) -> None:

@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from ftkit.core.role import Role
 from ftkit.data.stream import Draw, Part, Span, Stream, StreamPosition, check_group_rank, least_of
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, driver_of
@@ -207,7 +208,7 @@ class Cursor(Feature):
     @property
     def finished(self) -> bool:
         """Whether the committed steps have used up all samples of all epochs. A rehearsal cannot tell."""
-        return self.place.ended(self.stream.total) and not self._driver.rehearses
+        return self.place.ended(self.stream.total) and self._driver.role is not Role.REHEARSING
 
     def draw(self) -> Draw | None:
         """Return this rank's samples from the next global batch, and begin a step if none is in progress.
@@ -382,7 +383,7 @@ class Cursor(Feature):
         passes = self._driver.passes
         if not (self._gives_up and passes.watched):
             return self.lost
-        if passes.by_hand or self._accumulates or self._driver.rehearses:
+        if passes.by_hand or self._accumulates or self._driver.role is Role.REHEARSING:
             return False  # the script continues to the end of its step, where the vote checks it
         # Without a forward pass the script may be reading ahead, unless it took one batch per step before.
         return self.lost or passes.num_forwards > self._num_forwards or self._habit == _ONE
@@ -535,7 +536,7 @@ class Cursor(Feature):
     def on_abort(self) -> None:
         """Forget the draws of a failed step, so that its samples are drawn again."""
         self._note_habit()
-        if self._driver.rehearses:  # The peers must not adopt anything from it.
+        if self._driver.role is Role.REHEARSING:  # The peers must not adopt anything from it.
             self._habit, self._together, self._num_failed, self._skipped = 0, _ANY, 0, ()
         self._voted, self._after, self.lost = True, None, False
         self._skipped_by_all = ()

@@ -108,7 +108,7 @@ def clip_alike(manager: Manager, parameters: list[Any], max_norm: float, norm: t
 def _alone(manager: Manager, own: T) -> T:
     """Return this replica's own values in place of an answer. A step that has failed needs no warning."""
     driver = driver_of(manager)
-    if not (driver.in_step or driver.rehearses or driver.is_stale):
+    if driver.role.may_decide and not driver.in_step:
         logger.warning(_NO_ANSWER)
     return own
 

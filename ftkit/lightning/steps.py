@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from ftkit.core.role import Role
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError
@@ -154,9 +155,9 @@ class Steps(CommonStrategy):
             try:
                 output = self._vote_and_update(optimizer, closure, update)
             except _NotCommitted:
-                if driver.rehearses and automatic:
+                if driver.role is Role.REHEARSING and automatic:
                     raise _Rehearsed from None
-                if driver.rehearses and self._in_training_step:
+                if driver.role is Role.REHEARSING and self._in_training_step:
                     if driver.passes.turns.following:
                         return None  # the other optimizers rehearse too
                     raise
@@ -288,13 +289,13 @@ class Steps(CommonStrategy):
             except _NotCommitted:
                 trainer.profiler.stop("optimizer_step")
                 inside.untoggle(module)
-                if driver.rehearses:
+                if driver.role is Role.REHEARSING:
                     raise _Rehearsed from None
                 self._undo_updates()
                 owed += self._num_batches
                 self._begin_again()
             else:
-                if driver.rehearses and not driver.in_step:
+                if driver.role is Role.REHEARSING and not driver.in_step:
                     raise _Rehearsed
                 while self._failed:
                     self._failed.pop().restore()

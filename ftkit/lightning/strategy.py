@@ -8,6 +8,7 @@ from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
+from ftkit.core.role import Role
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.replica import Replica
 from ftkit.data.proxy import patched
@@ -222,7 +223,7 @@ class ReplicaStrategy(Steps, Collectives):
             self._shared.attributes.observe()
             driver = driver_of(self.manager)
             driver.join()
-            if driver.rehearses:
+            if driver.role is Role.REHEARSING:
                 self._update_rank()
                 driver.join(may_rehearse=not self._trainer.fit_loop.done)
                 loop = self._trainer.fit_loop.epoch_loop

@@ -23,6 +23,7 @@ from ftkit.config import Settings
 from ftkit.config.addresses import Address
 from ftkit.core.judge import is_graceful_exit
 from ftkit.core.model import FRESH
+from ftkit.core.role import Role
 from ftkit.errors import (
     AlreadyFinished,
     ConfigError,
@@ -52,7 +53,7 @@ from ftkit.runtime.exit_code import (
     stack,
 )
 from ftkit.runtime.features.batch_check import BatchCheck
-from ftkit.runtime.features.catch_up import CatchUp
+from ftkit.runtime.joining.catch_up import CatchUp
 from ftkit.runtime.features.final_check import PATIENCE_S, FinalCheck
 from ftkit.runtime.features.frozen_sums import FrozenSums
 from ftkit.runtime.features.hyperparameter_check import HyperparameterCheck
@@ -61,9 +62,11 @@ from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.features.rank_check import RankCheck
 from ftkit.runtime.features.unused_gradients import UnusedGradients
+from ftkit.runtime.joining.copy_ahead import CopyAhead
+from ftkit.runtime.joining.rehearsal import Rehearsal
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.quorum.copies import Copies
-from ftkit.runtime.quorum.copy_source import CopySource
+from ftkit.runtime.joining.copy_source import CopySource
 from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.quorum.quorums import Quorums
@@ -156,7 +159,6 @@ class Engine:
             mailbox=self.mailbox,
             connections=self.connections,
             healer=self._healer,
-            state=self.state,
             timeline=self.timeline,
         )
         opened.callback(quorums.progress.close)
@@ -168,7 +170,12 @@ class Engine:
         self.step = TrainingStep(quorums)
         loop = LoopWatch() if self.checkpoints is None else self.checkpoints.contents.loop
         self._copies = Copies(settings, self.state, self.connections, self._connect_group)
-        self.driver = StepDriver(self.step, self.state, self._copies, loop, self._enter_job, opened)
+        fall_back = (lambda: False) if self.checkpoints is None else self.checkpoints.replace_partial_copy
+        self.copy_ahead = CopyAhead(quorums, self.state, fall_back)
+        self.rehearsal = Rehearsal(self.step, self.copy_ahead)
+        self.driver = StepDriver(
+            self.step, self.rehearsal, self.state, self._copies, loop, self._enter_job, opened
+        )
         self.loops = Loops(self.driver, loop, self.save_final_checkpoint)
         self._add_features()
         opened.callback(Watchdog(self.step).close)
@@ -183,6 +190,8 @@ class Engine:
     def _add_features(self) -> None:
         """Add ftkit's own features to the step, in the order in which they are called."""
         driver, step, num_ranks = self.driver, self.step, self.settings.group_world_size
+        driver.add_feature(self.copy_ahead)
+        driver.add_feature(self.rehearsal)
         self._batch_check = BatchCheck(self.state.models, lambda: driver.place()[0], driver.has_loader)
         self.meter = Meter(step.quorums, step.fraction, step.leave)
         if not self.settings.alone:
@@ -199,8 +208,8 @@ class Engine:
             driver.add_feature(FinalCheck(step.quorums, self.state))
         self._streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
         driver.add_feature(self._streams)
-        self.catch_up = CatchUp(step, self.state, live := self._healer.live)
-        if live is not None:
+        self.catch_up = CatchUp(step, self.state, self.copy_ahead)
+        if (live := self._healer.live) is not None:
             members, quorum_id = step.quorums.members, self.catch_up.shown_id
             driver.add_feature(
                 CopySource(live, self.state, step.rank, members, quorum_id, num_ranks=num_ranks)
@@ -287,7 +296,7 @@ class Engine:
                 "FTKIT_CHECKPOINT_DIR, or use `ftkit launch --checkpoint-dir`"
             )
         driver, step = self.driver, self.step
-        if driver.rehearses:
+        if driver.role is Role.REHEARSING:
             return False
         if not (driver.is_local or driver.in_commit_hooks):
             driver.finish_update()
@@ -304,7 +313,7 @@ class Engine:
         """
         driver, step, quorum = self.driver, self.step, self.step.quorums.quorum
         is_current = (driver.committed or self.loops.is_running) and driver.version >= FRESH
-        if quorum is None or not is_current or driver.is_stale or driver.is_local or driver.closed:
+        if quorum is None or not is_current or not driver.role.may_save or driver.is_local or driver.closed:
             return False
         chosen = step.begun_by if step.started else driver.members()
         names: Sequence[str] = driver.members()  # The survivors may have regrouped within the step.
@@ -418,7 +427,7 @@ class Engine:
             FtkitError: only this replica has broken out of `epochs` or `steps`, so it must be restarted.
         """
         try:
-            if self.driver.rehearses:
+            if self.driver.role is Role.REHEARSING:
                 self.step.started = False
                 self.driver.join(may_rehearse=False)
             quorum = self.step.quorums.quorum
@@ -464,8 +473,8 @@ class Engine:
         )
         tells = tells or (self.driver.committed and self.step.rank.outlasts_writer)
         finished = ended and tells and not self.driver.is_left_out()
-        where = " while rehearsing its first step" if self.driver.rehearses else ""
-        self.step.rehearsal.end()
+        where = " while rehearsing its first step" if self.driver.role is Role.REHEARSING else ""
+        self.rehearsal.end()
         self.driver.close(ended=ended)
         try:
             self.driver.finish_step(sys.exc_info()[1])  # The script's own update may have failed.

@@ -8,6 +8,7 @@ of their creation. CONTRIBUTING.md has an example.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from inspect import getattr_static
 from typing import NamedTuple
 
@@ -82,6 +83,15 @@ class Feature:
     def is_unsaved(self) -> bool:
         """Whether a quorum must form even with fewer than `min_replicas` members, to save the state."""
         return False
+
+    @property
+    def wants_hot_spare(self) -> bool:
+        """Whether this replica asks to catch up in a quorum that is full."""
+        return False
+
+    def during_request(self, *, in_step: bool) -> AbstractContextManager[None]:
+        """Return a context in which this rank requests a quorum and waits for it."""
+        return nullcontext()
 
     def greeting(self) -> Sequence[int]:
         """Return integers that the members all-reduce with MAX when they have connected."""

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
 
+from ftkit.core.role import Role
 from ftkit.accelerate.options import ddp_options
 from ftkit.accelerate.processes import Processes
 from ftkit.algorithms.optimizer import Optimizer
@@ -166,7 +167,7 @@ class Run:
         """
         if self._was_complete is None:
             self._driver.join()
-            if self._driver.rehearses:
+            if self._driver.role is Role.REHEARSING:
                 self._choose_writer()
                 self._driver.join(may_rehearse=not self._limits.are_reached)
             is_stopped = bool(self._parts.unfinished) and self._repeat_evaluation()

@@ -14,6 +14,7 @@ from typing import TypeVar
 import torch
 
 from ftkit.config import Settings
+from ftkit.core.role import Role
 from ftkit.errors import GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.quantized import Codec, QuantizedWork
@@ -103,8 +104,9 @@ class GlooManager:
         """All replicas hold whole models here."""
         return False
 
-    def catches_up(self) -> bool:
-        return False
+    @property
+    def role(self) -> Role:
+        return Role.MEMBER
 
     def compares_states(self) -> bool:
         return False

@@ -11,6 +11,7 @@ import itertools
 from collections.abc import Callable
 
 from ftkit.config import Settings
+from ftkit.core.role import Role
 from ftkit.errors import FtkitError
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.registry import StateRegistry
@@ -38,7 +39,7 @@ class ScriptedManager:
         self.passes = Passes()
         self.state = StateRegistry()
         self._driver = self
-        self.rehearses = False
+        self.role = Role.MEMBER
         self.weight: float | None = None
         self.no_weight = False
         self.errors: list[Exception] = []

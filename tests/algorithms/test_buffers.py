@@ -14,6 +14,7 @@ from torch import nn
 
 import ftkit
 from ftkit.algorithms import buffer_table
+from ftkit.core.role import Role
 from ftkit.errors import StateDiffers
 from ftkit.manager import driver_of
 
@@ -370,6 +371,6 @@ def test_a_download_during_the_forward_pass_is_not_a_write_of_the_model(monkeypa
         net, driver = ftkit.DistributedDataParallel(manager, model), driver_of(manager)
         manager.start_step()
         with monkeypatch.context() as patch:
-            patch.setattr(driver, "catches_up", lambda: catches_up)
+            patch.setattr(type(driver), "role", Role.CATCHING_UP if catches_up else Role.MEMBER)
             net(torch.ones(1, 2))
         assert len(driver.state.divergence.exempt) == (not catches_up)

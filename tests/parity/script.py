@@ -69,13 +69,13 @@ def flatten(value: object, name: str = "") -> dict[str, dict]:
 def keep_joiner_behind(*, is_joiner: bool) -> None:
     """Let a further replica join after the second step, and catch up for as long as the job lasts."""
     from ftkit.core.rank import Rank
-    from ftkit.runtime.features.catch_up import CatchUp
+    from ftkit.runtime.joining.catch_up import CatchUp
 
     after_commit, Rank.has_room = CatchUp.on_commit, False  # as for a hot spare
 
     def on_commit(self: CatchUp) -> None:
         after_commit(self)
-        if is_joiner and self._rank.catches_up:
+        if is_joiner and not self._rank.role.may_contribute:
             Path("has_followed").touch()
         while not is_joiner and self._rank.version.step == 1 and self._quorums.enterable() is None:
             time.sleep(0.02)

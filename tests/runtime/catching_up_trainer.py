@@ -15,8 +15,8 @@ from torch import nn
 
 import ftkit
 from ftkit.manager import driver_of
-from ftkit.runtime.quorum import copy_ahead
-from ftkit.runtime.state import live, sweep
+from ftkit.runtime.joining import copy_ahead, sweep
+from ftkit.runtime.state import live
 
 WIDTH, DEPTH, ROWS = 192, 6, 12
 LAYER_BYTES = 8 * WIDTH * WIDTH

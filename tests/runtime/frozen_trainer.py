@@ -16,7 +16,7 @@ from torch import nn
 
 import ftkit
 from ftkit.manager import driver_of
-from ftkit.runtime.quorum import copy_ahead
+from ftkit.runtime.joining import copy_ahead
 from ftkit.runtime.state import live
 from transport import HTTPTransport, Progress, SourceError
 
@@ -70,7 +70,7 @@ def main():
     quorums = manager._engine.step.quorums
     if args.exact:
         driver_of(manager).join_job()
-        copy = quorums.copy_ahead.copy()
+        copy = manager._engine.copy_ahead.copy()
         say(event="copy", result=copy and copy._asdict(), version=manager.version, state=digest(model, loose))
     hold = args.until.with_name("hold")
     while not args.until.exists():

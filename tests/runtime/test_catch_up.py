@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ftkit.runtime.state.sweep import units_of
+from ftkit.runtime.joining.sweep import units_of
 from tests.emulator.control import emulated
 from tests.runtime.catching_up_trainer import DEPTH, LAYER_BYTES, losses_of_plain_torch
 

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 import ftkit
+from ftkit.core.role import Role
 from ftkit.manager import driver_of
 from transport import wire
 
@@ -210,7 +211,7 @@ def main() -> None:
             inner.step = real
         else:
             optimizer.step()
-        if driver_of(manager).rehearses:
+        if driver_of(manager).role is Role.REHEARSING:
             continue
         state = [v for s in inner.state.values() for v in s.values() if torch.is_tensor(v)]
         say(

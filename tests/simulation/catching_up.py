@@ -1,6 +1,6 @@
 """Simulated ranks of a job whose joiners catch up during a few steps before they heal.
 
-The ranks follow `ftkit.runtime.features.catch_up`. A rank that catches up holds no usable state.
+The ranks follow `ftkit.runtime.joining.catch_up`. A rank that catches up holds no usable state.
 """
 
 from __future__ import annotations
@@ -26,13 +26,18 @@ class CatchingUpProcess(Process):
         super().__init__(trainer, place, version, state)
         self._is_undecided = self._is_refused = False
         self._attempts = 0
+        self._may_be_hot = True
         self._steps_left = self.world.rng.choice((1, 3, 12))
-        self.rank.is_hot = self.replica.job.policy.max_replicas > 1
+
+    def _wants_hot_spare(self) -> bool:
+        return self._may_be_hot and self.replica.job.policy.max_replicas > 1
 
     def _greet(self) -> None:
         self._met = True
         rank = self.rank
-        refuses = self._attempts >= ATTEMPTS if rank.joins or rank.catches_up else self.state is None
+        refuses = (
+            self._attempts >= ATTEMPTS if rank.joins or rank.replica_id in rank.behind else self.state is None
+        )
         self._collect("greet", None if rank.joins else COLLECTIVE_S, [refuses, *rank.greeting()])
 
     def _greeted(self, greetings: list[int]) -> None:
@@ -46,8 +51,8 @@ class CatchingUpProcess(Process):
             self.trainer.agree("postpone", self, [self._is_refused], self._decide_on_heal)
         elif rank.phase is Phase.CATCHING_UP:
             self.progress += 1
-            self._steps_left -= rank.catches_up
-            numbers = [rank.catches_up and self._steps_left > 0, rank.needs_heal]
+            self._steps_left -= rank.replica_id in rank.behind
+            numbers = [rank.replica_id in rank.behind and self._steps_left > 0, rank.needs_heal]
             self._collect(("progress", rank.version.step), COLLECTIVE_S, numbers)
         else:
             self._heal_if_there_is_room()
@@ -56,7 +61,7 @@ class CatchingUpProcess(Process):
         rank = self.rank
         if rank.phase in (Phase.COMPARING, Phase.HEALING) and rank.is_overfull:
             self._attempts += rank.plan.heals
-            rank.is_hot &= self._attempts < ATTEMPTS
+            self._may_be_hot &= self._attempts < ATTEMPTS
             rank.fail("the quorum has no room for its spare")
             self.boundary()
         else:

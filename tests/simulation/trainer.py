@@ -85,7 +85,7 @@ class Trainer:
         """The quorum in which the group trains, or None if it is not training."""
         at_work = (Phase.READY, Phase.COMPUTING, Phase.VOTING, Phase.APPLYING)
         rank = self.ranks[0].rank
-        return rank.quorum if rank.phase in at_work and not rank.catches_up else None
+        return rank.quorum if rank.phase in at_work and rank.replica_id not in rank.behind else None
 
     @property
     def leaves(self) -> bool:
@@ -494,7 +494,9 @@ class Process:
             self.boundary()
             return
         self._asked = True
-        want = self.rank.want(offered=self._offered, unreached=self._unreached())
+        want = self.rank.want(
+            offered=self._offered, unreached=self._unreached(), hot_spare=self._wants_hot_spare()
+        )
         self.world.say(self.name, "wants a quorum at %s (%s)", want.version, want.failed)
         self.tell(want)
         if self.rank.resumes:
@@ -504,6 +506,9 @@ class Process:
             self.later(REPROBE_S, self._look_around, want.unreached)
         if want.version == BROKEN:
             self.later(HOPELESS_S, self._despair)
+
+    def _wants_hot_spare(self) -> bool:
+        return False
 
     def _unreached(self) -> tuple[str, ...]:
         """Return the members of the last quorum whose hosts do not respond, if its rendezvous failed."""
@@ -667,7 +672,7 @@ class Process:
         ballot = self.rank.ballot(
             ok=not self.trainer.fenced(), ready=following if ready else None, digest=digest
         )
-        if ballot[0] == 0 and not self.rank.catches_up:
+        if ballot[0] == 0 and self.rank.role.may_contribute:
             self.replica.job.checks.voted_ok(self)
             self._pending = mix(self.state, quorum, step, place)
         self._collect(("vote", step), COLLECTIVE_S, ballot)
@@ -744,8 +749,10 @@ class Process:
         """End the script as `Engine.leave` does."""
         rank, plan = self.rank, self.rank.plan
         assert plan is not None, "it has trained"
-        tells = not (self._num_discarded or rank.catches_up) and (
-            plan.replica_rank == 0 or rank.outlasts_writer
+        tells = (
+            not self._num_discarded
+            and rank.role.may_save
+            and (plan.replica_rank == 0 or rank.outlasts_writer)
         )
         self._end_task()
         self.cut()

@@ -34,7 +34,7 @@ from ftkit.lab.faults.orders import PHASES, Order, Orders, usual_folder
 from ftkit.lab.journal import write
 from ftkit.local.handover import Handover
 from ftkit.runtime.activity.progress import ProgressReporter
-from ftkit.runtime.quorum.copy_ahead import CopyAhead
+from ftkit.runtime.joining.copy_ahead import CopyAhead
 from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.telemetry import Timeline
 

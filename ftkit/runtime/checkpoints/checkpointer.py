@@ -80,6 +80,7 @@ class Checkpointer(Feature):
         self.contents = Contents(registry, settings.job)
         self._saver = Saver(directory, quorums, self.contents, self.schedule)
         self._resumer = Resumer(directory, quorums, self.contents, self._saver)
+        self.replace_partial_copy = self._resumer.replace_partial_copy
         self._looks = self._saves = False
         """Whether the replicas must look for a checkpoint to resume from before they train.
 

@@ -65,13 +65,23 @@ class Resumer:
         The reason is that the checkpoint may already hold the script's last step. The value is the same on
         all ranks of the replica group.
         """
-        quorums.copy_ahead.has_checkpoint = lambda: self._source is not None or self._newest() > BROKEN
+        self._has_partial_copy = False
         self._compared = BROKEN
         """The version that the in-memory state had when this rank last checked for a newer checkpoint.
 
         `resume` sets this value, so that `is_outdated` need not list the checkpoints again for the same
         version.
         """
+
+    def replace_partial_copy(self) -> bool:
+        """Return whether a checkpoint exists, and if so, insist on loading it unless a peer sends its state.
+
+        A spare calls this if a download has overwritten some of its tensors, and no peer is left to send the
+        rest. The spare then reports itself as untrained, but must not train from those tensors.
+        """
+        exists = self._source is not None or self._newest() > BROKEN
+        self._has_partial_copy |= exists
+        return exists
 
     def is_outdated(self, version: Version, *, looks: bool) -> bool:
         """Return whether storage has a checkpoint that is newer than `version`, the state in memory.
@@ -207,7 +217,7 @@ class Resumer:
             except UnsupportedState as error:
                 raise ConfigError(f"the training state cannot be written to a checkpoint: {error}") from None
             found = store.resume(lambda one: self._read(store, one, live), agree=self._agree, until=until)
-            if found is None and self._agree(self._quorums.copy_ahead.needs_checkpoint):
+            if found is None and self._agree(self._has_partial_copy):
                 rank.begin_heal()  # I5
                 raise Aborted("the checkpoint that had to replace this spare's partial copy has disappeared")
             if found is None:

@@ -14,6 +14,7 @@ from typing import TypeVar
 import torch
 
 from ftkit.core.model import Version
+from ftkit.core.role import Role, RoleEvent
 from ftkit.errors import ConfigError, FtkitError, GroupError
 from ftkit.groups.ballots import BallotBox
 from ftkit.groups.quantized import Codec
@@ -22,6 +23,7 @@ from ftkit.runtime.activity.sections import section
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.drivers.hooks import Event, Hook, HookFeature
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.joining.rehearsal import Rehearsal
 from ftkit.runtime.quorum.connections import gather_integers
 from ftkit.runtime.quorum.copies import Copies
 from ftkit.runtime.state.registry import StateRegistry
@@ -47,6 +49,7 @@ class StepDriver:
     def __init__(
         self,
         step: TrainingStep,
+        rehearsal: Rehearsal,
         state: StateRegistry,
         copies: Copies,
         loop: LoopWatch,
@@ -62,7 +65,7 @@ class StepDriver:
         self.state, self._copies = state, copies
         self.passes = step.passes
         """The record of the current step's forward and backward passes."""
-        self.rehearsal = step.rehearsal
+        self._rehearsal = rehearsal
         self.committed = self.saves = False
         """`committed` says whether the replicas accepted the last step.
 
@@ -74,8 +77,6 @@ class StepDriver:
         self.is_local = False
         """Whether LocalSGD or DiLoCo runs the steps, through `Peers`."""
         self.allocator: object = None  # In local training, it assigns samples to `DataLoader`.
-        self.is_stale = False
-        """Whether the script is finishing an epoch that the job has left; see `Loops`."""
         self.in_commit_hooks = False
         self.before_validation_batch: Callable[[], None] = lambda: None
         """An adapter calls this outside of any forward pass. A replica that wants to leave may then save."""
@@ -140,11 +141,11 @@ class StepDriver:
         if not self._timer.thread:
             self.start_timer()
         self.passes.updates.close()
-        self._step.join(may_rehearse=may_rehearse)
+        self._rehearsal.join(may_rehearse=may_rehearse)
         if self.state.received:
             self.state.received = self.saves = False
             self._features.call("on_heal")
-        if not (self._step.started or self.rehearses):
+        if not (self._step.started or self.role is Role.REHEARSING):
             self._features.call("before_step")
 
     def start_timer(self) -> None:
@@ -290,6 +291,19 @@ class StepDriver:
         """Record that the manager is closing. `ended` means that the script has finished its training."""
         self.closed, self.has_finished = True, ended
 
+    def choose_writer(self) -> None:
+        """Let the first member save, even if no step was committed since a resume."""
+        self.saves = self.role.may_save and self.participating_rank() == 0
+
+    def begin_stale_epoch(self) -> None:
+        """Record that the job has left the script's epoch, so that a `break` does not end the training."""
+        self._step.rank.change_role(RoleEvent.STALE_EPOCH_BEGAN)
+        self.committed = self.saves = False
+
+    def end_stale_epoch(self) -> None:
+        """Record that the script is in no epoch that the job has left."""
+        self._step.rank.change_role(RoleEvent.STALE_EPOCH_ENDED)
+
     # -- small values ----------------------------------------------------------------------------------
 
     def ask(self, question: Callable[[BallotBox], T], *, binds: bool = False) -> T | None:
@@ -308,7 +322,7 @@ class StepDriver:
         replica dies later in the step, the survivors repeat the step.
         """
         self.need_step()
-        if self.rehearses:  # The shapes that follow from the answer should be those of a real step.
+        if self.role is Role.REHEARSING:  # The shapes that follow should be those of a real step.
             return [number] * self._step.num_copies()
         return self._step.ask(lambda votes: gather_integers(votes, number), binds=True) or []
 
@@ -320,7 +334,7 @@ class StepDriver:
         if not self.quorum_id:
             self.join(may_rehearse=False)
         before = self.quorum_id
-        yield Channel(self._step, is_mute=self.is_stale)
+        yield Channel(self._step)
         if self.quorum_id != before:  # The checkpoint writer may be among the lost replicas.
             self.saves = self.committed and self.participating_rank() == 0
 
@@ -332,9 +346,9 @@ class StepDriver:
         return self._step.started
 
     @property
-    def rehearses(self) -> bool:
-        """Whether this replica is rehearsing, or has rehearsed and has not joined yet; see `Rehearsal`."""
-        return self.rehearsal.is_on
+    def role(self) -> Role:
+        """What this replica may do."""
+        return self._step.rank.role
 
     @property
     def is_committing(self) -> bool:
@@ -359,7 +373,7 @@ class StepDriver:
     def errored(self) -> Exception | None:
         """Return the first error of the current step, or None."""
         step = self._step
-        if self.rehearses or not (step.rank.error or step.collectives.failed):
+        if self.role is Role.REHEARSING or not (step.rank.error or step.collectives.failed):
             return None
         return step.quorums.error or GroupError("the step is lost")
 
@@ -390,13 +404,9 @@ class StepDriver:
         """The version of this replica's state."""
         return self._step.rank.held
 
-    def catches_up(self) -> bool:
-        """Return whether this replica receives its state during the steps, so that its tensors may change."""
-        return self._step.quorums.only_listens
-
     def is_participating(self) -> bool:
         """Return whether this replica group is a member of a quorum, and does not only catch up."""
-        return self._step.rank.plan is not None and not self._step.quorums.only_listens
+        return self._step.rank.plan is not None and self.role.may_contribute
 
     def members(self) -> tuple[str, ...]:
         """Return the ids of the replica groups that take part in the current step, in rank order."""
@@ -462,13 +472,13 @@ class StepDriver:
     def participating_rank(self) -> int:
         """Return this replica group's rank in the current step.
 
-        A replica that catches up gets the rank of its source, but never 0, so that it does not log or save.
+        A replica that does not contribute gets the last rank, but never 0, so that it does not log or save.
         """
         self.need_quorum()
-        if self._quorums.only_listens:
-            return max(self._step.num_replicas() - 1, 1)
         plan = self._step.rank.plan
-        return self.rehearsal.replica_rank if plan is None else plan.replica_rank
+        if plan is None or not self.role.may_contribute:
+            return max(self._step.num_replicas() - 1, 1)
+        return plan.replica_rank
 
     def is_left_out(self) -> bool:
         """Return whether the peers have continued without this replica group.
@@ -476,11 +486,11 @@ class StepDriver:
         That happens while a group is suspended, is cut off from the network, or rehearses. The group's state,
         or the script's epoch, is then out of date. The group catches up with its peers at the next step.
         """
-        if self.rehearses or self.is_stale:
+        if not self.role.may_decide:
             return True
         if self.quorum_id:
             self._quorums.mailbox.catch_up()
-        return self._step.rank.left_out or (self._quorums.only_listens and self.errored() is not None)
+        return self._step.rank.left_out or (not self.role.may_contribute and self.errored() is not None)
 
     def in_state_callback(self) -> bool:
         """Return whether the script's `state_dict` or `load_state_dict` is running."""

@@ -18,6 +18,7 @@ from typing import Any
 
 from torch.optim.lr_scheduler import OneCycleLR
 
+from ftkit.core.role import STALE_ROLES, Role
 from ftkit.errors import FtkitError
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.drivers.driver import StepDriver
@@ -153,21 +154,26 @@ class Loops(Feature):
         with self._loop("epochs", number, lambda: self.epoch) as runs:
             while runs and self.epoch < number:
                 driver.join()
-                driver.is_stale, self._dismissed = False, set()
+                self._end_stale_epoch()
                 if self.epoch >= number:
                     break
                 self._undo = None if self._stage is Stage.START else self.small.copy()
                 if self._rewind is not None:
                     logger.warning(_REPEATS_END, self.epoch)
-                driver.saves, before = driver.participating_rank() == 0, self._num_commits
+                driver.choose_writer()
+                before = self._num_commits
                 yield self.epoch
                 has_position = driver.has_loader() or self._has_steps or driver.passes.has_framework
                 if self._num_commits > before and not has_position:
                     self.warn(_NO_POSITION)
-                if driver.is_stale:
+                if driver.role in STALE_ROLES:
                     self.take_back()
                 else:
                     self._end_epoch()
+
+    def _end_stale_epoch(self) -> None:
+        self._driver.end_stale_epoch()
+        self._dismissed = set()
 
     def _end_epoch(self) -> None:
         if self._saved is not None and repr(self._saved) != repr(self.small.copy()):
@@ -213,16 +219,17 @@ class Loops(Feature):
         try:
             yield not self._finished
         except GeneratorExit:
-            if is_outermost and (driver.rehearses or driver.is_stale):
+            if is_outermost and not driver.role.may_decide:
                 self._left_alone_at = self._num_commits
             elif driver.lacks_averages and not driver.closed:
                 self.warn(_BREAK_IN_FAILED_STEP)
             raise
         finally:
             self._running.pop()
-            driver.is_stale &= not is_outermost
+            if is_outermost:
+                driver.end_stale_epoch()
         if is_outermost:
-            if driver.rehearses:  # The rest of the script must not run on a copy.
+            if driver.role is Role.REHEARSING:  # The rest of the script must not run on a copy.
                 self._join(lambda: driver.join(may_rehearse=False))
             with driver.channel() as channel:  # If the checkpoint writer has died, this elects another one.
                 channel.average({"ended": 1.0}, 1.0, by_all_ranks=True)
@@ -234,7 +241,7 @@ class Loops(Feature):
         enter()
         if self._undo is not None:  # The script's `on_heal` hooks may have changed the received state.
             self._undo = self.small.copy()
-        self._driver.saves = self._driver.participating_rank() == 0 and not self._driver.is_stale
+        self._driver.choose_writer()
 
     # -- what the data loops call ----------------------------------------------------------------------
 
@@ -248,9 +255,9 @@ class Loops(Feature):
         driver.finish_step()  # for a script that calls `should_commit` and updates the model itself
         self.take_back()
         if name in self._dismissed:  # The script cycles through its loader, so it must continue from here.
-            driver.is_stale, self._dismissed = False, set()
+            self._end_stale_epoch()
         for enter in (None,) if driver.in_step else (driver.join, driver.start_step, None):
-            if driver.is_stale or name in self._skips or has_ended():
+            if driver.role in STALE_ROLES or name in self._skips or has_ended():
                 self.end_data(name)
                 return False
             if "epochs" in self._running:
@@ -277,7 +284,7 @@ class Loops(Feature):
         """Record that the script leaves the data loop `name`."""
         self._driver.complete_state()
         self.take_back()
-        if self._driver.is_stale:
+        if self._driver.role in STALE_ROLES:
             self._dismissed.add(name)
             return
         self._skips.discard(name)
@@ -291,7 +298,9 @@ class Loops(Feature):
     def leave_data(self) -> None:
         """Record that the script has broken out of a data loop, possibly after a failed step."""
         self._driver.complete_state()
-        if self._stage > Stage.START and not (self._driver.is_stale or self._skips or self._driver.closed):
+        if self._stage > Stage.START and not (
+            self._driver.role in STALE_ROLES or self._skips or self._driver.closed
+        ):
             self.take_back()
             self.keep()
             self._has_left_data = self._stage is Stage.DATA
@@ -352,8 +361,7 @@ class Loops(Feature):
         epoch, stage = int(state["epoch"]), Stage(state.get("stage", Stage.START))
         has_moved = epoch != self.epoch or stage < self._stage or self._stage is Stage.END
         if has_moved and "epochs" in self._running:
-            # If the script breaks out of a stale epoch, this replica must not report the end of training.
-            self._driver.is_stale, self._driver.committed, self._driver.saves = True, False, False
+            self._driver.begin_stale_epoch()
         self.epoch, self._stage, self._finished = epoch, stage, int(state.get("finished", 0))
         self._ended, self._rewind = set(state.get("ended", ())), state.get("rewind")
         self._skips, self._watch.repeats_end = set(self._ended), stage is Stage.END
@@ -362,5 +370,7 @@ class Loops(Feature):
     def _keep_received(self) -> None:
         if self._rewind is not None:
             self.small.restore(self._rewind)
-        if self._running and (self._driver.is_stale or self._stage > Stage.START or not self.is_in_epoch):
+        if self._running and (
+            self._driver.role in STALE_ROLES or self._stage > Stage.START or not self.is_in_epoch
+        ):
             self._undo = self.small.copy()

@@ -21,7 +21,4 @@ A heal with `transport="pg"` has no checksums, so the members compare their dige
 NCCL, the training thread waits and launches nothing. A source only sends and a joiner only receives, so the
 messages cannot wait for each other in a cycle. If the transfer fails, both sides abort the communicator, and
 the joiner fetches the rest over HTTP. The next all-reduce then fails, so the members form a new quorum.
-
-The state machines take no part in a joiner's early copy (`copy_ahead.py`). They only see the replica's
-version change to `BROKEN`, which marks an incomplete state (invariant I5).
 """

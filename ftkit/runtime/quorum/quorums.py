@@ -11,7 +11,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 
 import msgspec
@@ -20,6 +20,7 @@ from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.model import BROKEN, Quorum, newest_quorums
 from ftkit.core.rank import FINISHED, Phase
+from ftkit.core.role import RoleEvent
 from ftkit.errors import (
     Aborted,
     AlreadyFinished,
@@ -40,11 +41,9 @@ from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.timer import StepTimer, Use
 from ftkit.runtime.feature import Features
 from ftkit.runtime.quorum.connections import Connections, first_line
-from ftkit.runtime.quorum.copy_ahead import CopyAhead
 from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.quorum.locked_rank import LockedRank
 from ftkit.runtime.quorum.mailbox import Mailbox
-from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.telemetry import Timeline
 
 logger = logging.getLogger(__name__)
@@ -97,7 +96,6 @@ class Quorums:
         mailbox: Mailbox,
         connections: Connections,
         healer: Healer,
-        state: StateRegistry,
         timeline: Timeline,
     ) -> None:
         self.settings = settings
@@ -141,8 +139,7 @@ class Quorums:
         """
         self.quorum: Quorum | None = None
         """The quorum that this rank last connected to. These replicas contribute to the current step."""
-        self.only_listens = False
-        """Whether this replica is missing from `quorum`, because it has been catching up."""
+        self._holder_seen_at = -math.inf
         self._form: Callable[[], None] | None = None
         """The postponed call that creates the process group for gradients.
 
@@ -164,17 +161,6 @@ class Quorums:
         self._has_discarded = False
         mailbox.on_offer = self._offered
         healer.show_progress = self.progress.transfer
-        self.copy_ahead = CopyAhead(
-            healer,
-            state,
-            connections,
-            settings,
-            self.rank,
-            keeper=keeper,
-            mailbox=mailbox,
-            progress=self.progress,
-            record=self.record,
-        )
 
     def members(self) -> tuple[str, ...]:
         """Return the ids of the replicas that this rank last connected to, in rank order."""
@@ -243,6 +229,10 @@ class Quorums:
         if self.rank.joins and self.fail(Aborted(f"{self.settings.replica_id} leaves")):
             self.abort_collectives()
 
+    def note_holder(self) -> None:
+        """Record that a replica with the current state has answered, so that waiting for it makes sense."""
+        self._holder_seen_at = time.monotonic()
+
     def _offered(self, offer: ev.Offer) -> bool:
         """Handle the announcement of the next set of replicas while the current set is still training.
 
@@ -308,7 +298,9 @@ class Quorums:
                 if until is not None and not rank.resumes:  # the ranks have just agreed that the step is lost
                     return
                 began = time.monotonic()
-                with self.timer.spend(Use.QUORUM), self.copy_ahead.running(in_step=until is not None):
+                with self.timer.spend(Use.QUORUM), ExitStack() as contexts:
+                    for feature in self.features:
+                        contexts.enter_context(feature.during_request(in_step=until is not None))
                     self._ask(until)
                 if until is not None:
                     self._salvage_wait_s += time.monotonic() - began
@@ -415,7 +407,7 @@ class Quorums:
                 asked, version, unreached = now, rank.version, self._want(offered)
             limit = self.settings.quorum_timeout
             if version == BROKEN:  # a spare may wait for as long as other replicas hold the state
-                served_s = max(0.0, self.copy_ahead.source_seen_at - begun)
+                served_s = max(0.0, self._holder_seen_at - begun)
                 limit = min(limit, served_s + self.settings.takeover_after)
             if rank.leaving:
                 return
@@ -442,7 +434,10 @@ class Quorums:
             named = ", ".join(f"{name} at {host_of(self._unmet[name])}" for name in unreached)
             logger.warning("cannot connect to %s; check the network, and FTKIT_BIND on those hosts", named)
         unsaved = any(feature.is_unsaved for feature in self.features)
-        self._keeper.send(self.rank.want(offered=offered, unreached=unreached, unsaved=unsaved))
+        hot_spare = any(feature.wants_hot_spare for feature in self.features)
+        self._keeper.send(
+            self.rank.want(offered=offered, unreached=unreached, unsaved=unsaved, hot_spare=hot_spare)
+        )
         return unreached
 
     @contextmanager
@@ -488,7 +483,7 @@ class Quorums:
             greetings = self.connections.votes.highest([*more, *rank.greeting()], timeout_s=timeout)
             self.connections.close_previous()
             rank.met(greetings[len(more) :])
-            self.quorum, self._unmet, self.only_listens = quorum, {}, False
+            self.quorum, self._unmet = quorum, {}
             for feature, part in parts:
                 feature.met(quorum, self.offers[quorum.id].records, greetings[: len(part)])
                 greetings = greetings[len(part) :]
@@ -511,10 +506,12 @@ class Quorums:
         own = plan.replica_rank * copies + self.settings.group_rank % copies
         self.connections.votes.mute({at * copies + copy for at in muted for copy in range(copies)}, rank=own)
         members = tuple(entry for entry in quorum.members if entry.replica_id not in behind)
-        self.quorum, self.only_listens = (
-            msgspec.structs.replace(quorum, members=members),
-            self.rank.catches_up,
-        )
+        self.quorum = msgspec.structs.replace(quorum, members=members)
+
+    def rehearse_in(self, expected: Quorum | None) -> None:
+        """Present the `expected` quorum to the script without connecting to it. None ends the rehearsal."""
+        self.quorum = expected
+        self.rank.change_role(RoleEvent.REHEARSAL_ENDED if expected is None else RoleEvent.REHEARSAL_BEGAN)
 
     def _form_once(self) -> None:
         form, self._form = self._form, None

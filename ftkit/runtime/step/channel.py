@@ -32,9 +32,8 @@ class Channel:
     All replicas must make the same calls in the same order. The result is None if a call gets no answer.
     """
 
-    def __init__(self, step: TrainingStep, *, is_mute: bool = False) -> None:
-        """`is_mute` means that the peers make no calls now, so that every call gets no answer."""
-        self._step, self._connections, self._is_mute = step, step.quorums.connections, is_mute
+    def __init__(self, step: TrainingStep) -> None:
+        self._step, self._connections = step, step.quorums.connections
 
     def _ask(
         self,
@@ -45,7 +44,7 @@ class Channel:
         binds: bool = False,
     ) -> T | None:
         """Run `across` among the replica groups. Between steps, `within` then combines a group's results."""
-        if self._is_mute:
+        if not self._step.rank.role.may_decide:  # The peers make no such call now.
             return None
         step, group = self._step, self._connections.group_votes
         has_copies = self._connections.copies > 1
@@ -101,7 +100,7 @@ class Channel:
         if by_all_ranks and (self._step.started or self._step.committing):
             totals = self._add_planes(totals, len(values))
         if totals is None:
-            if self._is_mute or self._step.rehearsal.is_on:  # The script should decide as its peers have.
+            if not self._step.rank.role.may_decide:  # The script should act as its peers have.
                 return {name: self._step.averages.get(name, own) for name, own in metrics.items()}
             self._step.lacks_averages |= self._step.started
             if not self._step.started:

@@ -17,6 +17,7 @@ from torch.distributed import Work
 
 from ftkit.core.model import FRESH, Version
 from ftkit.core.rank import Phase
+from ftkit.core.role import Role
 from ftkit.errors import Aborted, FtkitError, GroupError
 from ftkit.groups.ballots import ALL, BallotBox
 from ftkit.keeper.progress import StepPhase
@@ -26,7 +27,6 @@ from ftkit.runtime.state.digest import WRAP
 from ftkit.runtime.step.ballot import FeatureBallot
 from ftkit.runtime.step.collectives import Collective, Collectives
 from ftkit.runtime.step.passes import Passes
-from ftkit.runtime.step.rehearsal import Rehearsal
 from ftkit.runtime.step.salvager import Salvager
 
 logger = logging.getLogger(__name__)
@@ -58,7 +58,6 @@ class TrainingStep:
         """Whether the replica groups in the current step use different sharding layouts."""
         self._timer = quorums.timer
         self.passes = Passes(self._timer)
-        self.rehearsal = Rehearsal(quorums)
         self.averages: dict[str, float] = {}
         """The latest results of `Channel.average`, by name. A joining replica receives them."""
         self.lacks_averages = False
@@ -213,25 +212,13 @@ class TrainingStep:
 
     # -- the step ----------------------------------------------------------------------------------
 
-    def join(self, *, may_rehearse: bool = False) -> None:
+    def join(self) -> None:
         """Join a quorum and fetch the peers' state if necessary, without beginning a step.
 
-        The call is cheap if the quorum has not changed. With `may_rehearse`, a replica that starts into a
-        running job stays outside until it has rehearsed one iteration of the training loop.
+        The call is cheap if the quorum has not changed.
         """
         if self.started:
             return
-        rehearsal = self.rehearsal
-        if may_rehearse:
-            rehearsal.begin()
-        if rehearsal.is_on:
-            if may_rehearse and (not rehearsal.num_votes or self.passes.turns.following):
-                return
-            rehearsal.end()
-            self.passes.turns.restart()
-            self._advance()
-            rehearsal.refuse_outdated_result()
-        rehearsal.forgo()
         if self.committing:
             self.finish()
         self._salvager.wait_idle()
@@ -276,28 +263,27 @@ class TrainingStep:
         assert self.quorums.quorum is not None, "it has been joined"
         self.passes.begin()
         self.begun_by = self.quorums.members()
+        begun_in = (self.quorums.quorum.id, len(self.begun_by))
         self.shardings_differ = self._connections.shard_table is not None
         self._bound, self._is_answered, self._weight = False, True, None
         self._num_questions, self._is_behind, self.lacks_averages = 0, False, False
-        if self.rehearsal.is_on:
-            self.started = True
-            self.collectives.fail()  # The all-reduces of a failed step return at once.
-            self._progress.mark(StepPhase.COMPUTE)
-            return not self.rehearsal.num_votes
-        self.rank.loop.has_top = self.passes.turns.has_top
-        self.rank.begin()
         self.started = True
-        if self.rank.loop.is_out_of_step:
-            self.collectives.fail()
-            return False
-        before, self._begun_in = self._begun_in, (self.quorums.quorum.id, len(self.begun_by))
-        if self._connections.is_postponed and self.communicates():
-            self.collectives.pause()
-        self._computing = True
+        if self.rank.role is Role.REHEARSING:
+            self.collectives.fail()  # The all-reduces of a failed step return at once.
+        else:
+            self.rank.loop.has_top = self.passes.turns.has_top
+            self.rank.begin()
+            if self.rank.loop.is_out_of_step:
+                self.collectives.fail()
+                return False
+            if self._connections.is_postponed and self.communicates():
+                self.collectives.pause()
+            self._computing = True
+        before, self._begun_in = self._begun_in, begun_in
         self._progress.mark(StepPhase.COMPUTE)
         if self.rank.error:  # The quorum has failed just now.
             self._salvager.wake()
-        return self._begun_in != before
+        return begun_in != before
 
     def num_replicas(self) -> int:
         """Return how many replica groups take part in the current step."""
@@ -373,7 +359,7 @@ class TrainingStep:
                 call.tensor.mul_(factor)
         if not (call.parts or self._connections.represents):
             call.tensor.zero_()  # Only each group's first rank contributes to the script's own reductions.
-        if self.rank.catches_up:
+        if not self.rank.role.may_contribute:
             call.tensor.zero_()
         if num == 1 and not self.rank.behind:
             return None
@@ -413,7 +399,7 @@ class TrainingStep:
         No other collective may run before that. A replica that rehearses has not even connected.
         """
         return (
-            self.rehearsal.is_on
+            self.rank.role is Role.REHEARSING
             or self.rank.phase in (Phase.COMPARING, Phase.HEALING)
             or self.quorums.is_owed
         )
@@ -480,9 +466,8 @@ class TrainingStep:
 
         If the result is True, the caller must apply the optimizer update.
         """
-        if self.rehearsal.is_on:
+        if self.rank.role is Role.REHEARSING:
             self.started = False
-            self.rehearsal.num_votes += 1
             return False
         self._progress.mark(StepPhase.VOTING)
         waiting = self._timer.begin_wait()
@@ -566,11 +551,10 @@ class TrainingStep:
             self.rank.broke(f"{type(error).__name__}: {first_line(error)}")
             return
         self.count_batches()
-        is_behind = self.rank.catches_up
         self.rank.applied()
         if self.quorums.settled():
             self.quorums.record("commit")
-        self._progress.committed(FRESH if is_behind else self.rank.version)
+        self._progress.committed(self.rank.version if self.rank.role.may_serve else FRESH)
 
     def resume(self, version: Version, batches_committed: int) -> None:
         """Continue from the counters of the script's own checkpoint. Call this before the first quorum."""
@@ -583,8 +567,8 @@ class TrainingStep:
     @property
     def current_step(self) -> int:
         """The number of committed steps, including one whose update is being applied."""
-        if self.rehearsal.is_on:
-            return self.rehearsal.step
+        if self.rank.role is Role.REHEARSING and (expected := self.quorums.quorum) is not None:
+            return expected.members[0].version.step
         return max(self.rank.version.step, 0) + int(self.committing)
 
     # -- shutdown -----------------------------------------------------------------------------------

@@ -33,12 +33,13 @@ from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.sections import section
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.batch_check import UncopiedHook
+from ftkit.runtime.joining.copy_ahead import CopyAhead
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.transfer_report import TransferReport
 from ftkit.runtime.state.live import LiveState, Outline
 from ftkit.runtime.state.registry import StateRegistry
-from ftkit.runtime.state.state_check import StateCheck
-from ftkit.runtime.state.sweep import Sweep
+from ftkit.runtime.joining.state_check import StateCheck
+from ftkit.runtime.joining.sweep import Sweep
 from ftkit.runtime.step.training_step import TrainingStep
 from transport import StateMismatch, TransportError
 from transport.state.match import Examples
@@ -63,8 +64,9 @@ class CatchUp(Feature):
 
     in_local_training = False  # The members train on during a heal there.
 
-    def __init__(self, step: TrainingStep, state: StateRegistry, live: LiveState | None) -> None:
-        self._step, self._state, self._live = step, state, live
+    def __init__(self, step: TrainingStep, state: StateRegistry, copy_ahead: CopyAhead) -> None:
+        self._step, self._state, self._copy_ahead = step, state, copy_ahead
+        self._live = step.quorums.healer.live
         self._quorums, self._rank, self._settings = step.quorums, step.rank, step.quorums.settings
         self._connections = step.quorums.connections
         self._is_undecided = self._is_refused = self._is_on = False
@@ -95,11 +97,17 @@ class CatchUp(Feature):
 
     # -- a new quorum ----------------------------------------------------------------------------------
 
+    @property
+    def wants_hot_spare(self) -> bool:
+        """Whether the settings ask for a hot spare, and this replica can be one."""
+        is_wanted = bool(self._settings.catch_up) and self._settings.max_replicas > 1
+        return is_wanted and self._is_possible and self._attempts < ATTEMPTS
+
     def greeting(self) -> list[int]:
         """Return whether this rank objects to postponing a heal, and what its script knows of the members."""
-        rank, copy = self._rank, self._quorums.copy_ahead.result
+        rank, copy = self._rank, self._copy_ahead.result
         refuses = not self._is_possible
-        if rank.catches_up:  # Another replica joins or leaves.
+        if rank.replica_id in rank.behind:  # Another replica joins or leaves.
             self._attempts = 0
         elif not rank.joins:
             refuses |= rank.version == BROKEN
@@ -110,7 +118,7 @@ class CatchUp(Feature):
         return [refuses or self._attempts >= ATTEMPTS, self.has_read_rank, *before]
 
     def _is_heal_short(self, changed_bytes: int) -> bool:
-        copy = self._quorums.copy_ahead.result
+        copy = self._copy_ahead.result
         if copy is None or self._settings.catch_up:
             return False
         return copy.heal_s(changed_bytes, on_gpu=self._state.gpu() is not None) < SHORT_HEAL * copy.step_s
@@ -137,8 +145,6 @@ class CatchUp(Feature):
             self._continue()
             return True
         self.close()
-        wants_it = bool(settings.catch_up) and self._is_possible
-        rank.is_hot = wants_it and settings.max_replicas > 1 and self._attempts < ATTEMPTS
         if phase not in BEFORE_HEAL:
             return False
         if is_undecided and not self._agree([self._is_refused or not rank.may_postpone_heal()])[0]:
@@ -181,7 +187,7 @@ class CatchUp(Feature):
         rank.postpone_heal()
         self._is_on = True
         self._quorums.note_contributors()
-        if rank.catches_up:
+        if not rank.role.may_contribute:
             self._sweep = Sweep(live, self._state, address, self._connections.pool)
             self._began = self._reported = time.monotonic()
             self._num_steps = self._saved_after = 0
@@ -248,7 +254,7 @@ class CatchUp(Feature):
         wish, needs_heal, failed, differ = self._agree([*(found or numbers)[:2], found is None, differs])
         is_ready = rank.has_room and (wish == HEAL or check is not None)
         heals = (needs_heal or is_ready) and not (failed or rank.loop.place)
-        if heals and rank.catches_up:
+        if heals and not rank.role.may_contribute:
             seconds = time.monotonic() - self._began
             self._quorums.record("caught_up", steps=self._num_steps, seconds=seconds, is_equal=not differ)
         if heals or wish != FETCH:

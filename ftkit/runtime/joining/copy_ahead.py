@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import gc
 import logging
-import math
 import time
 import zlib
 from collections.abc import Callable, Iterator
@@ -21,18 +20,14 @@ from typing import NamedTuple
 
 import msgspec
 
-from ftkit.config import Settings
 from ftkit.core.model import BROKEN, FRESH, Version
-from ftkit.core.rank import Rank
 from ftkit.errors import GroupError
 from ftkit.keeper import messages as msg
-from ftkit.keeper.client import KeeperClient
 from ftkit.keeper.progress import StepPhase
-from ftkit.runtime.activity.progress import ProgressReporter
-from ftkit.runtime.quorum.connections import Connections, first_line
-from ftkit.runtime.quorum.copy_source import AGAIN, LATER, NEXT, Answer
-from ftkit.runtime.quorum.healing import Healer
-from ftkit.runtime.quorum.mailbox import Mailbox
+from ftkit.runtime.feature import Feature
+from ftkit.runtime.quorum.connections import first_line
+from ftkit.runtime.joining.copy_source import AGAIN, LATER, NEXT, Answer
+from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.quorum.transfer_report import TransferReport
 from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.live import SMALL_STATE, LiveState
@@ -86,44 +81,23 @@ class Copy(NamedTuple):
         return compare_s + self.seconds * changed_bytes / max(self.nbytes, 1)
 
 
-class CopyAhead:
+class CopyAhead(Feature):
     """Copies a peer's state to one rank of a new replica, before that replica joins the job."""
 
-    def __init__(
-        self,
-        healer: Healer,
-        state: StateRegistry,
-        connections: Connections,
-        settings: Settings,
-        rank: Rank,
-        *,
-        keeper: KeeperClient,
-        mailbox: Mailbox,
-        progress: ProgressReporter,
-        record: Callable[..., None],
-    ) -> None:
-        self._healer, self._state, self._settings, self._rank = healer, state, settings, rank
-        self._keeper, self._mailbox, self._progress, self.record = keeper, mailbox, progress, record
-        self._connections = connections
-        limit_s = settings.heal_timeout + settings.quorum_timeout
-        self._agree = partial(connections.agree, timeout_s=limit_s)
+    def __init__(self, quorums: Quorums, state: StateRegistry, fall_back: Callable[[], bool]) -> None:
+        """`fall_back` arranges for a checkpoint to replace a partial copy, and returns whether one exists."""
+        self._quorums, self._state, self._fall_back = quorums, state, fall_back
+        self._healer, self._settings, self._rank = quorums.healer, quorums.settings, quorums.rank
+        self._mailbox, self._progress = quorums.mailbox, quorums.progress
+        self._connections = quorums.connections
+        limit_s = self._settings.heal_timeout + self._settings.quorum_timeout
+        self._agree = partial(self._connections.agree, timeout_s=limit_s)
         self._has_tried = self._stopping = False
         self._failures = 0
         self._trained: set[int] = set()
         """The addresses of the trained parameters and of their optimizer state."""
         self.result: Copy | None = None
         """The copy that this rank has loaded."""
-        self.has_checkpoint: Callable[[], bool] = lambda: False
-        """A callback that returns whether the job has a checkpoint from which this replica can resume."""
-        self.needs_checkpoint = False
-        """Whether this rank must load a checkpoint or receive a peer's state before it trains.
-
-        This is set if a download has overwritten some of the rank's tensors, and no peer is left to send the
-        rest. The rank then reports itself as untrained, so that the job resumes from a checkpoint. It must
-        not train from its partly overwritten state.
-        """
-        self.source_seen_at = -math.inf
-        """The monotonic time at which a replica with the current state last answered."""
 
     def copy(self, *, only_large: bool = False) -> Copy | None:
         """Copy and load the state of a training replica, or return None if no replica can serve one.
@@ -204,7 +178,7 @@ class CopyAhead:
             while (raw := live.transport.ask(source.address, question)) == LATER and not self._must_stop():
                 question = AGAIN if question == NEXT else question
             answer = msgspec.msgpack.decode(raw, type=Answer)
-            self.source_seen_at = time.monotonic()
+            self._quorums.note_holder()
             return answer
         return None
 
@@ -274,7 +248,7 @@ class CopyAhead:
             self._rank.version = version
 
     @contextmanager
-    def running(self, *, in_step: bool) -> Iterator[None]:
+    def during_request(self, *, in_step: bool) -> Iterator[None]:
         """Copy a large state unless that was tried before, and refresh the copy while the block runs."""
         self.copy(only_large=True)
         live, rank = self._healer.live, self._rank
@@ -303,16 +277,15 @@ class CopyAhead:
                 began = time.monotonic()
                 try:
                     live.transport.fetch_offer(source.address, {}, deadline_s=ANSWER_S)
-                    self.source_seen_at = time.monotonic()
+                    self._quorums.note_holder()
                     if began >= due_at:
                         self._refresh(live, source)
                         due_at = began + (time.monotonic() - began) * REST
                 except TransportError as error:
                     logger.debug("could not refresh the copy from %s: %s", source.replica_id, error)
                     self._failures += 1
-            elif not self._stopping and self._rank.version == BROKEN and self.has_checkpoint():
+            elif not self._stopping and self._rank.version == BROKEN and self._fall_back():
                 # Untrained members resume from the checkpoint, which replaces the mixed state (C3).
-                self.needs_checkpoint = True
                 self._rank.resume(FRESH)
                 self._mailbox.wake()
 
@@ -330,13 +303,15 @@ class CopyAhead:
             self._record_copy(source, moved, report.last.bytes_kept, report.last.elapsed_s)
 
     def _record_copy(self, source: msg.Source, moved: int, kept: int, seconds: float) -> None:
-        self.record("copied_ahead", source=source.replica_id, bytes=moved, bytes_kept=kept, seconds=seconds)
+        self._quorums.record(
+            "copied_ahead", source=source.replica_id, bytes=moved, bytes_kept=kept, seconds=seconds
+        )
 
     def _choose_source(self) -> msg.Source | None:
         """Ask the keeper for a training replica to copy from. After a failure, choose another one."""
         mailbox = self._mailbox
         mailbox.sources = None
-        self._keeper.send(msg.AskSources())
+        self._quorums.tell_keeper(msg.AskSources())
         mailbox.wait(lambda: mailbox.sources or self._must_stop(), ANSWER_S)
         found: msg.Sources | None = mailbox.sources
         # A checkpoint from a later quorum is newer than the state of the others, and must stay intact.

@@ -13,32 +13,59 @@ import time
 
 from ftkit.core.model import Quorum, QuorumMember
 from ftkit.core.rank import FINISHED
-from ftkit.runtime.quorum.quorums import Quorums
+from ftkit.core.role import Role
+from ftkit.runtime.feature import Feature
+from ftkit.runtime.joining.copy_ahead import CopyAhead
+from ftkit.runtime.step.training_step import TrainingStep
 
 logger = logging.getLogger(__name__)
 
 
-class Rehearsal:
+class Rehearsal(Feature):
     """Decides whether a rank rehearses, and presents the expected quorum to the script meanwhile."""
 
-    def __init__(self, quorums: Quorums) -> None:
-        self._quorums = quorums
-        self._is_allowed = quorums.settings.rehearse
-        self.is_on = False
-        """Whether this replica trains on a copy of a peer's state, and has not asked to join yet."""
-        self.step = self.replica_rank = self.num_votes = 0
-        """The copy's step number, this replica's place, and the number of rehearsed optimizer steps."""
+    def __init__(self, step: TrainingStep, copy_ahead: CopyAhead) -> None:
+        self._step, self._copy_ahead = step, copy_ahead
+        self._quorums = step.quorums
+        self._is_allowed = step.quorums.settings.rehearse
+        self._has_voted = False
         self._began = 0.0
 
     def forgo(self) -> None:
         """Do not begin a rehearsal, because the script may keep the step number that it is about to read."""
         self._is_allowed = False
 
-    def begin(self) -> None:
-        """In the first call, copy a peer's state and begin, if the job trains without this replica."""
-        is_allowed, self._is_allowed, quorums = self._is_allowed, False, self._quorums
+    def on_abort(self) -> None:
+        """Record that the script has reached the end of a step."""
+        self._has_voted = True
+
+    def join(self, *, may_rehearse: bool) -> None:
+        """Join a quorum, unless a step is running.
+
+        With `may_rehearse`, a replica that starts into a running job stays outside until it has rehearsed one
+        iteration of the training loop.
+        """
+        step = self._step
+        if step.started:
+            return
+        is_allowed, self._is_allowed = self._is_allowed, False
+        if may_rehearse and is_allowed:
+            self._begin()
+        if step.rank.role is Role.REHEARSING:
+            if may_rehearse and (not self._has_voted or step.passes.turns.following):
+                return
+            copied_step = step.current_step
+            self.end()
+            step.passes.turns.restart()
+            step.join()
+            self._refuse_outdated_result(copied_step)
+        step.join()
+
+    def _begin(self) -> None:
+        """Copy a peer's state and begin, if the job trains without this replica."""
+        quorums = self._quorums
         settings = quorums.settings
-        if not is_allowed or settings.alone or (copy := quorums.copy_ahead.copy()) is None:
+        if settings.alone or (copy := self._copy_ahead.copy()) is None:
             return
         others = [name for name in copy.members if name != settings.replica_id]
         if len(others) < settings.min_replicas or min(copy.version) <= 0:
@@ -48,26 +75,25 @@ class Rehearsal:
             return
         # This replica comes last, so that the script never takes it for the one that logs and saves.
         members = tuple(QuorumMember(name, "", copy.version) for name in (*others, settings.replica_id))
-        quorums.quorum = Quorum(id=copy.quorum_id, members=members)
-        self.is_on, self.step, self.replica_rank = True, copy.version.step, len(others)
+        quorums.rehearse_in(Quorum(id=copy.quorum_id, members=members))
         self._began = time.monotonic()
         quorums.progress.rehearses(self._began)
-        logger.info("rehearsing step %d before joining, while the other replicas train", self.step)
+        logger.info("rehearsing step %d before joining, while the other replicas train", copy.version.step)
 
     def end(self) -> None:
         """End the rehearsal, so that this rank can ask for a quorum or leave."""
         quorums = self._quorums
-        if self.is_on:
-            self.is_on, quorums.quorum = False, None
+        if quorums.rank.role is Role.REHEARSING:
+            quorums.rehearse_in(None)
             quorums.progress.rehearses(0.0)
             quorums.timer.take()  # The job has lost none of this time.
             quorums.record("rehearsed", seconds=time.monotonic() - self._began)
 
-    def refuse_outdated_result(self) -> None:
+    def _refuse_outdated_result(self, copied_step: int) -> None:
         """Leave if the job has finished, and the quorum takes a copy from its last step for the result."""
         rank = self._quorums.rank
         final = None if rank.quorum is None else rank.quorum.finished_at
-        if self.step and final is not None and rank.version.step == self.step < final:
+        if final is not None and rank.version.step == copied_step < final:
             rank.holds_result = False
             rank.leave(FINISHED, -math.inf)
             self._quorums.advance()

@@ -1,0 +1,63 @@
+"""Name the roles of a replica, what each role may do, and the events that change it.
+
+`Rank` owns the role. Other code reads `Rank.role`, and reports events with `Rank.change_role`.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+
+class Role(Enum):
+    """What a replica is to its job. All ranks of a group have the same role."""
+
+    MEMBER = ("trains with its peers", "contribute", "decide", "serve", "save")
+    REHEARSING = ("runs a step alone on a copy of the state, and has not asked to join yet",)
+    CATCHING_UP = ("follows the steps while it receives the state, or as a hot spare", "decide")
+    STALE = ("holds the state, but its script is in an epoch that the job has left", "contribute", "serve")
+    STALE_CATCHING_UP = ("catches up, and its script is in an epoch that the job has left",)
+
+    def __init__(self, _meaning: str, *rights: str) -> None:
+        self.may_contribute = "contribute" in rights
+        """Whether its gradients, metrics and ballots count (I17)."""
+        self.may_decide = "decide" in rights
+        """Whether its script gets the same answers as its peers' scripts, and so decides as they do.
+
+        Otherwise a decision of the script, such as a `break`, says nothing about the job.
+        """
+        self.may_serve = "serve" in rights
+        """Whether it may claim its version, and send its state to a peer (I5)."""
+        self.may_save = "save" in rights
+        """Whether its script may be chosen to write the job's files, and to report the end of training."""
+
+    def after(self, event: RoleEvent) -> Role:
+        """Return the role that follows `event`. An event that does not concern this role leaves it as is."""
+        return _TRANSITIONS.get((self, event), self)
+
+
+STALE_ROLES = (Role.STALE, Role.STALE_CATCHING_UP)
+
+
+class RoleEvent(Enum):
+    """A reason for a replica's role to change."""
+
+    REHEARSAL_BEGAN = auto()
+    REHEARSAL_ENDED = auto()
+    CATCHING_UP_BEGAN = auto()
+    CATCHING_UP_ENDED = auto()
+    STALE_EPOCH_BEGAN = auto()
+    STALE_EPOCH_ENDED = auto()
+
+
+_TRANSITIONS = {
+    (Role.MEMBER, RoleEvent.REHEARSAL_BEGAN): Role.REHEARSING,
+    (Role.MEMBER, RoleEvent.CATCHING_UP_BEGAN): Role.CATCHING_UP,
+    (Role.MEMBER, RoleEvent.STALE_EPOCH_BEGAN): Role.STALE,
+    (Role.REHEARSING, RoleEvent.REHEARSAL_ENDED): Role.MEMBER,
+    (Role.CATCHING_UP, RoleEvent.CATCHING_UP_ENDED): Role.MEMBER,
+    (Role.CATCHING_UP, RoleEvent.STALE_EPOCH_BEGAN): Role.STALE_CATCHING_UP,
+    (Role.STALE, RoleEvent.STALE_EPOCH_ENDED): Role.MEMBER,
+    (Role.STALE, RoleEvent.CATCHING_UP_BEGAN): Role.STALE_CATCHING_UP,
+    (Role.STALE_CATCHING_UP, RoleEvent.STALE_EPOCH_ENDED): Role.CATCHING_UP,
+    (Role.STALE_CATCHING_UP, RoleEvent.CATCHING_UP_ENDED): Role.STALE,
+}
