@@ -30,6 +30,11 @@ from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.torch_inside import device_of
 from ftkit.manager import Manager, driver_of, loops_of
 
+_WHOLE_LENGTH = (
+    "len(loader) was %d while the loader served for evaluation, but training on it takes %d steps per epoch. "
+    "If the schedule depends on that length, read it right after preparing the loader"
+)
+
 
 def is_sharded(module: nn.Module) -> bool:
     """Return whether the script or its framework has sharded this module."""
@@ -129,6 +134,8 @@ class Prepared:
         """
         self._round = Round(self.manager, lambda: self.parts)
         self._loops.on_step.append(self._round.end)
+        self.has_trained = False
+        """Whether this process has committed a step on the batches of any loader."""
         self.is_dealing = False
         """Whether the script's latest batch was for training.
 
@@ -312,6 +319,11 @@ class PreparedLoader(LoaderProxy):
         self._loader = real_loader(self._batches)
         self._is_open = self._was_left = False
         """Whether a training loop over this loader is running, and whether the script has left it early."""
+        self._has_trained = False
+        self._has_evaluated = False
+        """Whether the latest pass yielded all batches, or is doing so."""
+        self._whole_length = 0
+        """The number of all batches, if `len()` has returned it."""
         driver_of(prepared.manager).passes.note_loop()
         prepared.manager.on_commit(self._note_commit)
         loops.on_epoch.append(self._end_epoch)
@@ -322,13 +334,17 @@ class PreparedLoader(LoaderProxy):
         return self._batches
 
     def _note_commit(self) -> None:
+        if self._is_open and not self._has_trained:
+            self._has_trained = self._prepared.has_trained = True
+            if self._whole_length and self._whole_length != len(self._batches):
+                loops_of(self._prepared.manager).warn(_WHOLE_LENGTH, self._whole_length, len(self._batches))
         if self._is_open and self._batches.has_committed_end:
             loops_of(self._prepared.manager).note_last_batch(self._name)
 
     def _end_epoch(self) -> None:
         if self._was_left:
             self._batches.skip_rest()
-        self._was_left = False
+        self._was_left = self._has_evaluated = False
 
     @property
     def is_at_end(self) -> bool:
@@ -336,11 +352,28 @@ class PreparedLoader(LoaderProxy):
         return self._prepared.is_training() and self._batches.is_at_end
 
     def __len__(self) -> int:
-        """Return the number of batches that one iteration over this loader yields."""
-        if self._prepared.is_training():
+        """Return the length under DDP, whatever the model's mode.
+
+        Each rank evaluates on all batches, and the script divides its sums by this length. It is therefore
+        the number of all batches from such a pass to the end of the epoch, and for a validation loader.
+        """
+        is_for_validation = self._prepared.has_trained and not (self._has_trained or self._is_open)
+        if self._prepared.is_training() or not (self._has_evaluated or is_for_validation):
             return len(self._batches)
         with unsharded(inner_loader(self._loader)):
-            return len(inner_loader(self._loader))
+            self._whole_length = len(inner_loader(self._loader))
+        return self._whole_length
+
+    def _evaluate(self) -> Iterator[Any]:
+        self._prepared.is_dealing = False
+        self._has_evaluated = True
+        try:
+            for batch in iterate_whole(inner_loader(self._loader)):
+                driver_of(self._prepared.manager).before_validation_batch()
+                yield batch
+        except GeneratorExit:  # The script has only looked at some batches.
+            self._has_evaluated = False
+            raise
 
     def __iter__(self) -> Iterator[Any]:
         """Yield the batches of one epoch.
@@ -349,11 +382,9 @@ class PreparedLoader(LoaderProxy):
         out again.
         """
         if not self._prepared.is_training():
-            self._prepared.is_dealing = False
-            for batch in iterate_whole(inner_loader(self._loader)):
-                driver_of(self._prepared.manager).before_validation_batch()
-                yield batch
+            yield from self._evaluate()
             return
+        self._has_evaluated = False
         iter(self._batches)
         self._is_open, self._was_left = True, False
         try:
