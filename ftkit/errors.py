@@ -146,6 +146,10 @@ class StateDiffers(FtkitError):
         )
 
 
+class ReplicaSick(FtkitError):
+    """This replica was excluded by `check_gradients`, because only it keeps computing bad gradients."""
+
+
 FINAL_ERRORS = (
     CheckpointDirInUse,
     CheckpointMismatch,
@@ -162,5 +166,7 @@ FINAL_ERRORS = (
 
 LEFT_EXIT = 75
 """The exit code (EX_TEMPFAIL) of `ftkit run` after its replica group was asked to leave the job."""
+SICK_EXIT = 76
+"""The exit code after `ReplicaSick`. Launchers should not restart the process on the same device."""
 FINAL_EXIT = 2
 """The exit code after one of the `FINAL_ERRORS`. Launchers should not restart the process."""

@@ -14,7 +14,7 @@ import msgspec
 
 T = TypeVar("T")
 
-SCHEMA = 3
+SCHEMA = 4
 """The version of the protocol between replicas. Replicas with different versions refuse to share a job.
 
 Increase this number when replicas of two releases would misunderstand each other. The etcd keys of every

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from types import FrameType, TracebackType
 
-from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, LEFT_EXIT, ConfigError, Overtaken
+from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, LEFT_EXIT, SICK_EXIT, ConfigError, Overtaken, ReplicaSick
 
 _GRACEFUL = (None, 0, LEFT_EXIT, 128 + signal.SIGTERM)
 """The exit codes that do not mean a failure. Many SIGTERM handlers use the last one."""
@@ -34,15 +34,16 @@ def install_exit_code() -> None:
     report = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        if isinstance(error, FINAL_ERRORS) and isinstance(sys.stderr, io.StringIO):
+        is_final = isinstance(error, (*FINAL_ERRORS, ReplicaSick))
+        if is_final and isinstance(sys.stderr, io.StringIO):
             # torch.distributed's hook collects the report, and would print it only if this hook returned.
             sys.stderr = sys.__stderr__
-        if isinstance(error, FINAL_ERRORS) and not isinstance(error, ConfigError):
+        if is_final and not isinstance(error, ConfigError):
             report(kind, error.with_traceback(None), None)  # The script has not caused this error.
         else:
             report(kind, error, trace)
-        if isinstance(error, FINAL_ERRORS):
-            raise SystemExit(FINAL_EXIT)  # This replaces the exit code 1.
+        if is_final:  # This replaces the exit code 1.
+            raise SystemExit(SICK_EXIT if isinstance(error, ReplicaSick) else FINAL_EXIT)
 
     sys.excepthook = hook
 
