@@ -15,9 +15,9 @@ from typing import Any
 
 import torch
 
-from ftkit.core.role import Role
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
+from ftkit.core.role import Role
 from ftkit.errors import ConfigError
 from ftkit.frameworks.rounds import Round
 from ftkit.lightning import lightning_inside as inside

@@ -8,9 +8,9 @@ from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
-from ftkit.core.role import Role
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.replica import Replica
+from ftkit.core.role import Role
 from ftkit.data.proxy import patched
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.numbers import gather

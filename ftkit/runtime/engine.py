@@ -53,7 +53,6 @@ from ftkit.runtime.exit_code import (
     stack,
 )
 from ftkit.runtime.features.batch_check import BatchCheck
-from ftkit.runtime.joining.catch_up import CatchUp
 from ftkit.runtime.features.final_check import PATIENCE_S, FinalCheck
 from ftkit.runtime.features.frozen_sums import FrozenSums
 from ftkit.runtime.features.hyperparameter_check import HyperparameterCheck
@@ -62,11 +61,12 @@ from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.features.rank_check import RankCheck
 from ftkit.runtime.features.unused_gradients import UnusedGradients
+from ftkit.runtime.joining.catch_up import CatchUp
 from ftkit.runtime.joining.copy_ahead import CopyAhead
+from ftkit.runtime.joining.copy_source import CopySource
 from ftkit.runtime.joining.rehearsal import Rehearsal
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.quorum.copies import Copies
-from ftkit.runtime.joining.copy_source import CopySource
 from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.quorum.quorums import Quorums

@@ -12,11 +12,11 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
 
-from ftkit.core.role import Role
 from ftkit.accelerate.options import ddp_options
 from ftkit.accelerate.processes import Processes
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
+from ftkit.core.role import Role
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks.group import any_in_group, first_rank_folders

@@ -34,12 +34,12 @@ from ftkit.runtime.activity.sections import section
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.joining.copy_ahead import CopyAhead
+from ftkit.runtime.joining.state_check import StateCheck
+from ftkit.runtime.joining.sweep import Sweep
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.transfer_report import TransferReport
 from ftkit.runtime.state.live import LiveState, Outline
 from ftkit.runtime.state.registry import StateRegistry
-from ftkit.runtime.joining.state_check import StateCheck
-from ftkit.runtime.joining.sweep import Sweep
 from ftkit.runtime.step.training_step import TrainingStep
 from transport import StateMismatch, TransportError
 from transport.state.match import Examples

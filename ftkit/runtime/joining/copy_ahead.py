@@ -25,8 +25,8 @@ from ftkit.errors import GroupError
 from ftkit.keeper import messages as msg
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.joining.copy_source import AGAIN, LATER, NEXT, Answer
+from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.quorum.transfer_report import TransferReport
 from ftkit.runtime.state.digest import plain_tensors
