@@ -190,6 +190,7 @@ def test_more_replicas_than_expected_cause_a_warning(caplog: pytest.LogCaptureFi
     """Without the warning, three epochs would silently make six passes over the data."""
     from ftkit.transformers.run import warn_of_passes
 
+    caplog.clear()  # transformers imports libraries that log warnings of their own
     assert not warn_of_passes(3.0, 2, 2)
     assert not caplog.records
     assert warn_of_passes(3.0, 4, 2)
