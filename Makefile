@@ -1,6 +1,8 @@
 # The targets work in a fresh clone. The first one that you run creates the virtual environment.
 #
-#   make test    run the quick tests        make demo    watch a job survive the loss of a replica
+#   make quick   lint, types, the unit tests, fresh seeds, and one whole job for each main path
+#   make quick-with  the same tests with TORCH=2.15.0 and no other pin, in a separate environment
+#   make test    run the unit tests         make demo    watch a job survive the loss of a replica
 #   make check   lint, types and tests      make clean   remove the environments and build output
 #   make check-all  the check, plus the tests that install packages or repeat a scenario, plus `make timing`
 #   make check-deploy  run the recipes on real schedulers, containers and hosts; needs root, installs programs
@@ -27,10 +29,10 @@ TORCH  ?= 2.15.0
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 
-.PHONY: help venv test check check-all check-deploy sample timing demo docs chaos soak benchmarks newest emulated release clean
+.PHONY: help venv venv-with quick quick-with test check check-all check-deploy sample timing demo docs chaos soak benchmarks newest emulated release clean
 
 help:
-	@sed -n '3,17s/^# \{0,1\}//p' Makefile
+	@sed -n '3,19s/^# \{0,1\}//p' Makefile
 
 venv: $(STAMP)
 
@@ -49,6 +51,13 @@ $(STAMP): pyproject.toml constraints.txt
 
 test: $(STAMP)
 	@$(BIN)/python -m pytest -n 2 --dist loadfile $(ARGS)
+
+quick: $(STAMP)
+	@PYTHON=$(BIN)/python scripts/check --quick $(ARGS)
+
+# Lint and types are left out, because their results depend on the pinned tools and on torch's annotations.
+quick-with: venv-with
+	@.venv-$(TORCH)/bin/python -m pytest -n 3 --dist worksteal -m quick $(ARGS)
 
 check: $(STAMP)
 	@PYTHON=$(BIN)/python scripts/check $(ARGS)
@@ -89,9 +98,11 @@ newest:
 	@$(MAKE) check VENV=.venv-newest PINS=/dev/null
 
 # `===` excludes torch's CPU build, whose version has the suffix +cpu.
-emulated:
+venv-with:
 	@mkdir -p build && echo 'torch===$(TORCH)' >build/torch.txt
 	@$(MAKE) venv VENV=.venv-$(TORCH) PINS=build/torch.txt
+
+emulated: venv-with
 	@$(PYTHON) tests/emulator/run.py .venv-$(TORCH)/bin/python -m pytest -m gpu $(ARGS)
 
 release: $(STAMP)

@@ -18,8 +18,9 @@ import pytest
 
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.launcher.guardian import die_with_parent
-from tests import timing
+from tests import quick, timing
 from tests.runtime import warm
+from tests.simulation.seeds import fresh_seeds
 
 # A shell's background jobs ignore SIGINT, and every process that the tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -66,6 +67,19 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.register_profile("ftkit", deadline=None, suppress_health_check=[HealthCheck.too_slow])
     settings.load_profile("ftkit")
     timing.is_exact = config.getoption("--timing")
+
+
+def pytest_report_header() -> list[str]:
+    return [
+        f"fresh seeds: scripts/simulate.py --start {one.start} --seeds {len(one)}" for one in fresh_seeds()
+    ]
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects by marker
+def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.Item]) -> None:
+    option = session.config.option
+    is_narrowed = option.file_or_dir or option.ignore or session.testsfailed
+    quick.mark(items, is_whole_suite=option.markexpr == "quick" and not is_narrowed)
 
 
 def pytest_collection_finish() -> None:

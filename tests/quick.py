@@ -1,0 +1,38 @@
+"""Choose the tests of `make quick`: all unit tests, and one whole job for each main path.
+
+Each job is among the shortest tests of its path. `make check ARGS=--durations=0` measures them.
+"""
+
+import pytest
+
+LONGER_TIERS = {"slow", "extended", "long", "deploy"}
+_PARITY = "test_ftkit_trains_the_same_model_as_torch"
+MAIN_PATHS = {
+    "fresh seeds": "test_no_schedule_of_this_commit_breaks_an_invariant",
+    "the README": "test_the_readmes_script_trains_on_two_replica_groups",
+    "the commands": "test_a_job_can_be_launched_inspected_killed_and_drained",
+    "a kill": "test_each_sample_is_trained_on_once_although_a_replica_is_killed_and_rejoins",
+    "an expired lease": "test_a_frozen_group_is_evicted_after_its_lease_and_heals_when_it_resumes[host]",
+    "a hang": "test_a_hung_replica_is_excluded_named_and_killed[backward-False]",
+    "a preemption": "test_sigterm_leaves_at_a_boundary_without_a_lost_step",
+    "a join": "test_the_heal_after_catching_up_moves_almost_nothing[one]",
+    "a total loss": "test_killing_everything_and_resuming_equals_an_undisturbed_run[plain]",
+    "the loss of etcd's data": "test_the_quorum_is_restored_in_a_wiped_etcd",
+    "FSDP2": "test_a_group_that_was_killed_comes_back_with_another_number_of_ranks",
+    "DiLoCo": "test_a_killed_member_costs_the_others_no_inner_step[2-2]",
+    "Lightning": f"{_PARITY}[with_lightning-shuffled_epochs_hold_each_sample_once-kill]",
+    "Fabric": f"{_PARITY}[with_lightning-fabric_metrics_cover_all_replicas-kill]",
+    "Trainer": f"{_PARITY}[with_hugging_face-shuffled_epochs_hold_each_sample_once-kill]",
+    "Accelerate": f"{_PARITY}[with_hugging_face-accelerate_accumulates_clips_and_steps_the_schedule-kill]",
+}
+
+
+def mark(items, *, is_whole_suite):
+    """Add the marker `quick`. A renamed test must not drop its path silently."""
+    for item in items:
+        is_unit_test = LONGER_TIERS.isdisjoint(marker.name for marker in item.iter_markers())
+        if is_unit_test or item.name in MAIN_PATHS.values():
+            item.add_marker("quick")
+    missing = set(MAIN_PATHS.values()) - {item.name for item in items}
+    if missing and is_whole_suite:
+        raise pytest.UsageError(f"tests/quick.py names tests that do not exist: {sorted(missing)}")
