@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch.distributed import ProcessGroup, Work
@@ -32,6 +32,21 @@ def strided_shard(placement: Placement) -> tuple[int, int] | None:
 def inner_attributes(tensor: Any) -> dict[str, Any]:
     """Return the attributes in which a tensor subclass keeps the tensors that it wraps, by name."""
     return {name: getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]}
+
+
+def context_of(tensor: Any) -> object:
+    """Return what a tensor subclass needs besides its inner tensors to create an instance."""
+    return tensor.__tensor_flatten__()[1]
+
+
+def can_wrap(kind: type) -> bool:
+    """Return whether a class is a tensor subclass that `wrap` can instantiate."""
+    return issubclass(kind, torch.Tensor) and hasattr(kind, "__tensor_unflatten__")
+
+
+def wrap(kind: Any, parts: dict[str, Any], context: object, shape: object, stride: object) -> torch.Tensor:
+    """Create an instance of a tensor subclass from the results of `inner_attributes` and `context_of`."""
+    return cast(torch.Tensor, kind.__tensor_unflatten__(parts, context, shape, stride))
 
 
 def coo_parts(tensor: torch.Tensor) -> dict[str, torch.Tensor]:

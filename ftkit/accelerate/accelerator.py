@@ -27,6 +27,7 @@ from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.exit_code import install_exit_code
+from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
 
 
@@ -188,7 +189,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
     def _load_companions(self, states: Any) -> None:
         # The peers may have prepared more since they began, for example a model to evaluate.
         for companion, state in zip(self._companions, states, strict=False):
-            companion.load_state_dict(state)
+            load_object(companion, state)
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
         """Skip batches only if the loader was not prepared by this `Accelerator`.

@@ -9,6 +9,7 @@ import torch
 
 from ftkit.runtime.state.optimizer_state import nested_optimizers, parameters_of
 from ftkit.runtime.state.tree import map_leaves
+from transport.state.subclasses import clone
 
 
 class Rollback:
@@ -49,4 +50,4 @@ def _copy(value: Any) -> Any:
 
 
 def _copy_leaf(value: object) -> object:
-    return value.detach().clone() if isinstance(value, torch.Tensor) else copy.deepcopy(value)
+    return clone(value) if isinstance(value, torch.Tensor) else copy.deepcopy(value)

@@ -14,6 +14,7 @@ from typing import Any, Final
 from ftkit.checkpoint.manifest import Manifest
 from ftkit.checkpoint.reader import Reader
 from ftkit.errors import CheckpointError, ConfigError
+from transport.state import composite
 from transport.state.dtypes import ITEMSIZES
 from transport.state.encoded import safetensors_header
 from transport.state.manifest import TensorEntry
@@ -70,13 +71,23 @@ def _is_tensor(node: object) -> bool:
     return isinstance(node, list) and node[:1] == ["T"]
 
 
+def _unwrapped(items: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+    """Replace each unsharded tensor subclass with its inner tensors, under keys such as `weight.scale`."""
+    for key, node in items.items():
+        is_subclass = isinstance(node, list) and node[:2] == [composite.TAG, composite.SUBCLASS]
+        if is_subclass and "sharding" not in node[2]:
+            yield from _unwrapped({f"{key}.{name}": part for name, part in node[3].items()})
+        else:
+            yield key, node
+
+
 def _state_dicts(node: Any, path: str) -> Iterator[tuple[str, dict[str, Any], bool]]:
     """Search a saved state recursively for dicts of tensors, which may be models.
 
     Yield `(path, items, is_module)` for each dict. `is_module` is True if `nn.Module.state_dict` created the
     dict.
     """
-    items = children(node)
+    items = dict(_unwrapped(children(node)))
     if "param_groups" in items:
         return  # This is an optimizer.
     is_module = isinstance(node, list) and node[:1] == ["od"] and node[1] is not None  # It has `_metadata`.

@@ -25,7 +25,7 @@ from transport.state.boxes import Box, pieces
 from transport.state.dtypes import ITEMSIZES, NAMES
 from transport.state.manifest import TensorEntry
 from transport.state.staging import beside_training, host_buffer, on_device, wait_for_device
-from transport.state.tensors import is_gapless, local_tensor, memory_of, memory_view, overlaps_itself
+from transport.state.tensors import is_gapless, memory_of, memory_view, overlaps_itself
 from transport.state.tree import Leaf, flatten
 
 CHUNK_BYTES: Final = 4 << 20
@@ -259,8 +259,9 @@ def identity(tensor: torch.Tensor) -> tuple[object, ...]:
 
 
 def storages(tensors: Iterable[torch.Tensor]) -> set[int]:
-    """Return the addresses of the tensors' memory. For a DTensor, that is the memory of the local shard."""
-    local = (one if type(one) in _PLAIN else local_tensor(one, "")[0] for one in tensors)
+    """Return the addresses of the tensors' memory. A subclass has the memory of its inner tensors."""
+    inner = ([one] if type(one) in _PLAIN else [leaf.tensor for leaf in flatten(one)[1]] for one in tensors)
+    local = (one for some in inner for one in some)
     return {one.untyped_storage().data_ptr() for one in local if one.layout == torch.strided}
 
 

@@ -8,7 +8,6 @@ state from before the first update.
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
@@ -16,7 +15,9 @@ from typing import Any
 import torch
 
 from ftkit.manager import Manager, driver_of
+from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
+from ftkit.runtime.state.tree import deep_copy
 
 Part = tuple[Callable[[Any], object], Callable[[], Any]]
 """The functions that load and save one part of the state."""
@@ -26,7 +27,7 @@ def part_of(owner: Any) -> Part:
     """Return the `(load, save)` functions for the state dict of an optimizer or another object."""
     if isinstance(owner, torch.optim.Optimizer):
         return partial(load_optimizer_state, owner), owner.state_dict
-    return owner.load_state_dict, owner.state_dict
+    return partial(load_object, owner), owner.state_dict
 
 
 class Round:
@@ -67,7 +68,7 @@ class Round:
         """
         self.end()
         if self._driver.passes.turns.has_top:
-            self._before = [(load, copy.deepcopy(save())) for load, save in map(part_of, self._parts())]
+            self._before = [(load, deep_copy(save())) for load, save in map(part_of, self._parts())]
 
     def undo(self) -> None:
         """Restore the training state from the backup that was made before this batch's first update.
@@ -75,7 +76,7 @@ class Round:
         Each replica restores its own backup, so no state is transferred.
         """
         for load, state in self._before:
-            load(copy.deepcopy(state))  # an optimizer keeps the tensors that it is given
+            load(deep_copy(state))  # an optimizer keeps the tensors that it is given
 
     def end(self) -> None:
         """Discard the backup of the training state, and forget which of the batch's updates succeeded."""

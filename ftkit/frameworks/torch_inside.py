@@ -10,8 +10,9 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_leaves
+
+from transport.state.subclasses import clone
 
 
 def device_of(scaler: torch.amp.GradScaler) -> str:
@@ -37,10 +38,5 @@ def host_copy(state: Any) -> Any:
 
     Sharded tensors (`DTensor`) are copied on their own device.
     """
-    copies: dict[int, Any] = {}
-    for tensor in tree_leaves(state):
-        if isinstance(tensor, DTensor):
-            copies[id(tensor)] = tensor.detach().clone()
-        elif isinstance(tensor, torch.Tensor):
-            copies[id(tensor)] = tensor.detach().to("cpu", copy=True)
+    copies = {id(one): clone(one, "cpu") for one in tree_leaves(state) if isinstance(one, torch.Tensor)}
     return copy.deepcopy(state, copies)

@@ -16,12 +16,11 @@ from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from typing import Any
 
-import torch
-
 from ftkit.local.handover import Handover
 from ftkit.runtime.checkpoints.edits import report_overrides
 from ftkit.runtime.drivers.peers import Peers, hand_over
 from ftkit.runtime.state.tree import map_tensors
+from transport.state.subclasses import clone
 
 logger = logging.getLogger(__name__)
 
@@ -101,7 +100,7 @@ class InnerState:
     def _copy(self) -> dict[str, object]:
         found: dict[str, object] = {"local_step": self.counter[1]()}
         if self._peers.inner is not None:
-            found["state"] = map_tensors(self._peers.inner[1](), _copy_tensor)
+            found["state"] = map_tensors(self._peers.inner[1](), lambda tensor: clone(tensor, "cpu"))
         return found
 
     def load_inner(self, state: object) -> None:
@@ -124,7 +123,3 @@ class InnerState:
 
         if loaded:
             self._handover.tell(self._handover.asked, load)
-
-
-def _copy_tensor(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().to("cpu", copy=True) if type(tensor) is torch.Tensor else tensor.detach().clone()

@@ -60,6 +60,7 @@ from ftkit.runtime.features.library_check import LibraryCheck
 from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.features.rank_check import RankCheck
+from ftkit.runtime.features.restore_check import RestoreCheck
 from ftkit.runtime.features.unused_gradients import UnusedGradients
 from ftkit.runtime.joining.catch_up import CatchUp
 from ftkit.runtime.joining.copy_ahead import CopyAhead
@@ -202,6 +203,8 @@ class Engine:
         self._compilations = Compilations(step.rank)
         driver.add_feature(self._compilations)
         driver.add_feature(UnusedGradients(step.passes))
+        if self.checkpoints is not None or not self.settings.alone:
+            driver.add_feature(RestoreCheck(self.state, step.rank))
         if self.settings.digest_every:
             driver.add_feature(HyperparameterCheck(self.state, step.num_replicas))
             driver.add_feature(FrozenSums(self.state, step))

@@ -21,6 +21,7 @@ from ftkit.accelerate.options import warn_of_unsendable
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager
+from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.generations import LOCAL_TO_TRL
@@ -118,7 +119,7 @@ class TrainerParts:
         objects, owners = self._objects(), self._owners()
         for name, saved in state["objects"].items():
             if name in objects:
-                objects[name].load_state_dict(saved)
+                load_object(objects[name], saved)
             elif name.partition(".")[0] in owners:
                 raise JobMismatch(
                     f"the other replicas have the attribute {name}, which does not exist on this replica; "

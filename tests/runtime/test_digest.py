@@ -107,3 +107,13 @@ def test_checksums_of_many_tensors_equal_the_checksum_of_each() -> None:
     """The sums are read together, and each must return to its own tensor."""
     tensors = [torch.arange(3), torch.empty(0), torch.eye(2).to_sparse(), torch.zeros(2), torch.rand(7)]
     assert checksums(tensors) == [checksum([tensor]) for tensor in tensors]
+
+
+@pytest.mark.gpu
+def test_the_digest_does_not_depend_on_the_devices_of_the_state() -> None:
+    """Paged moments count as CPU tensors on a source, and are on the GPU after a heal."""
+    model, optimizer = build()
+    expected = digest(model.parameters(), [optimizer])
+    for state in optimizer.state.values():
+        state["exp_avg"] = state["exp_avg"].cuda()
+    assert digest(model.parameters(), [optimizer]) == expected

@@ -7,6 +7,8 @@ import torch
 from torch.testing._internal.two_tensor import TwoTensor
 
 from transport import MalformedState, StateMismatch, decode, encode
+from transport.state.match import Examples
+from transport.state.subclasses import Recipe
 
 DENSE = torch.tensor([[0.0, 1.5], [2.0, 0.0]])
 KINDS = {
@@ -48,3 +50,35 @@ def test_sending_and_receiving_leave_a_tensor_resizable():
     decode(encode({"t": sent}).tobytes(), {"t": received})
     for tensor in (sent, received):
         assert tensor.resize_(1000)[:4].eq(1).all()
+
+
+def test_a_subclass_that_torch_load_would_accept_is_created():
+    data = encode([TwoTensor(TwoTensor(DENSE, DENSE + 1), TwoTensor(DENSE + 2, DENSE + 3))]).tobytes()
+    with torch.serialization.safe_globals([TwoTensor]):
+        (found,) = decode(data)
+    assert [part[0, 0] for part in (found.a.a, found.a.b, found.b.a, found.b.b)] == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("path", ["builtins:print", "builtins:dict", "torch:Tensor", "this:s"])
+def test_a_recipe_can_name_only_an_imported_wrapper(path, capsys):
+    assert Recipe(*path.split(":"), None, DENSE.shape, (2, 1)).find_class() is None
+    assert not capsys.readouterr().out
+
+
+class WithScale(TwoTensor):
+    def __tensor_flatten__(self):
+        return ["a", "b"], self.scale
+
+    @staticmethod
+    def __tensor_unflatten__(parts, scale, *_):
+        made = WithScale(**parts)
+        made.scale = scale
+        return made
+
+
+def test_an_instance_with_other_attributes_is_not_filled_in_place():
+    """Its inner tensors would be read with the wrong scale."""
+    sent, own = (WithScale.__tensor_unflatten__({"a": DENSE + n, "b": DENSE - n}, n) for n in (2, 3))
+    with pytest.raises(StateMismatch, match="attributes 2, not 3"):
+        decode(encode([sent]).tobytes(), [own])
+    assert decode(encode([sent]).tobytes(), Examples([], [own]))[0].scale == 2

@@ -1,7 +1,7 @@
 """Split sparse tensors, quantized tensors and tensor subclasses into dense tensors, and rebuild them.
 
-A tensor subclass that wraps other tensors (one with `__tensor_flatten__`) can only be received into an
-existing instance. Creating a new instance would require running code chosen by the sender, which is unsafe.
+A tensor subclass that wraps other tensors is received into an existing instance, or created from a `Recipe`.
+`transport.state.match` decides which classes may be created.
 """
 
 from __future__ import annotations
@@ -14,11 +14,15 @@ from torch.distributed.tensor import DTensor
 
 from transport import torch_inside
 from transport.errors import MalformedState, UnsupportedState
+from transport.state.subclasses import Recipe, is_wrapper
+from transport.state.tensors import dist_spec
 
 TAG: Final = "parts"
 """The tag that marks a sparse, quantized or subclass tensor in the JSON description of a state.
 
-Such a tensor is encoded as `[TAG, kind, details, {name: tensor}]`.
+Such a tensor is encoded as `[TAG, kind, details, {name: tensor}]`. The placeholder of a subclass's first
+dense tensor is `["T", i, recipe, ...]`, with a recipe or None for each subclass around it, innermost first.
+Older releases ignore the recipes in that place.
 """
 
 SUBCLASS: Final = "subclass"
@@ -44,11 +48,26 @@ class InPlace(NamedTuple):
     tensor: torch.Tensor
 
 
+class Unwrapped(NamedTuple):
+    """A marker that replaces the first inner tensor of a subclass instance that must still be created."""
+
+    recipes: list[Recipe]
+    """The recipes of the subclasses around the tensor, innermost first."""
+    tensor: torch.Tensor
+
+
+def first_leaf(node: list[Any]) -> list[Any]:
+    """Return the placeholder of the first dense tensor in an encoded tensor."""
+    while node[0] == TAG:
+        node, *_ = dict(node[3]).values()
+    return node
+
+
 def kind_of(tensor: torch.Tensor) -> str | None:
     """Return the kind of a tensor: "subclass", "quantized", a sparse layout such as "coo", or else None."""
-    if isinstance(tensor, DTensor) or tensor.is_nested:
+    if tensor.is_nested:
         return None
-    if type(tensor) is not torch.Tensor and torch_inside.is_traceable_wrapper_subclass(tensor):
+    if is_wrapper(tensor):
         return SUBCLASS
     return "quantized" if tensor.is_quantized else _KINDS.get(tensor.layout)
 
@@ -61,7 +80,11 @@ def take_apart(tensor: Any, kind: str, path: str) -> tuple[dict[str, Any], dict[
         parts = {name: part for name, part in parts.items() if isinstance(part, torch.Tensor)}
         if not parts:
             raise UnsupportedState(path, f"tensors of type {type(tensor).__qualname__} are not supported")
-        return {"type": type(tensor).__qualname__, "shape": shape, "dtype": str(tensor.dtype)}, parts
+        details = {"type": type(tensor).__qualname__, "shape": shape, "dtype": str(tensor.dtype)}
+        if isinstance(tensor, DTensor):  # The inner tensors of a shard cannot be divided in another way.
+            dist = dist_spec(tensor)
+            details["sharding"] = f"{dist.placements} on {dist.mesh_shape} at offset {dist.offset}"
+        return details, parts
     tensor = tensor.detach()
     if kind == "quantized":
         return _take_quantized_apart(tensor, path)
@@ -84,10 +107,14 @@ def _take_quantized_apart(tensor: torch.Tensor, path: str) -> tuple[dict[str, An
     return {"axis": tensor.q_per_channel_axis()}, parts
 
 
-def put_together(kind: str, details: dict[str, Any], parts: Mapping[str, Any]) -> torch.Tensor:
+def put_together(kind: str, details: dict[str, Any], parts: Mapping[str, Any]) -> torch.Tensor | Unwrapped:
     """Rebuild a tensor from what `take_apart` has returned. Sparse indices are validated."""
     if kind == SUBCLASS:
         first = next(iter(dict(parts).values()), None)
+        if isinstance(first, Unwrapped):
+            recipe, *outer = first.recipes
+            created = recipe.create({**parts, next(iter(parts)): first.tensor})
+            return Unwrapped(outer, created) if outer else created
         if isinstance(first, InPlace):
             return first.tensor
         if isinstance(first, torch.Tensor) and kind_of(first) == SUBCLASS:

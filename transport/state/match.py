@@ -4,7 +4,8 @@ This module decides which tensors are filled in place and which are allocated. I
 and writes nothing. The rules are:
 
 * A tensor that exists on both sides must have the same shape and dtype.
-* A tensor that only the source has is allocated.
+* A tensor that only the source has is allocated. If it is a subclass, the class must be registered with
+  `torch.serialization.add_safe_globals`, as for `torch.load`.
 * A tensor that only `into` has is normally left out of the result. An example is optimizer state that the
   source has not created yet.
 * Such an extra tensor is an error if its dict has string keys and the source's dict is not empty. That
@@ -19,7 +20,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 import torch
@@ -31,8 +32,18 @@ from transport.state import composite
 from transport.state.boxes import Box
 from transport.state.dtypes import DTYPES, NAMES
 from transport.state.manifest import Manifest, TensorEntry, shard_box
+from transport.state.subclasses import Recipe, is_wrapper, recipe_of
 from transport.state.tensors import DistSpec, dist_spec, local_tensor, sharding_of
-from transport.state.tree import DICTS, LEAF_TAGS, LISTS, MAX_DEPTH, children, join_path, numpy_dtype
+from transport.state.tree import (
+    DICTS,
+    LEAF_TAGS,
+    LISTS,
+    MAX_DEPTH,
+    children,
+    join_path,
+    numpy_dtype,
+    unflatten,
+)
 
 
 @dataclass(slots=True)
@@ -65,9 +76,12 @@ class Target:
 
 @dataclass(frozen=True)
 class Examples:
-    """A destination that receives nothing in place. Its tensors only supply the meshes of new DTensors."""
+    """A destination that allocates new tensors, and may create any tensor subclass that is imported."""
 
     tensors: Sequence[torch.Tensor]
+    """The tensors that supply the meshes of new DTensors."""
+    state: object = None
+    """The local state. Only its subclass instances that cannot be created are filled in place."""
 
 
 def _array(dtype: np.dtype[Any], shape: tuple[int, ...], tensor: torch.Tensor) -> object:
@@ -95,6 +109,8 @@ def match(manifest: Manifest, into: object, *, boxes: bool = False) -> list[Targ
     if isinstance(into, Examples):
         for tensor in into.tensors:
             matcher.learn(tensor)
+        matcher.instances = dict(_tensors_by_path(into.state, ""))
+        matcher.creates_any = True
         into = None
     try:
         matcher.walk(manifest.tree, into, "", 0)
@@ -108,6 +124,9 @@ class _Matcher:
     def __init__(self, manifest: Manifest, *, boxes: bool) -> None:
         self._manifest, self._boxes = manifest, boxes
         self.targets = [Target() for _ in manifest.tensors]
+        self.instances: dict[str, torch.Tensor] = {}
+        """The tensors of `Examples.state`, by their paths."""
+        self.creates_any = False
         self._dtensors: dict[tuple[object, ...], DTensor] = {}
         """Examples of the local state's DTensors, keyed by mesh shape and placements.
 
@@ -153,14 +172,21 @@ class _Matcher:
             self._no_tensor(node, value, path)
 
     def _composite(self, node: list[Any], value: object, path: str, depth: int) -> None:
-        """Match the inner tensors of a tensor subclass against those of the existing local instance.
+        """Plan to receive a tensor subclass into the local instance, or to create a new instance.
 
         Sparse and quantized tensors need no matching, because they are always newly allocated.
         """
         _, kind, details, nodes = node
         if kind != composite.SUBCLASS:
             return
-        if not isinstance(value, torch.Tensor) or composite.kind_of(value) != kind:
+        _, index, *recipes = composite.first_leaf(node)  # That tensor stands for all in the result.
+        recipes = [one and Recipe(*cast(Any, unflatten(one, ()))) for one in recipes]
+        if not isinstance(value, torch.Tensor) and recipes and all(map(self._may_create, recipes)):
+            self._items(nodes, {}, path, depth)
+            self.targets[index].finish = partial(composite.Unwrapped, recipes)
+            return
+        value = self.instances.get(path, value)
+        if not isinstance(value, torch.Tensor) or not is_wrapper(value):
             raise StateMismatch(
                 path,
                 f"the source has a {details['type']}, but the destination does not; "
@@ -169,17 +195,23 @@ class _Matcher:
         own, parts = composite.take_apart(value, kind, path)
         if own != details or parts.keys() != nodes.keys():
             raise StateMismatch(path, f"the source has {details}, but the destination has {own}")
+        recipe, contexts = recipe_of(value), [repr(one.context) for one in recipes if one]
+        if recipe and contexts and repr(recipe.context) not in contexts:
+            raise StateMismatch(path, f"the source has the attributes {contexts[-1]}, not {recipe.context}")
         self._items(nodes, dict(parts), path, depth)
-        while nodes:  # the first plain part stands for the whole tensor in the result
-            first = next(iter(nodes.values()))
-            nodes = first[3] if first[0] == composite.TAG else None
-        self.targets[first[1]].result = composite.InPlace(value)
+        self.targets[index].result = composite.InPlace(value)
+
+    def _may_create(self, recipe: Recipe | None) -> bool:
+        kind = None if recipe is None else recipe.find_class()
+        return kind is not None and (self.creates_any or kind in torch.serialization.get_safe_globals())
 
     def _items(self, there: dict[Any, Any], here: dict[Any, object], path: str, depth: int) -> None:
         for key, item in there.items():
             self.walk(item, here.get(key, _MISSING), join_path(path, key), depth + 1)
         for key, mine in here.items():
-            for extra in _tensor_paths(mine, join_path(path, key)) if there and key not in there else ():
+            for extra, _ in (
+                _tensors_by_path(mine, join_path(path, key)) if there and key not in there else ()
+            ):
                 raise StateMismatch(
                     extra,
                     "this tensor exists in the destination, but not at the source; "
@@ -189,7 +221,7 @@ class _Matcher:
     def _no_tensor(self, node: object, value: object, path: str) -> None:
         if node is None or value is _MISSING:
             return
-        for extra in _tensor_paths(value, path):
+        for extra, _ in _tensors_by_path(value, path):
             raise StateMismatch(extra, f"the destination has a tensor, but the source has {_kind(node)}")
 
     def _tensor(self, index: int, value: object, path: str) -> None:
@@ -288,17 +320,17 @@ def _sharding(dist: DistSpec) -> tuple[object, ...]:
     return dist.shape, dist.mesh_shape, dist.placements
 
 
-def _tensor_paths(value: object, path: str, depth: int = 0) -> Iterator[str]:
+def _tensors_by_path(value: object, path: str, depth: int = 0) -> Iterator[tuple[str, torch.Tensor]]:
     if isinstance(value, torch.Tensor):
-        yield path
+        yield path, value
     elif depth > MAX_DEPTH:
         return
     elif isinstance(value, Mapping):
         for key, item in value.items():
-            yield from _tensor_paths(item, join_path(path, key), depth + 1)
+            yield from _tensors_by_path(item, join_path(path, key), depth + 1)
     elif isinstance(value, (list, tuple, deque)):
         for i, item in enumerate(value):
-            yield from _tensor_paths(item, join_path(path, i), depth + 1)
+            yield from _tensors_by_path(item, join_path(path, i), depth + 1)
 
 
 def _kind(node: object) -> str:

@@ -25,6 +25,7 @@ import torch
 from transport.errors import MalformedState, UnsupportedState
 from transport.state import composite
 from transport.state.dtypes import DTYPES, NAMES
+from transport.state.subclasses import recipe_of
 from transport.state.tensors import DistSpec, local_tensor
 
 MAX_DEPTH: Final = 128
@@ -165,7 +166,11 @@ class _Encoder:
         if kind is not None:
             details, parts = composite.take_apart(value, kind, path)
             nodes = {name: self._tensor(part, join_path(path, name)) for name, part in parts.items()}
-            return [composite.TAG, kind, details, nodes]
+            node = [composite.TAG, kind, details, nodes]
+            if kind == composite.SUBCLASS:
+                recipe = recipe_of(value)
+                composite.first_leaf(node).append(recipe and self.encode(tuple(recipe), path, 0))
+            return node
         tensor, dist = local_tensor(value, path)
         if tensor.dtype not in NAMES:
             raise UnsupportedState(path, f"tensors of dtype {tensor.dtype} are not supported")

@@ -270,7 +270,7 @@ class Resumer:
                 "and passed to `load_state_dict`: %s",
                 error,
             )
-            return store.read(checkpoint, Examples(self._contents.trained()), rank=rank, ranks=ranks)
+            return store.read(checkpoint, Examples(self._contents.trained(), into), rank=rank, ranks=ranks)
 
     def _agree(self, flag: bool) -> bool:
         """Return whether `flag` is true on any rank of this group."""

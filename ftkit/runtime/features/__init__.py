@@ -6,6 +6,7 @@
   thus see the same stragglers, and a joiner receives the totals.
 * `hyperparameter_check.py` compares the optimizers' hyperparameters in every vote.
 * `frozen_sums.py` compares a slice of the large frozen parameters in each vote.
+* `restore_check.py` stops a job in its first steps if its state could not be restored.
 * `final_check.py` compares the states when training ends.
 * `unused_gradients.py` removes the zero gradients of sharded parameters that no replica has used.
 * `rank_check.py` notices when the ranks of a group train separate models.

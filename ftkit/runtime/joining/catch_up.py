@@ -205,7 +205,7 @@ class CatchUp(Feature):
             try:
                 received = fill(own)
             except StateMismatch:
-                received = fill(Examples(self._state.trained()))
+                received = fill(Examples(self._state.trained(), own))
             is_rebuild = self._state.is_rebuild(received, own)
         except Exception as error:
             failure = error

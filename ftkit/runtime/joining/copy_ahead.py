@@ -208,7 +208,7 @@ class CopyAhead(Feature):
             try:
                 received = receive(own)
             except StateMismatch:
-                received = receive(Examples(self._state.trained()))
+                received = receive(Examples(self._state.trained(), own))
         done, kept = (0, 0) if report.last is None else (report.last.bytes_done, report.last.bytes_kept)
         return received, sum(map(len, answer.outline.blocks.values())) + done - kept, kept
 

@@ -452,12 +452,12 @@ class Healer:
             self._begin(quorum_id, name)
             if self.downloads:
                 found = self._transport.fetch(
-                    [source.transports[self._group_rank]], name, None, deadline_s=limit_s
+                    [source.transports[self._group_rank]], name, Examples(()), deadline_s=limit_s
                 )
         finally:
             self.end()
             if self._state.is_equal_on_ranks:
-                found = self.pass_on(0, found, into=None)
+                found = self.pass_on(0, found, into=Examples(()))
         assert isinstance(found, dict), "as published"
         return found
 
@@ -553,7 +553,7 @@ class Healer:
                 error,
             )
             is_ours = isinstance(self._transport, HTTPTransport)
-            return fetch(Examples(self._state.trained()) if is_ours else None)
+            return fetch(Examples(self._state.trained(), into) if is_ours else None)
 
 
 def _largest_alike(sources: Sequence[str], records: Mapping[str, Record], own: str) -> list[str]:

@@ -48,10 +48,12 @@ def digest(
 
     Parameters in `exempt` are left out, and so is their state. Missing optimizer state has the same hash as a
     state of zeros. `skips_large` also leaves out the tensors of `large_memories`.
+
+    The hash does not depend on the tensors' devices, because loading a paged optimizer moves its state.
     """
     # Parameters and state are summed separately, or opposite bit flips in the two would cancel out.
     small: dict[tuple[torch.device, torch.dtype, bool], list[torch.Tensor]] = defaultdict(list)
-    sums: dict[torch.device, list[torch.Tensor]] = defaultdict(list)
+    sums: dict[object, list[torch.Tensor]] = defaultdict(list)
     with torch.no_grad():
         for parameter, whole in _replicated(parameters, optimizers, exempt):
             for tensor in plain_tensors([whole]):
@@ -59,12 +61,23 @@ def digest(
                     kind = tensor.device, tensor.dtype, whole is parameter
                     small[kind].append(tensor.reshape(-1))
                 elif not (skips_large and _is_dense(tensor)):
-                    sums[tensor.device].append(_sum(tensor))
-        for (device, dtype, _), tensors in small.items():
+                    sums[len(sums)].append(_sum(tensor))
+        for (_, dtype, is_parameter), tensors in small.items():
             # Summing by element means that an extra tensor of zeros does not shift the other tensors' bytes.
-            sums[device].append(torch.cat(tensors).view(_INTEGERS.get(dtype.itemsize, torch.uint8)).sum())
-        # The CPU waits once for each device.
-        return digest_of(n for parts in sums.values() for n in torch.stack(parts).tolist() if n)
+            elements = torch.cat(tensors).view(_INTEGERS.get(dtype.itemsize, torch.uint8))
+            sums[dtype, is_parameter].append(elements.sum())
+        # The sums from several devices overflow like one sum of int64.
+        totals = ((sum(parts) + 2**63) % 2**64 - 2**63 for parts in _read(list(sums.values())))
+        return digest_of(filter(None, totals))
+
+
+def _read(sums: list[list[torch.Tensor]]) -> list[list[int]]:
+    """Return the values of lists of scalars. The CPU waits once for each device."""
+    pending: dict[torch.device, list[torch.Tensor]] = defaultdict(list)
+    for one in (one for parts in sums for one in parts):
+        pending[one.device].append(one)
+    read = {device: iter(torch.stack(parts).tolist()) for device, parts in pending.items()}
+    return [[next(read[one.device]) for one in parts] for parts in sums]
 
 
 def large_memories(
@@ -92,15 +105,8 @@ def checksum(tensors: Iterable[torch.Tensor]) -> int:
 
 def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Return the `checksum` of each tensor by itself. The CPU waits once for each device."""
-    pending: dict[torch.device, list[torch.Tensor]] = defaultdict(list)
-    devices: list[list[torch.device]] = []  # A device stands for the next of its pending sums.
-    for whole in tensors:
-        devices.append([])
-        for tensor in plain_tensors([whole]):
-            pending[tensor.device].append(_sum(tensor))
-            devices[-1].append(tensor.device)
-    read = {device: iter(torch.stack(parts).tolist()) for device, parts in pending.items()}
-    return [digest_of(filter(None, [next(read[device]) for device in parts])) for parts in devices]
+    sums = [[*map(_sum, plain_tensors([whole]))] for whole in tensors]
+    return [digest_of(filter(None, parts)) for parts in _read(sums)]
 
 
 def total(

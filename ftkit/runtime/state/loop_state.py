@@ -12,6 +12,7 @@ from typing import Any, Protocol
 import torch
 
 from ftkit.runtime.state.objects import PlainDict, StateObjects, load_object, save_object
+from transport.state.subclasses import clone
 
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 """The keys of a parameter group that schedules change."""
@@ -78,7 +79,7 @@ class LoopState:
 def _copied(value: Any) -> Any:
     """Copy nested dicts and lists. The elements of a long list, such as a history of losses, are shared."""
     if isinstance(value, torch.Tensor):
-        return value.detach().clone() if value.numel() <= _SMALL else value
+        return clone(value) if value.numel() <= _SMALL else value
     if isinstance(value, list):
         return [*map(_copied, value)] if len(value) <= _SMALL else [*value]
     if isinstance(value, dict):

@@ -10,6 +10,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from ftkit.errors import ConfigError
 from ftkit.runtime.state.generators import AnyGenerator, RandomGenerator, is_generator
+from ftkit.runtime.state.layers import loading_all_entries
 from ftkit.runtime.state.optimizer_state import load_optimizer_state, members_of
 
 _METHODS = ("state_dict", "load_state_dict")
@@ -105,7 +106,8 @@ def load_object(item: Stateful, state: Any) -> None:
         for name, scheduler in _schedulers_in(item).items():
             if name in hidden:
                 scheduler.load_state_dict(dict(hidden[name]))
-    item.load_state_dict(state)
+    with loading_all_entries([item]):
+        item.load_state_dict(state)
 
 
 def _schedulers_in(item: object) -> dict[str, ReduceLROnPlateau]:

@@ -21,6 +21,7 @@ from ftkit.runtime.state.digest import digest, large_memories, total
 from ftkit.runtime.state.divergence import Divergence, Highest
 from ftkit.runtime.state.generators import RandomGenerator, find_generators
 from ftkit.runtime.state.hyperparameters import Hyperparameters
+from ftkit.runtime.state.layers import loading_all_entries
 from ftkit.runtime.state.objects import Stateful, StateObjects
 from ftkit.runtime.state.optimizer_state import parameters_of, prepare_optimizer_state
 from ftkit.runtime.state.sharding import boxes_of, is_elementwise, sharding_of
@@ -262,7 +263,9 @@ class StateRegistry:
         restoration = self._restoration(state)
         if restoration is not None:
             restoration.restore()
-        with self._calling(edits):
+        owners = [getattr(load, "__self__", None) for load, _ in self._parts.values()]
+        layers = loading_all_entries(() if self.beside_training else [*self.models(), *owners])
+        with self._calling(edits), layers:
             for name in sorted(self._parts):
                 try:
                     self._parts[name][0](state[name])

@@ -46,6 +46,12 @@ def set_non_persistent(module: nn.Module, names: Collection[str]) -> None:
         module._non_persistent_buffers_set = set(names)
 
 
+def has_custom_state_dict(module: nn.Module) -> bool:
+    """Return whether a module changes its own entries of a state dict. TorchScript cannot do that."""
+    overrides = type(module)._save_to_state_dict is not nn.Module._save_to_state_dict
+    return not isinstance(module, torch.jit.ScriptModule) and (overrides or bool(module._state_dict_hooks))
+
+
 def hook_table(module: nn.Module, kind: str) -> dict[int, Any]:
     """Return the live dict of a module's hooks of one kind, such as "forward_pre" or "backward"."""
     hooks: dict[int, Any] = getattr(module, f"_{kind}_hooks")

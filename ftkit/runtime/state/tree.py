@@ -8,6 +8,8 @@ from typing import Any
 
 import torch
 
+from transport.state.subclasses import clone, is_wrapper
+
 
 def walk(state: object) -> Iterator[object]:
     """Yield a state and everything in it. The order does not depend on the order of a dict's keys."""
@@ -38,3 +40,8 @@ def map_leaves(state: Any, function: Callable[[Any], object]) -> Any:
 def map_tensors(state: object, function: Callable[[torch.Tensor], torch.Tensor]) -> object:
     """Copy the containers of a state, and apply a function to its tensors."""
     return map_leaves(state, lambda value: function(value) if isinstance(value, torch.Tensor) else value)
+
+
+def deep_copy(state: object) -> Any:
+    """Return a deep copy of a state, also if it holds tensor subclasses that cannot clone themselves."""
+    return copy.deepcopy(state, {id(one): clone(one) for one in tensors_in(state) if is_wrapper(one)})

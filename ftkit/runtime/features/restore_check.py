@@ -1,0 +1,69 @@
+"""Stop a job in its first steps if a new process could not restore its state.
+
+Optimizers and other objects create their state in the first update, so the transfer at step 0 does not show
+whether that state can be sent. Without this check, the job would find out at its first failure.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import torch
+from torch.distributed.tensor import DTensor
+
+from ftkit.core.rank import Rank
+from ftkit.core.role import Role
+from ftkit.errors import ConfigError
+from ftkit.runtime.feature import Feature
+from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.tree import tensors_in
+from transport import UnsupportedState
+from transport.state.subclasses import is_wrapper, recipe_of
+from transport.state.tree import flatten
+
+logger = logging.getLogger(__name__)
+
+_STEPS = (2, 32)
+"""The steps before which the check runs. It runs twice, because a loss scaler skips the first updates."""
+
+
+class RestoreCheck(Feature):
+    """Collects the state after the job's first updates, and looks for values that cannot be restored."""
+
+    in_local_training = False
+
+    def __init__(self, state: StateRegistry, rank: Rank) -> None:
+        self._state, self._rank = state, rank
+        self._is_lazy: bool | None = None
+        """Whether the optimizers began without tensors that only they can create."""
+        self._due = set(_STEPS)
+
+    def before_step(self) -> None:
+        """Raise a `ConfigError` if the check is due and fails. All ranks of a group check together (H5)."""
+        if self._is_lazy is None:
+            self._is_lazy = not self._without_recipe()
+        if self._rank.version.step not in self._due or self._rank.role is not Role.MEMBER:
+            return
+        self._due.remove(self._rank.version.step)
+        try:
+            self._check(self._state.save())
+        except UnsupportedState as error:
+            raise ConfigError(f"a replica that joins or resumes could not restore the {error}") from None
+        except Exception as error:  # As in a heal or a checkpoint, a failing callback does not stop training.
+            logger.warning("could not collect the state that a joining replica would need: %r", error)
+
+    def _check(self, saved: object) -> None:
+        flatten(saved)
+        missing = set(map(id, self._without_recipe())) if self._is_lazy else set()
+        for tensor in (tensor for tensor in tensors_in(saved) if id(tensor) in missing):
+            raise UnsupportedState(
+                "an optimizer",
+                f"a new process cannot create its {type(tensor).__qualname__}. Define that class at the top "
+                "level of a module and let its __tensor_flatten__ return plain values, or create the "
+                "optimizer's state before the first step",
+            )
+
+    def _without_recipe(self) -> list[torch.Tensor]:
+        """Return the optimizer state that a receiver cannot create. A trial step creates sharded state."""
+        tensors = (tensor for _, *state in self._state.with_optimizer_state() for tensor in state)
+        return [t for t in tensors if is_wrapper(t) and not isinstance(t, DTensor) and recipe_of(t) is None]

@@ -1,0 +1,162 @@
+"""Quantized models, low-bit optimizers and other tensor subclasses heal, resume and export."""
+
+from __future__ import annotations
+
+import enum
+import warnings
+
+import pytest
+import safetensors.torch
+import torch
+from torch import nn
+from torch.testing._internal.two_tensor import TwoTensor
+
+import ftkit
+from ftkit.cli.main import main
+from ftkit.errors import ConfigError, JobMismatch
+from ftkit.runtime.state.registry import StateRegistry
+from transport import StateMismatch, decode, encode
+from transport.state.match import Examples
+
+INPUT = torch.linspace(-1, 1, 4 * 64).view(4, 64)
+KINDS = ["4-bit", "8-bit", "torchao 8-bit", "torchao 4-bit"]
+
+
+@pytest.fixture(autouse=True)
+def libraries(monkeypatch):
+    """Ignore the libraries' warnings, and spare torchao's optimizers a compilation of many seconds."""
+    monkeypatch.setattr(torch, "compile", lambda function=None, **_: function or (lambda later: later))
+    warnings.simplefilter("ignore")
+
+
+def build(kind, seed):
+    """Return a model with a frozen, quantized layer, and a low-bit optimizer for its other layer."""
+    torch.manual_seed(seed)
+    head = nn.Linear(64, 64)
+    if kind.startswith("torchao"):
+        from torchao import optim, quantization
+
+        base = nn.Sequential(nn.Linear(64, 64))
+        quantization.quantize_(base, quantization.Int8WeightOnlyConfig())
+        make = optim.AdamW8bit if "8" in kind else optim.AdamW4bit
+    else:
+        import bitsandbytes as bnb
+
+        eight = bnb.nn.Linear8bitLt(64, 64, has_fp16_weights=False)
+        base = (eight if "8" in kind else bnb.nn.Linear4bit(64, 64, compress_statistics=True)).to("cpu")
+        make = bnb.optim.AdamW8bit
+    return nn.Sequential(base.requires_grad_(False), head), make(head.parameters(), lr=0.01)
+
+
+def train(model, optimizer, steps):
+    for _ in steps:
+        optimizer.zero_grad()
+        model(INPUT).square().mean().backward()
+        optimizer.step()
+    with torch.no_grad():
+        return model(INPUT)
+
+
+def registry_of(**objects):
+    registry = StateRegistry()
+    registry.add_objects(objects)
+    registry.declare_objects()
+    return registry
+
+
+def heal(source, joiner, *, in_place=True):
+    data, own = encode(source.save()).tobytes(), joiner.save()
+    try:
+        received = decode(data, own if in_place else Examples([], own))
+    except StateMismatch:
+        received = decode(data, Examples([], own))
+    joiner.load(received)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("in_place", [True, False])
+@pytest.mark.parametrize("steps", [0, 1])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_healed_replica_trains_like_its_source(kind, steps, in_place):
+    """The joiner has other weights and scales, and has run a forward pass, as after a rehearsal."""
+    source, joiner = build(kind, 0), build(kind, 1)
+    theirs, ours = (registry_of(model=model, optimizer=optimizer) for model, optimizer in (source, joiner))
+    train(*source, range(2))
+    train(*joiner, range(steps))
+    heal(theirs, ours, in_place=in_place)
+    assert ours.digest() == theirs.digest()
+    assert torch.equal(train(*joiner, range(2)), train(*source, range(2)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_resumed_run_equals_plain_torch_and_exports_all_tensors(kind, tmp_path):
+    for seed, steps in enumerate((3, 5)):
+        model, optimizer = build(kind, seed)
+        with ftkit.Manager(checkpoint_dir=str(tmp_path / "saved")) as manager:
+            found = train(*ftkit.prepare(manager, model, optimizer), manager.steps(steps))
+    assert torch.equal(found, train(*build(kind, 0), range(5)))
+    assert main(["checkpoint", "export", str(tmp_path / "saved"), str(tmp_path / "out")]) == 0
+    expected = dict(model.state_dict())
+    if (weight := expected.pop("0.0.weight", None)) is not None:
+        expected |= {f"0.0.weight.{name}": getattr(weight, name) for name in weight.__tensor_flatten__()[0]}
+    torch.testing.assert_close(safetensors.torch.load_file(tmp_path / "out"), expected, rtol=0, atol=0)
+
+
+class Scaled(nn.Linear):
+    """A layer that saves a scale, and has no code that loads it."""
+
+    def __init__(self, scale, save):
+        super().__init__(2, 2)
+        self.scale, self.save = torch.tensor(scale), save
+
+    def _save_to_state_dict(self, destination, prefix, keep_vars):
+        super()._save_to_state_dict(destination, prefix, keep_vars)
+        destination[f"{prefix}scale"] = self.save(self.scale)
+
+
+def test_an_entry_that_a_layer_only_saves_is_loaded_or_refused_but_never_dropped():
+    source, layer = registry_of(model=Scaled(2.0, torch.detach)), Scaled(3.0, torch.detach)
+    heal(source, registry_of(model=layer), in_place=False)
+    assert layer.scale == 2.0
+    heal(source, registry_of(model=Scaled(2.0, torch.clone)))
+    with pytest.raises(JobMismatch, match="scale"):
+        heal(source, registry_of(model=Scaled(3.0, torch.clone)))
+    with pytest.raises(RuntimeError, match="Unexpected key"):  # The hooks are gone.
+        layer.load_state_dict(layer.state_dict())
+
+
+class Opaque(TwoTensor):
+    def __tensor_flatten__(self):
+        return ["a", "b"], enum.Enum("Layout", "ROWS").ROWS
+
+
+def train_with_state(folder, value, steps, *, is_lazy=True):
+    """Train with an optimizer that keeps `value` in its state, and return what it holds at the end."""
+    model = nn.Linear(64, 2)
+    optimizer = torch.optim.SGD(model.parameters())
+
+    def keep(*_):
+        optimizer.state[model.bias].setdefault("kept", value)
+
+    optimizer.register_step_post_hook(keep) if is_lazy else keep()
+    with ftkit.Manager(checkpoint_dir=str(folder)) as manager:
+        train(*ftkit.prepare(manager, model, optimizer), manager.steps(steps))
+    return optimizer.state[model.bias]["kept"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "is_lazy"), [(TwoTensor, True), (Opaque, False)])
+def test_a_subclass_of_the_script_resumes(tmp_path, kind, is_lazy):
+    train_with_state(tmp_path, kind(torch.ones(2), torch.ones(2) * 2), 3, is_lazy=is_lazy)
+    found = train_with_state(tmp_path, kind(torch.zeros(2), torch.zeros(2)), 4, is_lazy=is_lazy)
+    assert found.b.tolist() == [2, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "value", [object(), Opaque(torch.ones(2), torch.ones(2))], ids=["object", "subclass"]
+)
+def test_a_state_that_could_not_be_restored_is_refused_in_the_first_steps(tmp_path, value):
+    with pytest.raises(ConfigError, match=f"could not restore.*{type(value).__name__}"):
+        train_with_state(tmp_path, value, 3)
