@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import json
 import logging
 import os
 import socket
@@ -40,6 +41,11 @@ KEEPER_AHEAD = "FTKIT_KEEPER_AHEAD"
 """The variable with which a launcher tells `import ftkit` to start the keeper's process."""
 DEBUG = "FTKIT_DEBUG"
 """The variable that makes the `ftkit` command show tracebacks and debug logs."""
+FORCED = "FTKIT_FORCED"
+"""The variable with a JSON object of settings that override even the script's arguments; null is the default.
+
+`ftkit check-port` sets it to keep a script away from the user's own job.
+"""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -328,9 +334,8 @@ class Settings(DeprecatedSettingsNames):
         environ = cleaned(os.environ if environ is None else environ)
         problems = [values.unknown(name, _BY_NAME) for name in explicit if name not in _BY_NAME]
         variables = [field.variables[0] for field in FIELDS]
-        for message in unknown_variables(
-            environ, variables, (STATUS_PIPE, LAUNCH_TIME, RUN_TIME, REPLICA_INDEX, KEEPER_AHEAD, DEBUG)
-        ):
+        own = (STATUS_PIPE, LAUNCH_TIME, RUN_TIME, REPLICA_INDEX, KEEPER_AHEAD, DEBUG, FORCED)
+        for message in unknown_variables(environ, variables, own):
             logger.warning("%s", message)
         found: dict[str, Any] = {}
         origin: dict[str, str] = {}
@@ -542,6 +547,8 @@ def _lookup(field: Field, explicit: Mapping[str, object], environ: Mapping[str, 
     Return the value and its source. The source is the name of a keyword argument or of an environment
     variable. An empty variable counts as not set. If the user gave no value, return (None, "").
     """
+    if FORCED in environ and field.name in (forced := json.loads(environ[FORCED])):
+        return forced[field.name], field.name
     given = explicit.get(field.name)
     if given is not None:
         return values.plain(given) if isinstance(given, str) and not field.secret else given, field.name

@@ -31,8 +31,7 @@ optimizer.
 def main() -> None:
     """Run the script as `python SCRIPT...` would, once the launcher says so."""
     modules, *sys.argv = sys.argv[1:]
-    is_module = sys.argv[0] == "-m"
-    sys.path[0] = str(Path.cwd() if is_module else Path(sys.argv[0]).resolve().parent)
+    use_script_path()
     for name in (*PRELOADED, *filter(None, modules.split(","))):
         importlib.import_module(name)
         if sys.modules["torch"].cuda.is_initialized():
@@ -48,9 +47,19 @@ def main() -> None:
     os.environ.update(json.loads(variables))
     with open(os.devnull) as nothing:
         os.dup2(nothing.fileno(), sys.stdin.fileno())
+    run_script()
+
+
+def use_script_path() -> None:
+    """Set the import path that Python would give the script or `-m module` in `sys.argv`."""
+    sys.path[0] = str(Path.cwd() if sys.argv[0] == "-m" else Path(sys.argv[0]).resolve().parent)
+
+
+def run_script() -> None:
+    """Run the script or `-m module` in `sys.argv` as the main program."""
     program = sys.modules["__main__"] = types.ModuleType("__main__")
     vars(program)["__builtins__"] = builtins
-    if is_module:
+    if sys.argv[0] == "-m":
         # `python -m` calls this function. Unlike `run_module`, it leaves the module in place until the exit.
         runpy._run_module_as_main(sys.argv.pop(1))  # type: ignore[attr-defined]
     else:
