@@ -333,6 +333,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
 
         With `verify=False`, a tensor that changes during the download is accepted as it was read. `pieces`
         gives for each name the numbers of the `chunk_bytes` pieces to download without any comparison.
+        On a GPU, those are written on a stream of their own, so wait for your own writes to `into` first.
         `paced` leaves room on the network for other traffic.
         """
         self._pool.reserve(_READY_THREADS)

@@ -82,6 +82,11 @@ def plan(
     )
 
 
+def catch_up_sources(made: Plan) -> dict[str, str]:
+    """Return the source of each member that catches up. The first member, which saves, is chosen last."""
+    return {name: made.sources[-1 - at % len(made.sources)] for at, name in enumerate(made.healing)}
+
+
 def without_healing(made: Plan, replica_id: str) -> Plan:
     """Return the plan for steps to which only the sources contribute, while the other members catch up.
 

@@ -211,12 +211,12 @@ class Engine:
             driver.add_feature(FinalCheck(step.quorums, self.state))
         self._streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
         driver.add_feature(self._streams)
-        self.catch_up = CatchUp(step, self.state, self.copy_ahead)
+        source: CopySource | None = None
+        self.catch_up = CatchUp(step, self.state, self.copy_ahead, lambda: source.step_s() if source else 0.0)
         if (live := self._healer.live) is not None:
             members, quorum_id = step.quorums.members, self.catch_up.shown_id
-            driver.add_feature(
-                CopySource(live, self.state, step.rank, members, quorum_id, num_ranks=num_ranks)
-            )
+            source = CopySource(live, self.state, step.rank, members, quorum_id, num_ranks=num_ranks)
+            driver.add_feature(source)
         if self.checkpoints is not None:
             self.checkpoints.contents.own = self._streams
             driver.add_feature(self.checkpoints)

@@ -71,6 +71,7 @@ def main():
     parser.add_argument("--sharded", action="store_true")
     parser.add_argument("--weighted", action="store_true")
     parser.add_argument("--swaps", action="store_true", help="swap two weights in each step before the heal")
+    parser.add_argument("--frees", action="store_true", help="the members replace a tensor before evaluating")
     parser.add_argument("--device", default="cpu")
     args = parser.parse_args()
     folder, ranks, rank = args.until.parent, int(os.getenv("WORLD_SIZE", "1")), int(os.getenv("RANK", "0"))
@@ -115,7 +116,7 @@ def main():
             manager.set_weight(1.0)
         rows = batch(step)[index::count][rank::ranks] if args.sharded else batch(step)[index::count]
         loss = (net(rows.to(args.device)) - 1).square().mean()
-        time.sleep(0.02)
+        time.sleep(0.5 if (folder / "slow").exists() and not manager.is_participating() else 0.02)
         loss.backward()
         ftkit.clip_grad_norm_(manager, model.parameters(), 0.1)
         optimizer.step()
@@ -127,6 +128,8 @@ def main():
                 quorum=manager.quorum_id,
             )
             continue
+        if asked("evaluate") and args.frees and manager.is_participating():
+            average[0].data = average[0].data.clone()
         for mean, parameter in zip(average, model.parameters(), strict=True):
             mean.data.lerp_(local(parameter), 0.1)
         if args.swaps and not manager.is_participating():

@@ -161,6 +161,22 @@ def test_frozen_weights_are_served_while_training_occupies_the_gpu(copy_frozen: 
         copy_frozen()
 
 
+@emulated
+def test_a_joiner_receives_pieces_while_its_own_step_occupies_the_gpu(thread: ThreadPoolExecutor) -> None:
+    """Each piece would otherwise wait for all queued kernels, however fast the link is."""
+    theirs = tensors(2, 2**21)
+    ours = {name: torch.zeros_like(tensor) for name, tensor in theirs.items()}
+    with HTTPTransport(token="secret") as source, HTTPTransport(token="secret") as joiner:
+        LiveState(source).note(theirs)
+        live = LiveState(joiner)
+        live.note(ours)
+        live.wait_for_update()
+        pieces = dict.fromkeys(live.regions, range(2**23))
+        with busy(torch.cuda.current_stream()):
+            assert thread.submit(live.fetch, source.address, pieces, deadline_s=PATIENCE_S).result(PATIENCE_S)
+    assert content(ours) == content(theirs)
+
+
 @pytest.mark.parametrize("reader", ["checkpoint", "joiner"])
 def test_a_script_captures_a_graph_while_another_thread_reads_its_tensors(
     reader: str, thread: ThreadPoolExecutor, copy_frozen: Callable[[], None]

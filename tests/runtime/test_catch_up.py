@@ -133,6 +133,62 @@ def test_a_hot_spare_replaces_a_member_without_a_download(site, how, least):
     site.check_versions()
 
 
+@pytest.mark.parametrize(
+    "limit",
+    [
+        pytest.param("timeout", marks=pytest.mark.slow),
+        pytest.param("heal_timeout", marks=pytest.mark.extended),
+    ],
+)
+def test_a_slow_joiner_heals_instead_of_slowing_the_members_for_ever(site, limit):
+    """Its download never ends here, so only the limit on its delay or on its duration lets it contribute."""
+    (member,) = train(site, start(site, "b"))
+    (site.folder / "stall").touch()
+    (site.folder / "slow").touch()
+    joiner = site.start("a", "--seed", 1, **{"timeout": 600, "heal_timeout": 600, limit: 5})
+    train(site, [member, joiner], 2)
+    assert "so it heals now" in joiner.stderr()
+    check(site, [member])
+
+
+@pytest.mark.extended
+def test_a_slow_hot_spare_leaves_the_quorum_and_still_replaces_a_member(site):
+    site.env["FTKIT_MAX_REPLICAS"] = "2"
+    members = train(site, [*start(site, "b"), *start(site, "c")], 2)
+    (site.folder / "slow").touch()
+    spare = site.start("a", timeout=5)
+    site.wait(lambda: "outside the quorum" in spare.stderr(), "the spare to give up", [*members, spare])
+    followed = len(spare.commits())
+    for _ in range(20):
+        train(site, members, 2)
+    assert len(spare.commits()) == followed
+    check(site, members)
+    (site.folder / "slow").unlink()
+    members[1].signal(signal.SIGKILL)
+    train(site, [members[0], spare], 2)
+
+
+@pytest.mark.extended
+def test_two_joiners_use_different_sources(site):
+    """One member's link would otherwise limit all of them."""
+    members, (first,) = stalled(site, "b", "c")
+    (second,) = train(site, start(site, "d", "one", "--seed", 2), 2)
+    (site.folder / "stall").unlink()
+    train(site, [*members, first, second], 4)
+    assert [one.events("catching_up")[-1]["source"] for one in (first, second)] == ["c", "b"]
+    assert all(one.events("caught_up")[-1]["is_equal"] for one in (first, second))
+    check(site, members)
+
+
+@pytest.mark.extended
+def test_a_joiner_does_not_evaluate_the_zeros_of_a_tensor_that_its_source_has_freed(site):
+    (member,), (joiner,) = stalled(site, "b", args=["--frees"])
+    ask(site, "evaluate", member)
+    site.wait(lambda: not joiner.alive, "the joiner to stop", [member])
+    assert "its source has freed the tensor" in joiner.stderr()
+    assert not joiner.events("evaluated")
+
+
 @pytest.mark.extended
 def test_a_spare_that_cannot_catch_up_waits_outside_the_quorum(site):
     site.env |= {"FTKIT_MAX_REPLICAS": "2", "FTKIT_CATCH_UP": "0"}

@@ -79,6 +79,20 @@ def test_a_storage_that_is_freed_in_the_middle_of_a_read_does_not_crash_the_read
     assert sum(map(len, pieces)) == 72 << 20
 
 
+def test_a_denied_read_never_becomes_zeros(monkeypatch):
+    """A container may deny `process_vm_readv`, and a joiner may evaluate or save what it has received."""
+
+    def deny(*_):
+        raise PermissionError
+
+    memory = torch.randint(256, [SIZE], dtype=torch.uint8)
+    monkeypatch.setattr("ftkit.runtime.state.region.read_process", deny)
+    assert bytes(next(Region.of(memory).read(3, SIZE))) == memory[3:].numpy().tobytes()
+    monkeypatch.setattr("os.preadv", deny)
+    with pytest.raises(OSError, match="could not read a tensor"):
+        next(Region.of(memory).read(3, SIZE))
+
+
 def test_only_the_chosen_pieces_are_fetched_and_a_changing_tensor_is_no_error(pair, caplog):
     caplog.set_level(logging.INFO)
     source, joiner = pair

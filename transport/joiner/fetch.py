@@ -150,7 +150,15 @@ class Fetch:
 
         return Comparison(self._context, pieces, memories, check).run()
 
-    def _receive_part(self, part: Part, pieces: list[Piece], present: list[bool], memories: Memories) -> None:
+    def _receive_part(
+        self,
+        part: Part,
+        pieces: list[Piece],
+        present: list[bool],
+        memories: Memories,
+        *,
+        in_use: bool = False,
+    ) -> None:
         places = []
         for piece in part.pieces:
             memory = memories[piece.block]
@@ -163,7 +171,7 @@ class Fetch:
             context.selection = context.selection.narrow(part)
             manifest = context.selection.manifest
         context.bytes_skipped = sum(piece.nbytes for piece in compress(pieces, present))
-        self._receive(Destination.of_blocks(manifest, places))
+        self._receive(Destination.of_blocks(manifest, places, in_use=in_use))
 
     def open(self) -> Manifest:
         """Contact the sources, and wait until one of them has the requested version.

@@ -72,7 +72,8 @@ class OfferFetch(Fetch):
                     ]
                 if any(wanted):
                     self._before_write()
-                self._receive_part(Part(manifest, pieces, wanted), pieces, present, memories)
+                in_use = self._chosen is not None  # The caller fetches chosen pieces while it trains.
+                self._receive_part(Part(manifest, pieces, wanted), pieces, present, memories, in_use=in_use)
         finally:
             self.end()
         return manifest.etag, names

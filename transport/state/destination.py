@@ -98,13 +98,16 @@ class Destination:
                 self._complete(home)
 
     @classmethod
-    def of_blocks(cls, manifest: Manifest, memories: Sequence[torch.Tensor]) -> Destination:
+    def of_blocks(
+        cls, manifest: Manifest, memories: Sequence[torch.Tensor], *, in_use: bool = False
+    ) -> Destination:
         """Create a destination that only writes raw bytes, and does not rebuild a state from them.
 
-        `memories` has one flat uint8 tensor for each block of incoming bytes.
+        `memories` has one flat uint8 tensor for each block of incoming bytes. `Ring` explains `in_use`.
         """
         self = cls(replace(manifest, blocks=[], tensors=[], tree=None), None)
         self.manifest = manifest
+        self._ring = Ring(min(manifest.chunk, manifest.size), in_use=in_use)
         places = zip(manifest.blocks, memories, strict=True)
         self._homes = [_Home(block, memory, block.nbytes) for block, memory in places]
         return self

@@ -52,7 +52,7 @@ def wait_for_device(device: torch.device) -> None:
 
 @functools.cache
 def _copy_stream(device: torch.device) -> torch.cuda.Stream:
-    """Return the CUDA stream on which background threads copy from `device`.
+    """Return the CUDA stream on which background threads copy from or to `device`.
 
     torch hands out the streams of a small pool in turn, so a copy could end up behind an all-reduce. By
     default, NCCL's process groups do not use the pool of high priority.
@@ -114,7 +114,9 @@ class Ring:
     deadlock: the chunks that occupy the buffers may be waiting for data from the blocked thread.
     """
 
-    def __init__(self, nbytes: int) -> None:
+    def __init__(self, nbytes: int, *, in_use: bool = False) -> None:
+        """`in_use` means that training continues meanwhile. The copies then do not wait for its kernels."""
+        self._in_use = in_use
         self._nbytes = nbytes
         self._changed = threading.Condition()
         self._copying = threading.Lock()
@@ -143,7 +145,8 @@ class Ring:
         buffer = self._held[chunk]
         with self._copying:
             for memory, at in places:
-                memory.copy_(buffer[at : at + memory.numel()])
+                with beside_training(memory.device) if self._in_use else nullcontext():
+                    memory.copy_(buffer[at : at + memory.numel()])
         with self._changed:
             self._free.append(self._held.pop(chunk))
             self._changed.notify_all()

@@ -1,11 +1,11 @@
 """Let a joiner catch up during the other members' steps, so that its heal has little left to move.
 
 The joiner enters the quorum with an outdated copy of the state, and loads everything but the large tensors
-from one member, its source. It then repeats that member's steps: it reads the same batches, and receives the
-results of all collectives, but adds nothing to them (invariant I17). During each step, a `Sweep` fetches some
-of the large tensors. When all of them have arrived, a heal follows, and the joiner contributes. If that
+from one member, its source. It then repeats the last member's steps: it reads the same batches, and receives
+the results of all collectives, but adds nothing to them (invariant I17). During each step, a `Sweep` fetches
+some of the large tensors. When all of them have arrived, a heal follows, and the joiner contributes. If that
 heal would hash for long, the members first run a `StateCheck` during one more step. A hot spare stays in the
-quorum without healing.
+quorum without healing. A joiner that slows the members too much heals at once, or waits outside as a spare.
 
 Each step has two more exchanges meanwhile. The one after the update tells the joiner that its source's state
 is constant. The one before the next step decides whether to heal.
@@ -26,6 +26,7 @@ import msgspec
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from ftkit.core.heal_plan import catch_up_sources
 from ftkit.core.model import BROKEN, Quorum, Record
 from ftkit.core.rank import Phase
 from ftkit.errors import GroupError, HealError
@@ -34,6 +35,7 @@ from ftkit.runtime.activity.sections import section
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.joining.copy_ahead import CopyAhead
+from ftkit.runtime.joining.copy_source import FREED
 from ftkit.runtime.joining.state_check import StateCheck
 from ftkit.runtime.joining.sweep import Sweep
 from ftkit.runtime.quorum.connections import first_line
@@ -53,10 +55,18 @@ WINDOW = 0.6
 """The fraction of a step's computation that the download may take. The all-reduces need the link later."""
 ATTEMPTS = 3
 """How many times a joiner may begin to catch up before it heals at once."""
+SLOWDOWN = 1.25
+"""The factor by which a joiner may lengthen the steps for free, because any further member slows them."""
+DELAY_S = 10.0
+"""The seconds that a joiner may cost the members beyond that, even if its heal would be shorter."""
 REPORT_S = 10.0
 BEFORE_HEAL = (Phase.COMPARING, Phase.HEALING)
 HEAL, CHECK, FETCH = range(3)
 """What a member wants next. The highest value of all members counts."""
+_INCOMPLETE = (
+    "the script needs the model, but this replica was still catching up, and its source has %s; restart this "
+    "replica"
+)
 
 
 class CatchUp(Feature):
@@ -64,7 +74,11 @@ class CatchUp(Feature):
 
     in_local_training = False  # The members train on during a heal there.
 
-    def __init__(self, step: TrainingStep, state: StateRegistry, copy_ahead: CopyAhead) -> None:
+    def __init__(
+        self, step: TrainingStep, state: StateRegistry, copy_ahead: CopyAhead, step_s: Callable[[], float]
+    ) -> None:
+        """`step_s` returns the median duration of this rank's latest steps."""
+        self._step_s = step_s
         self._step, self._state, self._copy_ahead = step, state, copy_ahead
         self._live = step.quorums.healer.live
         self._quorums, self._rank, self._settings = step.quorums, step.rank, step.quorums.settings
@@ -79,6 +93,11 @@ class CatchUp(Feature):
         self._hooks = ExitStack()
         self._window_s = self._began = self._reported = 0.0
         self._num_steps = self._saved_after = 0
+        self._usual_s = 0.0
+        """The duration of the members' steps before any joiner began to catch up."""
+        self._delay_s = 0.0
+        """The seconds that this joiner has cost the members. Fast steps reduce them again."""
+        self._was_too_slow = False
 
     def shown_id(self) -> int:
         """Return the quorum id for the script, which may rely on a new id whenever the contributors change.
@@ -100,7 +119,9 @@ class CatchUp(Feature):
     @property
     def wants_hot_spare(self) -> bool:
         """Whether the settings ask for a hot spare, and this replica can be one."""
-        is_wanted = bool(self._settings.catch_up) and self._settings.max_replicas > 1
+        is_wanted = (
+            bool(self._settings.catch_up) and self._settings.max_replicas > 1 and not self._was_too_slow
+        )
         return is_wanted and self._is_possible and self._attempts < ATTEMPTS
 
     def greeting(self) -> list[int]:
@@ -114,7 +135,8 @@ class CatchUp(Feature):
         elif not self._settings.catch_up:
             refuses |= copy is None or copy.is_exact or self._is_heal_short(copy.changing_bytes)
         self._id_before = self.shown_id()
-        before = [0, 0] if rank.joins else [self._id_before, self._step.num_replicas()]
+        usual_us = int(1e6 * (self._usual_s if self._is_on else self._step_s()))
+        before = [0, 0, 0] if rank.joins else [self._id_before, self._step.num_replicas(), usual_us]
         return [refuses or self._attempts >= ATTEMPTS, self.has_read_rank, *before]
 
     def _is_heal_short(self, changed_bytes: int) -> bool:
@@ -126,7 +148,8 @@ class CatchUp(Feature):
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
         """Record whether a member objects."""
         self._is_undecided, self._is_on = True, False
-        refuses, reads_rank, self._former_id, num_before = reduced
+        refuses, reads_rank, self._former_id, num_before, usual_us = reduced
+        self._usual_s = usual_us / 1e6
         # Beside a lone member, a joiner's rank would be 0 or out of range. Either may break the script.
         is_ambiguous = reads_rank and num_before == 1
         has_shrunk = self._rank.plan is None or len(self._rank.plan.sources) != num_before  # See `shown_id`.
@@ -165,16 +188,17 @@ class CatchUp(Feature):
         return self._step.in_group(lambda: self._connections.agree(numbers))
 
     def _begin(self) -> None:
-        """Send the state without its large tensors from the source to the joiners."""
+        """Send the state without its large tensors from the sources to the joiners."""
         rank, live, quorum, plan = self._rank, self._live, self._rank.quorum, self._rank.plan
         assert live is not None and quorum is not None and plan is not None, "no member objects"  # noqa: PT018
-        source = self._quorums.offers[quorum.id].records[plan.sources[-1]]
+        sources = catch_up_sources(plan)
+        source = self._quorums.offers[quorum.id].records[sources.get(rank.replica_id, rank.replica_id)]
         address = source.transports[self._settings.group_rank]
         try:
             with self._quorums.healer.transferring(quorum.id, name := f"{quorum.id}.outline"):
                 if plan.heals:
                     self._load_outline(live, address, name)
-                elif source.replica_id == self._settings.replica_id:
+                elif rank.replica_id in sources.values():
                     outline = live.outline(self._state.save())
                     live.forget_temporaries()
                     live.transport.publish(name, msgspec.msgpack.encode(outline))
@@ -221,7 +245,9 @@ class CatchUp(Feature):
         """End the step's download or check. No member updates its state before this rank has voted."""
         if self._sweep is not None or self._check is not None:
             is_over = self._step.collectives.failed or bool(self._rank.error) or not self._is_on
-            self._window_s = WINDOW * sum(self._quorums.timer.own())
+            # The host counts much of a GPU's computation as waiting.
+            least_s = 0.0 if self._state.gpu() is None else self._usual_s
+            self._window_s = WINDOW * max(sum(self._quorums.timer.own()), least_s)
             for task in (self._sweep, self._check):
                 if task is not None:
                     task.finish(at_once=is_over)
@@ -245,7 +271,7 @@ class CatchUp(Feature):
         wish = FETCH
         if sweep is None or not sweep.has_more:
             wish = HEAL if sweep is None or self._is_heal_short(0) else CHECK
-        numbers = [wish, int(rank.needs_heal), own, -own]
+        numbers = [wish, int(rank.needs_heal or self._is_too_slow()), own, -own]
         if self._live is not None:
             self._live.wait_for_update()  # The script may have updated a moving average.
         limit_s = self._settings.heal_timeout
@@ -262,6 +288,7 @@ class CatchUp(Feature):
         rank.continue_catching_up(heals=bool(heals))
         if heals:
             self._is_on, rank.drift.is_checked = False, not differ
+            self._delay_s = 0.0
             self._quorums.note_contributors()
         elif wish == CHECK and rank.has_room and not failed:
             small, large = self._quorums.digest(skips_large=True), self._state.large_memories()
@@ -271,6 +298,27 @@ class CatchUp(Feature):
         elif sweep is not None and not failed:
             self._report(sweep)
             sweep.start(self._window_s, deadline_s=self._settings.timeout)
+
+    def _is_too_slow(self) -> bool:
+        """Count a step's delay, and return whether this joiner must stop catching up.
+
+        It stops when it has cost the members more than a heal would have, or after `heal_timeout`.
+        """
+        settings, copy, sweep = self._settings, self._copy_ahead.result, self._sweep
+        if sweep is None:
+            return False
+        if self._usual_s:
+            self._delay_s = max(0.0, self._delay_s + self._step_s() - SLOWDOWN * self._usual_s)
+        heal_s = 0.0 if copy is None else copy.heal_s(sweep.total, on_gpu=self._state.gpu() is not None)
+        allowed_s = max(heal_s, settings.timeout if settings.catch_up else DELAY_S)
+        seconds = time.monotonic() - self._began
+        if self._delay_s <= allowed_s and not (self._rank.has_room and seconds > settings.heal_timeout):
+            return False
+        self._was_too_slow = True
+        then = "heals now" if self._rank.has_room else "waits as a spare outside the quorum"
+        text = "this replica has caught up for %.0f s, and a step takes %.3g s instead of %.3g s, so it %s"
+        logger.warning(text, seconds, self._step_s(), self._usual_s, then)
+        return True
 
     def _report(self, sweep: Sweep) -> None:
         self._quorums.progress.transfer(*((sweep.done, sweep.total) if sweep.has_more else (0, 0)))
@@ -306,7 +354,7 @@ class CatchUp(Feature):
         """On a replica that catches up, download the remaining tensors now, and heal before the next step.
 
         Raises:
-            HealError: the source has disappeared, so the script must not use the model.
+            HealError: the source or one of its tensors is gone, so the script must not use the model.
         """
         sweep, live, quorums = self._sweep, self._live, self._quorums
         if sweep is None or live is None or self._step.committing:
@@ -318,7 +366,7 @@ class CatchUp(Feature):
                 TransferReport("downloading the rest of the state", quorums.progress.transfer) as report,
             ):
                 live.wait_for_update()
-                live.transport.fetch_offer(
+                _, names = live.transport.fetch_offer(
                     sweep.source,
                     live.memories(),
                     deadline_s=self._settings.heal_timeout,
@@ -326,11 +374,11 @@ class CatchUp(Feature):
                     verify=False,
                     paced=False,
                 )
+            freed = msgspec.msgpack.decode(live.transport.ask(sweep.source, FREED), type=set[str])
         except TransportError as error:
-            raise HealError(
-                "the script needs the model, but this replica was still catching up, and its source has "
-                f"stopped answering ({first_line(error)}); restart this replica"
-            ) from error
+            raise HealError(_INCOMPLETE % f"stopped answering ({first_line(error)})") from error
+        if zeroed := freed.intersection(names):
+            raise HealError(_INCOMPLETE % f"freed the tensor {min(zeroed)}")
 
     def close(self) -> None:
         """Stop the download and the check, and remove the hooks."""

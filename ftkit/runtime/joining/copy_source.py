@@ -29,8 +29,10 @@ logger = logging.getLogger(__name__)
 NEXT, AGAIN = "next", "again"
 """The question for an outline of the next step boundary, and its repetition, which accepts a recent outline.
 
-Any other question is the number of a step.
+The number of a step asks for that step's outline.
 """
+FREED = "freed"
+"""The question for the names of the offered tensors that no longer exist, and so read as zeros."""
 LATER = b"later"
 """The answer that tells a joiner to ask again. An empty answer tells it to join without a copy."""
 POLL_S = 0.5
@@ -80,13 +82,18 @@ class CopySource(Feature):
         rank = self._rank
         return rank.quorum is not None and rank.held >= FRESH
 
-    def _step_s(self) -> float:
+    def step_s(self) -> float:
+        """Return the median duration of the latest steps, or 0 if it is unknown."""
         return statistics.median_low(self._steps_s.copy() or [0.0])
 
     def _answer_to(self, question: str) -> bytes:
         """Wait briefly for the outline that a joiner asks for. This runs on a thread of the server."""
+        if question == FREED:
+            return msgspec.msgpack.encode(
+                [name for name, one in self._live.regions.items() if not one.exists]
+            )
         now = time.monotonic()
-        left_s = self._boundary_at + LATE_S + LATE_STEPS * self._step_s() - now
+        left_s = self._boundary_at + LATE_S + LATE_STEPS * self.step_s() - now
 
         def has_it() -> bool:
             if question.isdecimal():
@@ -138,6 +145,6 @@ class CopySource(Feature):
         offered = {region.address: region.nbytes for region in self._live.regions.values()}
         frozen_bytes = sum(offered.pop(tensor.data_ptr(), 0) for tensor in frozen)
         answer = Answer(
-            self._rank.version, self._quorum_id(), self._members(), self._step_s(), frozen_bytes, outline
+            self._rank.version, self._quorum_id(), self._members(), self.step_s(), frozen_bytes, outline
         )
         return msgspec.msgpack.encode(answer)

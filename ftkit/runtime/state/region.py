@@ -75,7 +75,11 @@ class Region:
         """Read the bytes from offset `low` to offset `high`, and yield them in consecutive parts.
 
         Each part is a copy, which the next part may overwrite. Any thread may call this method. Memory that
-        no longer exists reads as zeros, because a script may replace its tensors in every step.
+        no longer exists reads as zeros, because a script may replace its tensors in every step. A
+        peer that relies on the bytes must therefore ask afterwards whether the region still `exists`.
+
+        Raises:
+            OSError: the memory exists, but the system does not let this process read it safely.
         """
         memory = self.memory()  # This reference keeps the storage alive.
         if memory is not None and not self.is_cpu:
@@ -85,8 +89,20 @@ class Region:
         for at in range(low, high, PIECE):
             piece, done = buffer[: high - at], 0
             if memory is not None:
-                # The kernel does the copy, so a storage that the script resizes gives an error and no crash.
-                with suppress(OSError):
-                    done = read_process(os.getpid(), [piece.data], [(self.address + at, len(piece))])
+                done = _read_own(self.address + at, piece.data)
+            if done < len(piece) and self.exists:
+                raise OSError("could not read a tensor, neither with process_vm_readv nor in /proc/self/mem")
             piece[done:] = 0
             yield piece.data
+
+
+def _read_own(address: int, into: memoryview) -> int:
+    """Copy this process's memory at `address`, and return the number of bytes that could be read.
+
+    The kernel does the copy, so a storage that the script resizes causes no crash.
+    """
+    with suppress(OSError):  # A container may deny this system call.
+        return read_process(os.getpid(), [into], [(address, len(into))])
+    with suppress(OSError), open("/proc/self/mem", "rb", buffering=0) as file:
+        return os.preadv(file.fileno(), [into], address)
+    return 0
