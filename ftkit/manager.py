@@ -29,6 +29,7 @@ from ftkit.errors import (
 )
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.quantized import Quantize, codec_of
+from ftkit.keeper.messages import SetupStatus
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.hooks import Hook
 from ftkit.runtime.drivers.loops import Loops
@@ -223,6 +224,31 @@ class Manager(DeprecatedManagerNames):
         with self._driver.channel() as channel:
             return channel.average(own, weight, by_all_ranks=by_all_ranks)
 
+    def barrier(self) -> None:
+        """Wait until all ranks of all live replicas have made this call; it replaces `dist.barrier`.
+
+        Before the loop, the call waits for the replicas that start together, and does not join the job. A
+        replica that starts into a running job waits only for its own ranks.
+        """
+        if self._driver.closed:
+            return
+        if self._driver.joined:
+            self.average_metrics({"barrier": 1.0}, by_all_ranks=True)
+        else:
+            self._meet(is_barrier=True)
+
+    def _meet(self, *, is_barrier: bool = False) -> SetupStatus:
+        return self._engine.bootstrap.meet(lambda: bool(self._engine.step.signalled), is_barrier=is_barrier)
+
+    def _writes_before_loop(self) -> bool:
+        """Return whether no step has begun yet, and this group is the writer."""
+        driver = self._driver
+        if driver.closed or (driver.joined and (driver.is_local or driver.step_members())):
+            return False
+        if not driver.joined:
+            return self._meet().writes
+        return bool(driver.quorum_id) and driver.role.may_save and driver.participating_rank() == 0
+
     def set_weight(self, w: float) -> None:
         """Set the weight of this replica's gradients in the averages of the current step.
 
@@ -376,7 +402,12 @@ class Manager(DeprecatedManagerNames):
 
         Among all the replicas that train together, only one rank gets True. If its replica dies, for example
         during a validation, another one takes over.
+
+        Before the loop, the first call waits for the planned replicas, for at most `join_timeout`. A replica
+        that starts into a running job gets False there, although it may become the writer later.
         """
+        if self.settings.group_rank == 0 and self._writes_before_loop():
+            return True
         self._driver.finish_update()
         is_chosen = self.settings.group_rank == 0 and (self._driver.saves or self._engine.succeeds_writer())
         return is_chosen and not self._driver.is_left_out()
@@ -391,7 +422,7 @@ class Manager(DeprecatedManagerNames):
             return self.is_checkpoint_writer()
         self._driver.finish_update()
         # Ranks learn of an exclusion or of the writer's death at different times, but must all agree.
-        return self._driver.saves
+        return self._driver.saves or self._writes_before_loop()
 
     def seed(self, base: int) -> int:
         """Seed torch, `random` and numpy (if imported) differently on each rank, and return the seed.
@@ -579,6 +610,18 @@ def driver_of(manager: Manager) -> StepDriver:
 def loops_of(manager: Manager) -> Loops:
     """Return the position of a manager's script in its loops."""
     return manager._loops
+
+
+def is_main_process(manager: Manager, *, has_rank_zero: bool) -> bool:
+    """Return whether a framework's script should log and save in this process.
+
+    Before the join, the framework's rank is only an estimate from the replica's name. It counts for a replica
+    that starts into a running job, so that a restarted first replica creates its loggers again.
+    """
+    driver = manager._driver
+    if driver.joined or driver.closed or manager.settings.group_rank or manager._meet().is_late:
+        return has_rank_zero and not driver.is_left_out()
+    return manager.is_checkpoint_writer()
 
 
 def keep_group(manager: Manager) -> None:

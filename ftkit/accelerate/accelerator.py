@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import accelerate
@@ -25,7 +25,7 @@ from ftkit.data.accelerated import LoaderState, is_prepared, without_models, wit
 from ftkit.data.proxy import patched
 from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, driver_of, is_main_process
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
@@ -98,8 +98,20 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         The value is False while this replica is excluded from the quorum, because its state is then outdated.
         """
         processes = self.__dict__.get("_processes")  # Accelerate reads this property in its constructor
-        is_excluded = processes and processes.is_distributed and driver_of(self.manager).is_left_out()
-        return bool(super().is_main_process) and not is_excluded
+        is_main = bool(super().is_main_process)
+        if processes and processes.is_distributed:
+            return is_main_process(self.manager, has_rank_zero=is_main)
+        return is_main
+
+    @contextmanager
+    def main_process_first(self) -> Iterator[None]:
+        """Run the block on the main process, and then on the other processes of all replicas."""
+        is_main = self.is_main_process
+        if not is_main:
+            self.wait_for_everyone()
+        yield
+        if is_main:
+            self.wait_for_everyone()
 
     # -- preparing ---------------------------------------------------------------------------------------
 
@@ -320,7 +332,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         return bool(self._processes.reduce(torch.tensor(0 if flag is None else int(flag))))
 
     def wait_for_everyone(self) -> None:
-        """Wait for the other processes. Before joining the job, wait only for this replica's ranks."""
+        """Wait for the other processes. A replica that starts into a running job passes its setup alone."""
         self._processes.wait_for_everyone()
 
     # -- logging and shutdown ----------------------------------------------------------------------------

@@ -179,7 +179,9 @@ class Processes:
         return [item for part in self.exchange(payload) for item in json.loads(part)]
 
     def wait_for_everyone(self) -> None:
-        """Wait for the other processes. Before joining the job, wait only for this replica's ranks."""
+        """Wait for the other processes."""
+        if self.is_distributed and not self._driver.joined:
+            self._manager.barrier()
         with nullcontext() if self._manager.quorum_id else self.in_group():
             self.exchange(b"")
 

@@ -141,6 +141,7 @@ class JobKeys:
         self.control = self.prefix + "control/"
         self.timeline = self.prefix + "timeline/"
         self.stats = self.prefix + "stats/"
+        self.setup = self.prefix + "setup/"
         self.sizes = self.prefix + "sizes/"
         self.spent = self.prefix + "spent"  # It sorts after the keys that every keeper watches.
         self.storage = self.prefix + "storage"  # No keeper watches this key either.

@@ -19,6 +19,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable
+from typing import TypeVar
 
 import msgspec
 
@@ -34,6 +35,8 @@ from ftkit.keeper.stacks import StackResponder
 from transport.net import MAX_FRAME, Connection, connect
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _START_S = 60.0
 _SILENCE_S = 5.0
@@ -156,6 +159,16 @@ class KeeperClient:
         """Ask the keeper how many replicas the job is planned to have.
 
         All replicas use this number to compute epoch lengths and schedules.
+        """
+        question = msg.Size(self._settings.planned_replicas)
+        return self._ask(address, question, msg.Size, "the planned number of replicas").replicas
+
+    def ask_setup(self, address: KeeperAddress, question: msg.AskSetup) -> msg.SetupStatus:
+        """Ask the keeper whether this group is the writer, and whether its peers have reached a barrier."""
+        return self._ask(address, question, msg.SetupStatus, "the starting replicas")
+
+    def _ask(self, address: KeeperAddress, question: msg.ToKeeper, kind: type[T], what: str) -> T:
+        """Return the keeper's answer to a question of a rank that has not joined.
 
         Raises:
             EtcdUnavailable: the keeper could not ask etcd within `timeout`.
@@ -165,12 +178,12 @@ class KeeperClient:
         while True:
             connection = self._dial(deadline)
             try:
-                _tell(connection, msg.Size(settings.planned_replicas))
-                return msgspec.json.decode(connection.recv(deadline), type=msg.Size).replicas
+                _tell(connection, question)
+                return msgspec.json.decode(connection.recv(deadline), type=kind)
             except OSError:  # The deadline passed, or the keeper died and is being replaced.
                 if time.monotonic() >= deadline:
                     raise EtcdUnavailable(
-                        f"could not read the planned number of replicas of job {settings.job!r} within "
+                        f"could not read {what} of job {settings.job!r} within "
                         f"{settings.timeout:g} s (timeout); etcd is expected at {', '.join(settings.etcd)}"
                     ) from None
             finally:

@@ -42,6 +42,7 @@ from ftkit.keeper.progress import ProgressReader, RankProgress, StepPhase
 from ftkit.keeper.rank_connections import listen_for_ranks, tell
 from ftkit.keeper.reachability import Reachability
 from ftkit.keeper.replica_group import ReplicaGroup
+from ftkit.keeper.setup import Setup
 from ftkit.keeper.sources import choose_sources
 from ftkit.keeper.stack_requests import StackRequests
 from ftkit.keeper.stats import (
@@ -166,6 +167,7 @@ class Keeper:
             settings, self._core.seen, self._launcher, self._core.writer.submit
         )
         self._size = JobSize(etcd, self._keys, self._name, self._core.lease)
+        self._setup = Setup(etcd, self._keys, settings, self._core.lease)
         self._stacks = StackRequests(etcd, self._keys, self._name, settings.group_world_size)
         self._liveness = LivenessMonitor(
             self._loop,
@@ -349,6 +351,8 @@ class Keeper:
             self._on_hello(peer, message)
         elif isinstance(message, msg.Size):
             self._size.agree(message.replicas, lambda size: self._soon(tell, peer, msg.Size(size)))
+        elif isinstance(message, msg.AskSetup):
+            self._setup.ask(message, lambda status: self._soon(tell, peer, status))
         elif rank is None:
             return  # This connection was refused.
         elif isinstance(message, msg.Moved):

@@ -113,6 +113,26 @@ class Moved(msgspec.Struct, frozen=True, kw_only=True, tag="moved"):
     rendezvous: str
 
 
+class AskSetup(msgspec.Struct, frozen=True, tag="ask_setup"):
+    """A rank's question whether its script may continue its setup. It uses a separate connection."""
+
+    rank: int
+    barriers: int
+    """How many barriers the rank has reached."""
+    planned_replicas: int
+    run: Run
+
+
+class SetupStatus(msgspec.Struct, frozen=True, tag="setup_status"):
+    """The answer to `AskSetup`."""
+
+    waits_for: str = ""
+    """What the script must still wait for, or "" if it may continue."""
+    writes: bool = False
+    is_late: bool = False
+    """Whether the job had finished its setup when this group first asked."""
+
+
 class Size(msgspec.Struct, frozen=True, tag="size"):
     """A message with the planned number of replicas.
 
@@ -282,5 +302,7 @@ class Renewal(msgspec.Struct, frozen=True, kw_only=True, tag="renewal"):
 
 
 _AboutCheckpoints: TypeAlias = CheckpointReport | AskRenewal | Renewal
-ToKeeper: TypeAlias = Hello | AskSources | Moved | Size | Timings | WhoRemains | _AboutCheckpoints | RankEvent
+ToKeeper: TypeAlias = (
+    Hello | AskSetup | AskSources | Moved | Size | Timings | WhoRemains | _AboutCheckpoints | RankEvent
+)
 ToRank: TypeAlias = Welcome | Sources | Stored | RankEffect | Heartbeat | Remaining | Renewal | Refused | Gone

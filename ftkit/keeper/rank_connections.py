@@ -58,6 +58,6 @@ def listen_for_ranks(
             return server
 
 
-def tell(rank: Peer, message: msg.ToRank | msg.Size) -> None:
+def tell(rank: Peer, message: msg.ToRank | msg.Size | msg.SetupStatus) -> None:
     """Queue a message for a rank without blocking."""
     rank.send(msgspec.json.encode(message))

@@ -70,9 +70,11 @@ class Collectives(Sections):
         # A joining replica sets up its loaders later than its peers, and a save has already waited.
         if str(name).endswith(("_dataloader()", ".save_checkpoint")):
             return
+        if name is None and self.manager is not None and not driver_of(self.manager).joined:
+            self.manager.barrier()  # The script has called it in a hook such as `setup`.
         manager = self._reachable
         if manager is not None and not driver_of(manager).in_step:
-            manager.average_metrics({"barrier": 1.0}, by_all_ranks=True)
+            manager.barrier()
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the value that the replica with rank `src` has passed.

@@ -41,7 +41,7 @@ from ftkit.lightning.ranks import (
     whole_model,
     whole_optimizer,
 )
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, driver_of, is_main_process
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 
@@ -166,7 +166,7 @@ class _ReplicaStrategy(CommonStrategy):
     @property
     def is_global_zero(self) -> bool:
         """Whether this replica writes logs and checkpoints."""
-        return bool(self.global_rank == 0) and not driver_of(self.manager).is_left_out()
+        return is_main_process(self.manager, has_rank_zero=self.global_rank == 0)
 
     def _unscale(self, optimizer: Any) -> None:
         """Unscale the gradients.
@@ -290,13 +290,10 @@ class _ReplicaStrategy(CommonStrategy):
         return bool(self.manager.quorum_id) and not driver_of(self.manager).closed
 
     def barrier(self, name: str | None = None) -> None:
-        """Wait for the other replicas.
-
-        There is no wait before this replica has joined the job, or in the middle of a training step.
-        """
+        """Wait for the other replicas, except in the middle of a training step."""
         driver = driver_of(self.manager)
-        if self._is_in_job and not driver.in_step:
-            self.manager.average_metrics({"barrier": 1.0}, by_all_ranks=True)
+        if not (driver.closed or driver.in_step):
+            self.manager.barrier()
             self._update_rank()
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:

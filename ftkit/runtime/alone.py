@@ -41,6 +41,10 @@ class LoneKeeper(KeeperClient):
         """Return 1, because there are no other replica groups."""
         return 1
 
+    def ask_setup(self, address: KeeperAddress, question: msg.AskSetup) -> msg.SetupStatus:
+        """Let this replica group write, and wait for no other."""
+        return msg.SetupStatus(writes=True)
+
     def send(self, message: msg.ToKeeper) -> None:
         """Answer a message as the sidecar process would.
 

@@ -11,6 +11,7 @@ import itertools
 import logging
 import os
 import socket
+import time
 import uuid
 from collections import Counter
 from collections.abc import Callable
@@ -23,13 +24,16 @@ from ftkit.config.addresses import Address
 from ftkit.errors import ConfigError, EtcdUnavailable, KeeperError, Left, Overtaken
 from ftkit.groups.store import RendezvousStore
 from ftkit.keeper.client import KeeperAddress, KeeperClient
-from ftkit.keeper.messages import Hello, Moved, Welcome
+from ftkit.keeper.messages import AskSetup, Hello, Moved, SetupStatus, Welcome
 from ftkit.keeper.processes import pid_space
 from ftkit.runtime.alone import LoneKeeper
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.state.registry import StateRegistry, fingerprint
 
 logger = logging.getLogger(__name__)
+
+_REPORT_S = 5.0
+"""After how many seconds a wait for the other replicas' setup is first logged."""
 
 _starts = itertools.count()
 """A counter of the `Manager` objects that this process has created."""
@@ -83,7 +87,9 @@ class Bootstrap:
         already finished.
         """
         self._layout: tuple[str, ...] = ()
-        self._planned_replicas = 0
+        self._planned_replicas = self._num_barriers = 0
+        self.setup: SetupStatus | None = None
+        """The latest result of `meet`."""
         kind = LoneKeeper if settings.alone else KeeperClient
         self.keeper = kind(
             settings,
@@ -189,6 +195,30 @@ class Bootstrap:
                     size,
                 )
         return self._planned_replicas
+
+    def meet(self, interrupted: Callable[[], bool], *, is_barrier: bool = False) -> SetupStatus:
+        """Wait until the replicas that start together have chosen a writer, or have reached this barrier.
+
+        Raises:
+            Left: `interrupted` has returned True. This is a SystemExit with code 0.
+        """
+        if self.setup is not None and not is_barrier:
+            return self.setup
+        self._num_barriers += is_barrier
+        run = msgspec.structs.replace(own_run(self._settings.run_id), training=self.training)
+        question = AskSetup(self._settings.group_rank, self._num_barriers, self.planned_replicas(), run)
+        began, report_s = time.monotonic(), _REPORT_S
+        while (status := self.keeper.ask_setup(self._address or self.keeper.address(), question)).waits_for:
+            waited_s = time.monotonic() - began
+            if waited_s > report_s:
+                logger.warning("the script's setup has waited %.0f s for %s", waited_s, status.waits_for)
+                report_s *= 4
+            # Each question reads one key per replica, so the replicas of a large job ask less often.
+            self._mailbox.wait(interrupted, min(waited_s / 10, 1.0) + question.planned_replicas / 100)
+            if interrupted():
+                raise Left("this replica was asked to leave before it had joined the job")
+        self.setup = status
+        return status
 
     def join(self, interrupted: Callable[[], bool]) -> Welcome:
         """Register this replica group with the job. Stop waiting if `interrupted` returns True.

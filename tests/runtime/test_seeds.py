@@ -18,7 +18,7 @@ def test_participants_are_not_guessed_before_the_job_is_joined(etcd_url: str, jo
         for ask in (manager.participating_rank, manager.num_participants, manager.members):
             with pytest.raises(FtkitError, match=r"call manager.join\(\) first"):
                 ask()
-        assert not manager.is_checkpoint_writer()
+        assert manager.is_checkpoint_writer(), "etcd has chosen it; see test_setup.py"
         manager.join()
         assert (manager.participating_rank(), manager.num_participants()) == (0, 1)
         assert manager.members() == ("a",)

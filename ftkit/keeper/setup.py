@@ -1,0 +1,95 @@
+"""Choose a writer and run barriers while the scripts set up their training.
+
+A replica cannot join before its script has declared its state, so these calls go through etcd. Each group
+stores under `setup/` how many barriers it has reached. The group with the lowest name claims the writer's
+key, because it will also be the first member of the first quorum. All keys are leased, so nobody waits for a
+dead group.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+
+from ftkit.config import Settings
+from ftkit.core.model import Run
+from ftkit.errors import EtcdError
+from ftkit.etcd.client import Etcd, Put, Unchanged
+from ftkit.etcd.keys import JobKeys, decode
+from ftkit.etcd.lease import LeaseKeeper
+from ftkit.keeper.messages import AskSetup, SetupStatus
+
+logger = logging.getLogger(__name__)
+
+_RETRY_S = 0.2
+
+
+class Setup:
+    """Answers the ranks of a group that has not joined yet. The etcd calls run on background threads."""
+
+    def __init__(self, etcd: Etcd, keys: JobKeys, settings: Settings, lease: LeaseKeeper) -> None:
+        self._etcd, self._keys, self._settings, self._lease = etcd, keys, settings, lease
+        self._lock = threading.Lock()
+        self._barriers = [0] * settings.group_world_size
+        """How many barriers each rank of this group has reached."""
+        self._present: set[str] = set()
+        self._changed_at = time.monotonic()
+        self._writes = False
+
+    def ask(self, question: AskSetup, answer: Callable[[SetupStatus], None]) -> None:
+        """Call `answer` once etcd has answered. The rank asks again for as long as it has to wait."""
+        threading.Thread(target=lambda: answer(self._retry(question)), name="setup", daemon=True).start()
+
+    def _retry(self, question: AskSetup) -> SetupStatus:
+        with self._lock:
+            self._barriers[question.rank] = question.barriers
+            while True:
+                try:
+                    if lease := self._lease.id:
+                        return self._look(question, lease)
+                except EtcdError as error:
+                    logger.debug("could not read which replicas are setting up: %s", error)
+                time.sleep(_RETRY_S)
+
+    def _look(self, question: AskSetup, lease: int) -> SetupStatus:
+        name, reached = self._settings.replica_id, min(self._barriers)
+        if reached < question.barriers:
+            return SetupStatus(waits_for="the other ranks of this group")
+        members = self._members(question.run)
+        # After a loss of all hosts, the keys of the dead members remain until their leases expire.
+        if name in members and time.monotonic() < self._changed_at + self._settings.lease_ttl:
+            return SetupStatus(waits_for="the lease of this replica's previous process to expire")
+        if members or self._has_finished(question.run):  # Some script has passed all barriers.
+            return SetupStatus(writes=self._writes, is_late=not self._present)
+        writer = f"{self._keys.setup}{question.run.training}/writer"
+        prefix = f"{self._keys.setup}{question.run.training}/replicas/"
+        found = {kv.key.removeprefix(prefix): kv for kv in self._etcd.list(prefix)[0] if kv.value.isdigit()}
+        if name not in found or (int(found[name].value), found[name].lease) != (reached, lease):
+            self._etcd.put(prefix + name, str(reached).encode(), lease)
+        if self._present != {name, *found}:
+            self._present = {name, *found}
+            self._changed_at = time.monotonic()
+        missing = question.planned_replicas - len(self._present)
+        if missing > 0 and time.monotonic() < self._changed_at + self._settings.policy().start_timeout:
+            return SetupStatus(waits_for=f"{missing} more replica(s) to start")
+        claim = self._etcd.get(writer)
+        if claim is None and name == min(self._present):
+            self._etcd.txn([Unchanged(writer, 0)], [Put(writer, name.encode(), lease)])
+            claim = self._etcd.get(writer)
+        if claim is None:
+            return SetupStatus(waits_for=min(self._present))
+        self._writes = claim.value == name.encode()
+        behind = [other for other, kv in found.items() if other != name and int(kv.value) < question.barriers]
+        return SetupStatus(writes=self._writes, waits_for=", ".join(behind[:8]))
+
+    def _members(self, run: Run) -> set[str]:
+        """Return the groups that have joined this training of the script, or a later one."""
+        records = (decode("members", kv.key, kv.value) for kv in self._etcd.list(self._keys.members)[0])
+        return {one.replica_id for one in records if one is not None and one.training >= run.training}
+
+    def _has_finished(self, run: Run) -> bool:
+        kv = self._etcd.get(self._keys.finished)
+        finished = None if kv is None else decode("finished", kv.key, kv.value)
+        return finished is not None and run.has_ended(finished)
