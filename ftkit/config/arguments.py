@@ -54,6 +54,7 @@ class SettingArguments(TypedDict, total=False):
     max_retries: int | None
     init_sync: bool | None
     rehearse: bool | None
+    planned_epochs: bool | None
     replicated_ranks: bool | None
     catch_up: bool | None
     digest_every: int | None

@@ -262,6 +262,11 @@ class Settings(DeprecatedSettingsNames):
         values.read_bool,
         True,
     )
+    planned_epochs: bool = _setting(
+        "an epoch has exactly len(loader) steps, and the samples of an absent replica wait for the next one",
+        values.read_bool,
+        False,
+    )
     replicated_ranks: bool | None = _setting(
         "whether the ranks of a replica group hold copies of the model, as under DDP, or parts of it",
         values.read_bool,
