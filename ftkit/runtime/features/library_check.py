@@ -12,10 +12,12 @@ import inspect
 import logging
 import re
 import sys
+import tarfile
 import weakref
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
@@ -120,7 +122,7 @@ def check_split_by_node(loader: Any, highest: Callable[[int], int], *, is_start:
     """
     sources = [stage for stage in _stages(loader) if type(stage).__name__ == "SimpleShardList"]
     if sources and _splits_archives(loader, {"split_by_node"}):
-        own = 1 + zlib.crc32(ascii(sorted(map(str, sources[0].urls))).encode())
+        own = 1 + zlib.crc32(ascii(_identify(sorted(map(str, sources[0].urls)))).encode())
         _divided.discard(sources[0])
         if (highest(own), highest(-own)) != (own, -own):
             _divided.add(sources[0])
@@ -131,6 +133,23 @@ def check_split_by_node(loader: Any, highest: Callable[[int], int], *, is_start:
                 "urls[global_rank::world_size] and nodesplitter=None; see 'Data and loss libraries' in "
                 "docs/porting.md"
             )
+
+
+def _identify(urls: list[str]) -> object:
+    """Return a value that is equal for copies of the same archives, which nodes may keep under other paths.
+
+    Local archives are identified by their number, and by the first samples of the first and the last one.
+    """
+    heads = []
+    try:
+        for url in urls[:1] + urls[-1:]:
+            with tarfile.open(re.sub("^file:", "", url)) as archive:
+                for member in islice(filter(tarfile.TarInfo.isfile, archive), 32):
+                    content = archive.extractfile(member)
+                    heads.append((member.name, content and zlib.crc32(content.read(2**16))))
+    except (OSError, EOFError, tarfile.TarError, zlib.error):  # The archives are remote or damaged.
+        return urls
+    return len(urls), heads
 
 
 def _splits_archives(dataset: Any, splitters: set[str]) -> bool:
