@@ -28,6 +28,7 @@ from ftkit.data import sharding
 from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of
 from ftkit.data.loader import Iteration
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
+from ftkit.data.replay import Replay
 from ftkit.data.stream import Span, StreamPosition, num_positions
 from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate
 from ftkit.errors import FtkitError, JobMismatch
@@ -119,6 +120,7 @@ class Batches(LoaderProxy):
         self._rank = manager.settings.group_rank // tensor_parallel
         self._num_ranks = manager.settings.group_world_size // tensor_parallel
         self._open: dict[int, IndexedEpoch | StreamedEpoch] = {}
+        self._replay = Replay(manager, name)
         self._use(loader)
         # The replicated state.
         self._place = _Place(0)
@@ -189,9 +191,9 @@ class Batches(LoaderProxy):
         if samplers and length_of(samplers[0]) is not None and length_of(samplers[0]) == length_of(inner):
             self._source = IndexedSource(loader, is_plain=self._is_plain)
         elif self._is_plain:
-            self._source = StreamedSource(loader, lambda _: iterate(loader), planned)
+            self._source = StreamedSource(loader, self._replay, lambda _: iterate(loader), planned)
         else:
-            self._source = StreamedSource(loader, split, planned if split else 1)
+            self._source = StreamedSource(loader, self._replay, split, planned if split else 1)
         self._deals = self._is_plain and sharding.sharder_of(inner) is None
         self._is_planned = self._is_plain or (self._source.is_shared and self._source.world_size == planned)
         """Whether the loader is sharded for the job's planned world size.
@@ -354,6 +356,7 @@ class Batches(LoaderProxy):
         with replaying():
             for _ in range(self._first_epoch if self._next_unseen is None else self._next_unseen, number):
                 self._source.skip_epoch()
+                self._replay(0, first)
         self._next_unseen = number + 1
         if self._sets_epoch():
             known = self._framework_epoch

@@ -18,6 +18,7 @@ from ftkit.data import sharding
 from ftkit.data.prefetch import WorkerInit
 from ftkit.data.proxy import inner_loader, patched
 from ftkit.data.randomness import GLOBAL, Randomness, States, decode, encode
+from ftkit.data.replay import Replay
 
 Split = Callable[[int], Iterator[Any]]
 """A function that takes a world size and yields the batches of all ranks for one epoch.
@@ -55,13 +56,15 @@ class StreamedEpoch:
     Batches stay in memory until `seek` drops them, so that a failed step can use the same batches again.
     """
 
-    def __init__(self, begin: Callable[[], Iterator[Any]], randomness: Randomness, states: States | None):
+    def __init__(self, begin: Callable[[], Iterator[Any]], states: States | None, replay: Replay) -> None:
         """Prepare to read an epoch. `begin` is a function that creates the iterator.
 
         If `states` is given, those random states are in effect whenever a batch is read. This makes the
         loader shuffle in the same way on all replicas.
         """
-        self._randomness, self._states = randomness, states
+        self._randomness = Randomness(())
+        self._states = states
+        self._replay = replay
         self._begin = begin
         self._iterator: Iterator[Any] | None = None
         self._kept: dict[int, Any] = {}
@@ -85,6 +88,8 @@ class StreamedEpoch:
                     break
                 if self._num_read >= self._first_kept:
                     self._kept[self._num_read] = batch
+                else:
+                    self._replay(self._num_read, self._first_kept)
                 self._num_read += 1
         return self.total
 
@@ -121,7 +126,8 @@ class StreamedSource:
     Without `split`, each replica trains on all batches of its own loader.
     """
 
-    def __init__(self, loader: Any, split: Split | None = None, world_size: int = 1) -> None:
+    def __init__(self, loader: Any, replay: Replay, split: Split | None, world_size: int) -> None:
+        self._replay = replay
         self._loader, self._split = inner_loader(loader), split
         self.is_shared = split is not None
         self.world_size = world_size
@@ -163,14 +169,14 @@ class StreamedSource:
 
     def open(self, epoch: int, world_size: int) -> StreamedEpoch:
         """Begin reading an epoch. If peers have already begun the epoch, reproduce their order."""
-        randomness, split = Randomness(()), self._split
+        split = self._split
         if split is None:
-            return StreamedEpoch(lambda: iterate(self._loader), randomness, None)
+            return StreamedEpoch(lambda: iterate(self._loader), None, self._replay)
         if epoch not in self._starts:
             self._starts[epoch] = self._snapshot()
             torch.empty((), dtype=torch.int64).random_()  # as torch does under DDP for each new iterator
         self._restore(self._starts[epoch])
-        return StreamedEpoch(lambda: split(world_size), randomness, self._now)
+        return StreamedEpoch(lambda: split(world_size), self._now, self._replay)
 
     def skip_epoch(self) -> None:
         """Make up for an epoch that this replica has missed, by starting an iteration and dropping it.

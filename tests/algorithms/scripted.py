@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import itertools
 from collections.abc import Callable
+from contextlib import nullcontext
 
 from ftkit.config import Settings
 from ftkit.core.role import Role
@@ -67,6 +68,9 @@ class ScriptedManager:
     @property
     def acts_for(self) -> str:
         return self.replica_id
+
+    def section(self, name: str) -> nullcontext[None]:
+        return nullcontext()
 
     def complete_state(self) -> None:
         """No replica catches up here."""
