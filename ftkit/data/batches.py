@@ -27,6 +27,7 @@ from ftkit.core.role import Role
 from ftkit.data import sharding
 from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of
 from ftkit.data.loader import Iteration
+from ftkit.data.positions import not_loading
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.replay import Replay
 from ftkit.data.stream import Span, StreamPosition, num_positions
@@ -177,6 +178,9 @@ class Batches(LoaderProxy):
         manager.on_commit(self._commit)
         manager.on_abort(self._abort)
         self._driver.on_quorum(self._agree)
+        self._driver.state.around_load.append(
+            lambda: not_loading(self._loader, name, lambda _: isinstance(self._source, StreamedSource))
+        )
         self._driver.declare_data(lambda: False, self._close)
 
     def _use(self, loader: Any) -> None:

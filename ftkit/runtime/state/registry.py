@@ -8,8 +8,8 @@ from __future__ import annotations
 import hashlib
 import logging
 import sys
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from typing import Any
 
 import torch
@@ -38,6 +38,7 @@ from transport.state.tree import flatten
 logger = logging.getLogger(__name__)
 
 Load = Callable[[object], None]
+Context = Callable[[], AbstractContextManager[None]]
 Save = Callable[[], object]
 CreateState = Callable[[torch.optim.Optimizer], None]
 
@@ -111,6 +112,8 @@ class StateRegistry:
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
         self.before_save: list[Callable[[], None]] = []
         """The callbacks that run before the training state is saved, to make its parts consistent."""
+        self.around_load: list[Context] = []
+        """The contexts in which the parts are loaded."""
         self.after_load: list[Callable[[], None]] = []
         """The callbacks that run when all parts of a received state are loaded."""
         self.replaying: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -136,7 +139,9 @@ class StateRegistry:
         """Add a part to the training state, with its load and save functions. `name` must be unused."""
         if name in self._parts:
             raise FtkitError(f"the state part {name!r} is registered already; choose another name")
-        self._parts[name] = (load, save)
+        owner: Any = getattr(load, "__self__", None)
+        is_method = load == getattr(owner, "load_state_dict", None)  # `around_load` may replace it.
+        self._parts[name] = ((lambda state: owner.load_state_dict(state)) if is_method else load, save)
 
     @property
     def names(self) -> list[str]:
@@ -265,7 +270,7 @@ class StateRegistry:
             restoration.restore()
         owners = [getattr(load, "__self__", None) for load, _ in self._parts.values()]
         layers = loading_all_entries(() if self.beside_training else [*self.models(), *owners])
-        with self._calling(edits), layers:
+        with self._calling(edits, self.around_load), layers:
             for name in sorted(self._parts):
                 try:
                     self._parts[name][0](state[name])
@@ -303,7 +308,7 @@ class StateRegistry:
         If the script makes no such changes, loading fails at this point, so errors are ignored. The callbacks
         get copies of the state's dicts and lists, because they may remove entries.
         """
-        with self._calling(edits):
+        with self._calling(edits, self.around_load):
             for name in sorted(self._parts):
                 try:
                     self._parts[name][0](map_tensors(state[name], lambda tensor: tensor))
@@ -316,10 +321,13 @@ class StateRegistry:
                     )
 
     @contextmanager
-    def _calling(self, edits: list[str] | None = None) -> Iterator[None]:
+    def _calling(self, edits: list[str] | None = None, contexts: Iterable[Context] = ()) -> Iterator[None]:
         self.in_callback, self.edits = True, edits
         try:
-            yield
+            with ExitStack() as stack:
+                for context in contexts:
+                    stack.enter_context(context())
+                yield
         finally:
             self.in_callback, self.edits = False, None
 
