@@ -21,6 +21,7 @@ import errno
 import hmac
 import logging
 import os
+import resource
 import select
 import selectors
 import socket
@@ -36,8 +37,11 @@ logger = logging.getLogger(__name__)
 
 MAX_FRAME: Final = 8 << 20
 MAX_GREETING: Final = 1 << 10
-MOST_STRANGERS = 512
+MOST_STRANGERS = 8192
+"""How many clients may be authenticating at once. All ranks of a job connect to one store together."""
 GREETING_S = 10.0
+_MOST_FILES: Final = 1 << 17
+"""The limit that `raise_file_limit` aims for. Some programs loop over every possible descriptor."""
 _LENGTH: Final = struct.Struct("!I")
 _NONCE: Final = 32
 _PROVEN: Final = _NONCE + 32
@@ -85,11 +89,20 @@ def _close_in_child() -> None:
 os.register_at_fork(after_in_child=_close_in_child)
 
 
+def raise_file_limit() -> None:
+    """Raise this process's soft limit on open files, which is often 1,024, towards the hard limit."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = _MOST_FILES if hard == resource.RLIM_INFINITY else min(hard, _MOST_FILES)
+    if 0 <= soft < wanted:
+        with suppress(OSError, ValueError):  # `accept` names the limit if it is ever reached.
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
 def listen(host: str, port: int = 0) -> socket.socket:
     """Return a non-blocking socket that listens on `host` and `port`; port 0 picks a free port."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     both = family == socket.AF_INET6 and socket.has_dualstack_ipv6()  # `::` means all addresses
-    sock = socket.create_server((host, port), family=family, backlog=512, dualstack_ipv6=both)
+    sock = socket.create_server((host, port), family=family, backlog=8192, dualstack_ipv6=both)
     sock.setblocking(False)
     return private(sock)
 
@@ -106,7 +119,8 @@ def accept(listener: socket.socket) -> socket.socket | None:
         pass
     except OSError as error:
         # The process is out of descriptors or memory, so wait for other connections to close.
-        logger.warning("cannot accept a connection: %s", error)
+        advice = "; raise the hard limit on open files (`ulimit -Hn`)" if error.errno == errno.EMFILE else ""
+        logger.warning("cannot accept a connection: %s%s", error, advice)
         time.sleep(0.05)
     return None
 
@@ -477,7 +491,7 @@ class Server:
         sock.setblocking(False)
         with suppress(OSError):  # the next read reports a connection that has already closed
             set_options(sock, self._lost_s)
-        if len(self._strangers) >= MOST_STRANGERS:
+        if len(self._strangers) >= min(MOST_STRANGERS, os.sysconf("SC_OPEN_MAX") // 2):
             self._hang_up(next(iter(self._strangers)), "too many unauthenticated connections")
         peer = Peer(self, sock, time.monotonic() + GREETING_S)
         self._strangers[peer] = None

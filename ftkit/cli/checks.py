@@ -26,6 +26,9 @@ from ftkit.errors import ConfigError
 LEAST_TORCH = (2, 7)
 LEAST_SHM = 1 << 30
 LEAST_FILES = 1024
+"""The open files that are reserved for the script, its data loaders and state transfers."""
+FILES_PER_RANK = 4
+"""Each rank connects to the first member twice for a rendezvous, and once for each of two process groups."""
 PROBE_S = 120.0
 
 _PROBE = """
@@ -128,15 +131,18 @@ def machine(settings: Settings) -> Iterator[Finding]:
     except ConfigError as error:
         yield fail("address", str(error), "set --bind (FTKIT_BIND) to an interface or subnet of this host")
     yield shared_memory(Path("/dev/shm"))
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != resource.RLIM_INFINITY and soft < LEAST_FILES:
-        yield warn(
-            "files",
-            f"only {soft} files may be open at once",
-            f"raise the limit to at least {LEAST_FILES} with `ulimit -n`",
-        )
-    else:
-        yield ok("files", f"{'any number of' if soft == resource.RLIM_INFINITY else soft} files may be open")
+    replicas = max(settings.expected_replicas or 0, settings.max_replicas or 0, settings.min_replicas)
+    yield open_files(resource.getrlimit(resource.RLIMIT_NOFILE)[1], replicas * settings.group_world_size)
+
+
+def open_files(hard: int, ranks: int) -> Finding:
+    """Check the hard limit on open files for a job of `ranks` ranks. Trainers raise their soft limit."""
+    if hard == resource.RLIM_INFINITY:
+        return ok("files", "any number of files may be open")
+    if hard < LEAST_FILES + FILES_PER_RANK * ranks:
+        advice = f"raise the hard limit (`ulimit -Hn`) to {LEAST_FILES} plus {FILES_PER_RANK} per rank"
+        return warn("files", f"only {hard} files may be open at once", advice)
+    return ok("files", f"{hard} files may be open, enough for {(hard - LEAST_FILES) // FILES_PER_RANK} ranks")
 
 
 def address(bind: str, advertise: str, timeout_s: float = 3.0) -> Finding:

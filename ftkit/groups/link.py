@@ -7,6 +7,7 @@ torch.
 
 from __future__ import annotations
 
+import zlib
 from contextlib import suppress
 from typing import Any
 
@@ -36,6 +37,8 @@ class StoreLink:
         self._is_shut_down = False
         self._deadline = 0.0
         self._values: dict[str, bytes] = {}
+        self._decompressor = zlib.decompressobj()
+        self._log = bytearray()
 
     def join(self, prefix: str, rank: int, size: int, deadline: float) -> None:
         """Connect to the store, and register this rank for the process group that `prefix` identifies.
@@ -43,6 +46,7 @@ class StoreLink:
         `deadline` (monotonic time) limits this wait and all later waits. Raise GroupError if the store cannot
         be reached, does not respond, or rejects the access token.
         """
+        net.raise_file_limit()  # The process group may connect this rank to every peer.
         self._deadline = deadline
         host, port = split_address(self.address)
         hello = msgspec.msgpack.encode((prefix, rank, size))
@@ -51,7 +55,10 @@ class StoreLink:
                 host, port, self._token, hello=hello, deadline=deadline, check=self._check
             )
         except TimeoutError:
-            raise GroupError(f"the store at {self.address} does not answer; its host may be dead") from None
+            raise GroupError(
+                f"the store at {self.address} does not answer; its host may be dead, or its process may have "
+                "reached the hard limit on open files (`ulimit -Hn`)"
+            ) from None
         except OSError as error:
             raise GroupError(f"the store at {self.address} cannot be reached: {error}") from error
         self._connection = connection
@@ -102,6 +109,7 @@ class StoreLink:
         """Close the connection. Only the thread that waits on the link may call this method."""
         if self._connection is not None:
             self._connection.close()
+        self._values.clear()  # torch keeps its store, and thus this link, as long as the process group.
 
     def _check(self) -> None:
         if self._is_shut_down:
@@ -114,15 +122,24 @@ class StoreLink:
         except OSError as error:
             raise GroupError(f"the connection to the store at {self.address} is lost: {error}") from error
 
+    def _read_log(self, compressed: bytes) -> None:
+        """Keep the values that the store has sent unasked, so that `get` need not request them."""
+        self._log += self._decompressor.decompress(compressed)
+        while (entry := net.take_frame(self._log, net.MAX_FRAME)) is not None:
+            key, value = msgspec.msgpack.decode(entry, type=tuple[str, bytes])
+            self._values[key] = value
+
     def _wait(self, kind: str, deadline: float) -> list[Any] | None:
         """Return the next message of the given kind, or None if the deadline passes."""
         assert self._connection is not None, "join() must be called first"
         while True:
             try:
                 message = msgspec.msgpack.decode(self._connection.recv(deadline), type=list)
+                if message[0] == "log":
+                    self._read_log(message[1])
             except TimeoutError:
                 return None
-            except (OSError, ValueError, RecursionError) as error:
+            except (OSError, ValueError, RecursionError, zlib.error) as error:
                 raise GroupError(f"the connection to the store at {self.address} is lost: {error}") from error
             if message[0] == kind:
                 return message

@@ -35,6 +35,9 @@ from transport import net
 
 logger = logging.getLogger(__name__)
 
+_MOST_THREADS = 512
+"""How many threads may wait for the requests of unauthenticated clients."""
+
 _PATH = "/new_session"
 _ADVICE = "a server accepts other hosts only if FTKIT_BIND or FTKIT_ETCD selects their network"
 _AS_IN_TORCH = ("allgather", "allreduce", "alltoall_base", "broadcast", "reduce_scatter")
@@ -137,7 +140,7 @@ class ParameterServer(ABC):
             while poll.poll() and not self.__is_closed:
                 if (sock := net.accept(self.__listener)) is not None:
                     self.__strangers[sock] = None
-                    for oldest in list(self.__strangers)[: -net.MOST_STRANGERS]:
+                    for oldest in list(self.__strangers)[: -min(net.MOST_STRANGERS, _MOST_THREADS)]:
                         net.shut_down(oldest)
                     TorchThread(partial(self.__serve, sock), "ftkit-parameter-session").start()
 

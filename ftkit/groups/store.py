@@ -10,7 +10,11 @@ when DNS is slow or absent. This module knows nothing about torch, gloo or etcd.
 Only clients that know the store's token may join (see `transport.net`). The token is part of the address,
 which members read from etcd. A member's hello message is `prefix rank size`. All messages are msgpack lists
 whose first item is the message type. A member sends `set key value`, `get key`, `missing` and `done`. The
-store sends `all`, `value key value`, `missing ranks`, `lost rank` and `refused why`.
+store sends `all`, `log bytes`, `value key value`, `missing ranks`, `lost rank` and `refused why`.
+
+With gloo, each of N ranks reads the value of every peer, and a value has 8 N bytes. Before each `value`, the
+store therefore sends all other values that the member has not received. They form the log, a zlib stream of
+framed `key value` pairs. gloo's values are almost equal, so each takes about a hundredth of its size there.
 
 The store can also test whether a client is reachable; `ftkit.groups.reach` uses this. Such a client sends an
 empty hello message and then a list of addresses. The store tries to connect to each address, and reports the
@@ -23,6 +27,7 @@ import secrets
 import socket
 import threading
 import time
+import zlib
 from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Any
@@ -31,11 +36,12 @@ import msgspec
 
 from ftkit.errors import ConfigError
 from transport.closing import Closing
-from transport.net import Peer, Server, dial
+from transport.net import Peer, Server, dial, frame, raise_file_limit
 
 MOST_RANKS = 1 << 20
 _WILDCARDS = ("", "0.0.0.0", "::")
 _TOKEN_BYTES = 16
+_LOG_MESSAGE_BYTES = 1 << 20
 DIAL_S = 2.5
 """How many seconds a connection attempt may take when an address is tested.
 
@@ -77,10 +83,18 @@ class _Member:
     room: _Room
     rank: int
     is_done: bool = False
-    wanted: set[str] = field(default_factory=set)
+    log_sent: int = 0
+    """How many bytes of the room's log this member has been sent."""
 
     def say(self, *message: Any) -> None:
         self.peer.send(msgspec.msgpack.encode(message))
+
+    def answer(self, key: str) -> None:
+        log = self.room.log
+        for start in range(self.log_sent, len(log), _LOG_MESSAGE_BYTES):
+            self.say("log", log[start : start + _LOG_MESSAGE_BYTES])
+        self.log_sent = len(log)
+        self.say("value", key, self.room.values[key])
 
 
 @dataclass(eq=False, slots=True)
@@ -89,8 +103,18 @@ class _Room:
     size: int
     members: dict[int, _Member] = field(default_factory=dict)
     values: dict[str, bytes] = field(default_factory=dict)
+    waiting: dict[str, set[_Member]] = field(default_factory=dict)
+    log: bytearray = field(default_factory=bytearray)
+    compressor: Any = field(default_factory=zlib.compressobj)
     is_complete: bool = False
     lost: int | None = None
+
+    def publish(self, key: str, value: bytes) -> None:
+        self.values[key] = value
+        self.log += self.compressor.compress(frame(msgspec.msgpack.encode((key, value))))
+        self.log += self.compressor.flush(zlib.Z_SYNC_FLUSH)
+        for member in self.waiting.pop(key, ()):
+            member.answer(key)
 
 
 class RendezvousStore(Closing):
@@ -104,6 +128,7 @@ class RendezvousStore(Closing):
     """
 
     def __init__(self, bind: str = "127.0.0.1", advertise: str | None = None, port: int = 0) -> None:
+        raise_file_limit()  # Each rank of the job opens up to two connections.
         token = secrets.token_hex(_TOKEN_BYTES)
         self._rooms: dict[str, _Room] = {}
         self._members: dict[Peer, _Member] = {}
@@ -168,18 +193,13 @@ class RendezvousStore(Closing):
         kind, *rest = msgspec.msgpack.decode(body, type=list)
         room = member.room
         if kind == "set":
-            key, value = msgspec.convert(rest, tuple[str, bytes])
-            room.values[key] = value
-            for other in room.members.values():
-                if key in other.wanted:
-                    other.wanted.discard(key)
-                    other.say("value", key, value)
+            room.publish(*msgspec.convert(rest, tuple[str, bytes]))
         elif kind == "get":
             (key,) = msgspec.convert(rest, tuple[str])
             if key in room.values:
-                member.say("value", key, room.values[key])
+                member.answer(key)
             else:
-                member.wanted.add(key)
+                room.waiting.setdefault(key, set()).add(member)
         elif kind == "missing":
             member.say("missing", [r for r in range(room.size) if r not in room.members])
         elif kind == "done":
