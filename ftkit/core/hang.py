@@ -77,6 +77,7 @@ class HangDetector:
         self._activity = Activity({}, waits=False, asks=False)
         self._idle_s: dict[int, float] = {}
         self._excluded_s = 0.0
+        self._missed_s = 0.0
         self._complaint = 0
 
     @property
@@ -126,6 +127,16 @@ class HangDetector:
         self.hangs = self.is_awaited and self.idle_s >= max(self._patience_s, activity.allowed_s)
         self._excluded_s = 0.0
         return Verdict.HANGS if self.hangs else None
+
+    def section_left_s(self, passed_s: float, *, is_missed: bool) -> float:
+        """Return for how many more seconds the peers must wait for this group's section, or 0 (I16).
+
+        Call this after `observe`. `is_missed` means that the group's quorum has ended, with or without a
+        complaint. The peers wait `between_steps_s` unasked, so the result is 0 for half of that time.
+        """
+        self._missed_s = self._missed_s + passed_s if is_missed else 0.0
+        left_s = self._activity.allowed_s - self.idle_s
+        return left_s + self._patience_s if left_s > 0 and self._missed_s > self._between_steps_s / 2 else 0.0
 
     def _count_idle_time(self, activity: Activity, passed_s: float) -> bool:
         """Update the idle time of each rank, and return whether any rank has made progress.

@@ -170,7 +170,8 @@ class Member:
                 self._end_quorum(self._frozen_how)
             self._mark_keys_outdated()
         elif isinstance(event, ev.Stalled):
-            self._stalled_at, self._awaited_until = event.version, now + event.awaited_s
+            promised = 0.0 if self._stalled_at is None else self._awaited_until
+            self._stalled_at, self._awaited_until = event.version, max(promised, now + event.awaited_s)
         elif isinstance(event, ev.Held):
             if event.member:
                 self._held = (True, event.ticket)
@@ -222,6 +223,11 @@ class Member:
             return []
         live = (s.replica_id for s in seen.quorum.members if is_live(seen, s))
         return [seen.members[name] for name in live if pending_ticket(seen, name) is None]
+
+    def is_missed(self) -> bool:
+        """Return whether this group's quorum has ended, and its ranks have not requested another one."""
+        quorums = [quorum for quorum in (self.running, self.following) if quorum is not None]
+        return bool(quorums) and all(quorum.id in self._over for quorum in quorums)
 
     def is_last_holder(self) -> bool:
         """Return whether this group has stalled, and no other group is known to hold its state (I16)."""

@@ -196,6 +196,10 @@ class CoreDriver:
         """Return the members for whose tickets this group waits as a proposer."""
         return self._core.awaited()
 
+    def is_missed(self) -> bool:
+        """Return whether this group's quorum has ended, and its ranks have not requested another one."""
+        return self._core.is_missed()
+
     def is_last_holder(self) -> bool:
         """Return whether this group has stalled, and no other group is known to hold its state."""
         return self._core.is_last_holder()

@@ -34,6 +34,9 @@ class Membership(Protocol):
     def complaint(self, *, has_copies: bool) -> int:
         """Return the id of the newest quorum in which this group kept its peers waiting, or 0."""
 
+    def is_missed(self) -> bool:
+        """Return whether this group's quorum has ended, and its ranks have not requested another one."""
+
     def is_last_holder(self) -> bool:
         """Return whether this group has stalled, and no other group is known to hold its state."""
 
@@ -81,8 +84,11 @@ class HangMonitor:
         confirmed, self._complaint = min(complaint, self._complaint), complaint
         was_awaited, is_last_holder = detector.is_awaited, membership.is_last_holder()
         verdict = detector.observe(self._activity(), confirmed, passed_s, is_last_holder=is_last_holder)
+        awaited_s = detector.section_left_s(passed_s, is_missed=membership.is_missed())
         if detector.is_awaited and not was_awaited:
-            membership.feed_now(ev.Stalled(min(p.version for p in ranks.values()), detector.longest_s))
+            awaited_s = detector.longest_s
+        if awaited_s:
+            membership.feed_now(ev.Stalled(min(p.version for p in ranks.values()), awaited_s))
         if verdict is Verdict.HANGS:
             self._exclude()
         elif verdict is Verdict.IS_BACK:

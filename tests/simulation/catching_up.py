@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from simulation.group import Group
 
 ATTEMPTS = 3
+SLOW_AFTER = 100
+"""The number of steps after which a hot spare finds that it slows the members too much."""
 OWN = ("outline", "progress")
 
 
@@ -52,7 +54,12 @@ class CatchingUpProcess(Process):
         elif rank.phase is Phase.CATCHING_UP:
             self.progress += 1
             self._steps_left -= rank.replica_id in rank.behind
-            numbers = [rank.replica_id in rank.behind and self._steps_left > 0, rank.needs_heal]
+            is_too_slow = rank.replica_id in rank.behind and self._steps_left < -SLOW_AFTER
+            self._may_be_hot &= not is_too_slow
+            numbers = [
+                rank.replica_id in rank.behind and self._steps_left > 0,
+                rank.needs_heal or is_too_slow,
+            ]
             self._collect(("progress", rank.version.step), COLLECTIVE_S, numbers)
         else:
             self._heal_if_there_is_room()

@@ -125,9 +125,15 @@ class Checks:
         self._agree(value)
 
     def _is_overdue(self, trainer: Trainer) -> bool:
-        """Return whether a group has hung in the newest quorum for longer than I16 protects its state."""
+        """Return whether a group has hung in the newest quorum for longer than I16 protects its state.
+
+        A simulated section always ends within its limit.
+        """
         since = max(self.hung_at.get(trainer.incarnation, 0.0), self.formed_at)
-        return any(p.is_stuck for p in trainer.ranks) and self.job.world.now - since >= BETWEEN_STEPS_S
+        return (
+            any(p.is_stuck and not p.hang.allowed_s for p in trainer.ranks)
+            and self.job.world.now - since >= BETWEEN_STEPS_S
+        )
 
     def _planned_size(self, first: Quorum) -> None:
         """I12: the first quorum has the expected size, or its members have waited for the others."""

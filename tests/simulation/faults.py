@@ -275,6 +275,12 @@ def _evaluate(job: Job, replica: Replica, seconds: float, *, in_section: bool = 
         replica.trainer.ranks[0].hang = Hang("loader", seconds, allowed_s=2 * seconds if in_section else 0.0)
 
 
+def _compile(job: Job, replica: Replica, seconds: float) -> None:
+    """Keep the first rank of one member in a section within a step."""
+    if replica.trainer is not None:
+        replica.trainer.ranks[0].hang = Hang("compute", seconds, allowed_s=2 * seconds)
+
+
 def _lose_peers(job: Job, replica: Replica, seconds: float) -> None:
     """Kill all other members, and restart them without their state after `seconds`."""
     for other in job.replicas.values():
@@ -338,6 +344,7 @@ HANGS: dict[str, Callable[[Job, Replica, float], None]] = {
     "hang for a while": _hang,
     "slow section": lambda job, replica, seconds: _hang(job, replica, seconds, in_section=True),
     "slow alike": _slow_alike,
+    "compile": _compile,
     "evaluate": _evaluate,
     "evaluate in a section": lambda job, replica, seconds: _evaluate(job, replica, seconds, in_section=True),
 }

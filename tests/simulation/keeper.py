@@ -95,8 +95,11 @@ class Keeper:
         verdict = detector.observe(
             trainer.activity(), machine.complaint(), CHECK_S, is_last_holder=machine.is_last_holder()
         )
+        awaited_s = detector.section_left_s(CHECK_S, is_missed=machine.is_missed())
         if detector.is_awaited and not was_awaited:
-            self.hear(ev.Stalled(trainer.version, detector.longest_s))
+            awaited_s = detector.longest_s
+        if awaited_s:
+            self.hear(ev.Stalled(trainer.version, awaited_s))
         if detector.hangs:
             self.replica.job.checks.is_excluded(trainer)
         if verdict is not None:

@@ -182,6 +182,11 @@ def a_busy_holder_is_replaced_like_a_vanished_one(patch: pytest.MonkeyPatch) -> 
     patch.setattr(quorum, "_wait_to_replace", impatient)
 
 
+def a_section_counts_only_after_a_complaint(patch: pytest.MonkeyPatch) -> None:
+    """Members that lack the state give up on its holder although its section may last longer."""
+    patch.setattr(Member, "is_missed", lambda self: False)
+
+
 def a_refusal_is_a_proof_of_death(patch: pytest.MonkeyPatch) -> None:
     """The members give up the newest state as soon as its only holder refuses a connection."""
     reason = quorum.exit_reason
@@ -642,6 +647,14 @@ NO_QUORUM = scripted(Fault(3.0, "etcd down", 0, 6.0), Fault(3.1, "crash"), num_r
 """A member dies while etcd is down, so no new quorum can form within the time limit of a salvage."""
 
 HANGS = several(draw_hang)
+LONG_SECTION = Schedule(
+    0,
+    3,
+    min_replicas=2,
+    window=60.0,
+    faults=(Fault(5.0, "compile", 0, 50.0), Fault(5.5, "lose peers", 0, 4.0)),
+)
+"""Restarted replicas enter a quorum with the holder, which cannot serve them, so nobody complains."""
 CRASH_LOOP = scripted(
     Fault(3.0, "bad heals", 1, 15.0),
     *(Fault(3.0 + second, "crash", 1) for second in range(14)),
@@ -726,6 +739,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (revisions_outlive_their_lease, "I6", lambda: [draw_any(1200019721)]),
     (a_proposal_compares_only_the_revision, "I2", lambda: [draw_any(961003881)]),
     (a_busy_holder_is_replaced_like_a_vanished_one, "I1", lambda: [draw_any(1301002730)]),
+    (a_section_counts_only_after_a_complaint, "I1", lambda: [LONG_SECTION]),
 ]
 
 
