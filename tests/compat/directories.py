@@ -1,8 +1,8 @@
 """Record what ftkit itself stores for a job: its `checkpoint_dir`, its journals and its etcd keys.
 
 The programs of `programs.py` need no change to use a `checkpoint_dir`, and this file adds two more. Two
-replicas write each directory, and one process resumes from it. To record a new release, run this with that
-release installed:
+replicas write each directory, and one process resumes from it. `loaders.py` adds each kind of loader. To
+record a new release, run this with that release installed:
 
     python -m tests.compat.directories tests/compat/released/COMMIT [KIND ...]
 
@@ -25,7 +25,7 @@ from torch.distributed.device_mesh import init_device_mesh
 import ftkit
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
-from tests.compat import programs
+from tests.compat import loaders, programs
 from tests.compat.programs import BATCH, EPOCHS, SIZE, Net, adam
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -62,7 +62,7 @@ def frozen_sharded(path, resume):
         dist.destroy_process_group()
 
 
-KINDS = {**programs.KINDS, "frozen": frozen, "frozen_sharded": frozen_sharded}
+KINDS = {**programs.KINDS, **loaders.KINDS, "frozen": frozen, "frozen_sharded": frozen_sharded}
 del KINDS["transport"], KINDS["sharded"]
 
 

@@ -1,0 +1,114 @@
+"""Small training programs, one for each kind of loader, which `directories.py` stops in mid-epoch.
+
+The programs must not be adapted to later changes of ftkit: they stand for the scripts that users have.
+"""
+
+from functools import partial
+from unittest.mock import patch
+
+import torch
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    WeightedRandomSampler,
+)
+
+import ftkit
+from tests.compat import programs
+from tests.compat.programs import BATCH, SIZE, Net
+
+EPOCHS = 3
+"""The checkpoint is from the second epoch, so the third shows whether later orders stay the same too."""
+
+
+class Stream(IterableDataset):
+    def __init__(self, shuffles):
+        self.shuffles = shuffles
+
+    def __iter__(self):
+        return iter(torch.randperm(SIZE).tolist() if self.shuffles else range(SIZE))
+
+
+def with_sampler():
+    return DataLoader(range(SIZE), BATCH, sampler=DistributedSampler(range(SIZE), 1, 0, seed=7))
+
+
+def with_global_generator():
+    return DataLoader(range(SIZE), BATCH, shuffle=True)
+
+
+def with_batch_sampler():
+    sampler = WeightedRandomSampler(range(1, SIZE + 1), SIZE, generator=torch.Generator().manual_seed(4))
+    return DataLoader(range(SIZE), batch_sampler=BatchSampler(sampler, BATCH, drop_last=False))
+
+
+def with_stream(shuffles=True):
+    return DataLoader(Stream(shuffles), BATCH)
+
+
+def train(model, optimizer, rows):
+    optimizer.zero_grad()
+    model(rows)["loss"].backward()
+    optimizer.step()
+
+
+def in_epochs(make_loader, path, resume):
+    net = Net()
+    counts = {"steps": 0}
+    with ftkit.Manager(state={"counts": counts}) as manager:
+        adam = torch.optim.AdamW(net.parameters(), lr=0.05)
+        model, optimizer, loader = ftkit.prepare(manager, net, adam, make_loader())
+        for epoch in manager.epochs(EPOCHS):
+            if isinstance(loader.sampler, DistributedSampler):
+                loader.sampler.set_epoch(epoch)
+            for rows in loader:
+                train(model, optimizer, rows)
+                counts["steps"] += 1
+        return net.result() | {"step": manager.current_step(), "counted": counts["steps"]}
+
+
+def in_steps(path, resume):
+    def endless(loader):
+        while True:
+            yield from loader
+
+    net = Net()
+    with ftkit.Manager() as manager:
+        model, optimizer, schedule, loader = ftkit.prepare(manager, net, *programs.adam(net), with_sampler())
+        batches = endless(loader)
+        for _ in manager.steps(12):
+            train(model, optimizer, next(batches))
+            schedule.step()
+        return net.result() | {"step": manager.current_step()}
+
+
+def global_batch(path, resume):
+    net = Net()
+    with ftkit.Manager() as manager:
+        model, optimizer = ftkit.prepare(manager, net, torch.optim.AdamW(net.parameters(), lr=0.05))
+        loader = ftkit.DataLoader(manager, range(SIZE), 2, global_batch_size=2 * BATCH, epochs=EPOCHS)
+        for batches in loader:
+            optimizer.zero_grad()
+            for rows in batches:
+                (model(rows)["loss"] * loader.loss_scale).backward()
+            optimizer.step()
+        return net.result() | {"step": manager.current_step()}
+
+
+def on_a_stream(program, path, resume):
+    with patch.object(programs, "shuffled", partial(with_stream, shuffles=False)):
+        return program(path, resume)
+
+
+KINDS = {
+    "prepared_sampler": partial(in_epochs, with_sampler),
+    "prepared_shuffle": partial(in_epochs, with_global_generator),
+    "prepared_batch_sampler": partial(in_epochs, with_batch_sampler),
+    "prepared_stream": partial(in_epochs, with_stream),
+    "prepared_steps": in_steps,
+    "global_batch": global_batch,
+    "lightning_stream": partial(on_a_stream, programs.lightning),
+    "accelerate_stream": partial(on_a_stream, programs.accelerate),
+}
