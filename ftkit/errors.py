@@ -3,6 +3,12 @@
 Each message says what happened, to which replica, and what to do about it.
 """
 
+USE_THE_STEP = (
+    "A replica that joins starts its own counters, such as the index of enumerate(), at 0. Derive learning "
+    "rates and branches from manager.current_step() instead"
+)
+"""The usual fix for replicas that disagree."""
+
 
 class FtkitError(Exception):
     """The root of all errors raised by ftkit."""
@@ -64,6 +70,10 @@ class Aborted(GroupError):
 
 class HealError(FtkitError):
     """This replica could not receive the current training state from its peers."""
+
+
+class DataError(FtkitError):
+    """A lane of a stream could not be read; the message names the lane and its files."""
 
 
 class QuorumTimeout(FtkitError):
@@ -129,10 +139,16 @@ class StepFailed(FtkitError):
 
 
 class StateDiffers(FtkitError):
-    """This replica's state was replaced after it diverged from its peers, and has now diverged again."""
+    """This replica keeps diverging from its peers, or keeps computing other steps than they do."""
 
-    def __init__(self, replica_id: str, tensors: str = "") -> None:
-        """Build a message that lists the likely causes and, if they are known, the tensors that differ."""
+    def __init__(self, replica_id: str, tensors: str = "", *, why: str = "") -> None:
+        """Build a message that lists the likely causes and, if they are known, the tensors that differ.
+
+        `why` describes a disagreement that was found before it could change the state.
+        """
+        if why:
+            super().__init__(f"{why}{tensors and f'. The difference is in {tensors}'}. {USE_THE_STEP}")
+            return
         differing = f"Tensors that differ: {tensors}. " if tensors else ""
         super().__init__(
             f"{replica_id} diverged from its peers twice in a row, although it healed in between. "

@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from enum import Enum
+from enum import Enum, IntEnum
 
+from ftkit.core.dispute import Dispute
 from ftkit.core.drift import NOTHING, Drift, Held, without_drifted
 from ftkit.core.events import Want
 from ftkit.core.heal_plan import Plan, plan, without_healing
@@ -67,6 +68,14 @@ class Phase(Enum):
     VOTING = "vote on whether the step counts"
     APPLYING = "apply the update"
     LEAVING = "leave the job"
+
+
+class Fault(IntEnum):
+    """Why a replica gives up. The ranks of a group adopt the highest of their values."""
+
+    NONE = 0
+    FAILS = 1
+    DISAGREES = 2
 
 
 class Rank:
@@ -182,6 +191,12 @@ class Rank:
         """The step until which this replica blocks joins, because it failed to send its state to a joiner."""
         self.gave_up = ""
         """The reason why this rank has stopped retrying."""
+        self.fault = Fault.NONE
+        self.dispute = Dispute(max_retries)
+        self._since: list[int] = []
+        """The step from which each member of the quorum has trained without a break."""
+        self.has_joiner = False
+        """Whether the members have run different parts of their scripts, because one has joined later."""
         self.drift = Drift(digest_every)
         self._leaving_since = 0.0
         self._over: dict[int, str] = {}
@@ -240,6 +255,12 @@ class Rank:
         """Record that this replica group wants to leave the job, preferably at the end of the next step."""
         if not self.leaving:
             self.leaving, self._leaving_since = why, now
+
+    def give_up(self, fault: Fault, why: str) -> None:
+        """End the quorum, and record that this replica must exit instead of asking for another one."""
+        if fault > self.fault:
+            self.fault, self.gave_up = fault, why
+            self.fail(why)
 
     def offer(self, quorum: Quorum) -> bool:
         """Accept a newly formed quorum if it is not outdated, and return whether it was accepted."""
@@ -305,7 +326,8 @@ class Rank:
         version = self.version
         numbers = [over, bool(self.leaving), lost, left, number, -number, -version.epoch, -version.step]
         since = [self.trains_since is None, self.trains_since or 0]
-        return [*numbers, *since, int(self.drift.found), int(self.has_waited), *self.loop.group_status()]
+        more = [*self.dispute.group_status(), *self.loop.group_status()]
+        return [*numbers, *since, int(self.drift.found), int(self.has_waited), *more]
 
     def apply_group_status(self, numbers: Sequence[int], now: float) -> None:
         """Update this rank with the combined status of all ranks in its replica group.
@@ -313,9 +335,10 @@ class Rank:
         `numbers` is the all-reduced result of `group_status`. The ranks of a group must act together. If a
         step or a quorum has failed for one rank, it therefore fails for all of them.
         """
-        over, leaving, lost, left, newest, oldest, quorum_id, step, is_new, since, differ, waited, *loop = (
+        over, leaving, lost, left, newest, oldest, quorum_id, step, is_new, since, differ, waited, *more = (
             numbers
         )
+        self.dispute.apply_group_status(more[:-2])
         self.drift.found = bool(differ)
         self.has_waited = self.has_waited or bool(waited)
         if leaving:
@@ -332,7 +355,7 @@ class Rank:
             return
         self.version = Version(-quorum_id, -step)  # a group has the version of its slowest rank
         self.trains_since = None if is_new else since
-        self.loop.apply_group_status(loop)
+        self.loop.apply_group_status(more[-2:])
         if newest != -oldest:
             self._void = newest  # one rank has accepted an offer that another has not received yet
         if over or newest != -oldest:
@@ -386,9 +409,11 @@ class Rank:
         self._own_failures += int(self.error_is_own)
         self._failures = 0 if self._is_fault_of_peer() else self._failures + 1
         if self._own_failures > self._max_retries:
-            self.gave_up = f"this replica caused {self._own_failures} failures in a row: {self.failed}"
+            self.give_up(
+                Fault.FAILS, f"this replica caused {self._own_failures} failures in a row: {self.failed}"
+            )
         elif self._failures > OTHERS * self._max_retries:
-            self.gave_up = f"a step failed {self._failures} times in a row: {self.failed}"
+            self.give_up(Fault.FAILS, f"a step failed {self._failures} times in a row: {self.failed}")
 
     def _is_fault_of_peer(self) -> bool:
         """Return whether a peer is to blame for the last failure, so that it is not counted as a retry.
@@ -471,6 +496,8 @@ class Rank:
             self.fail("no member of the quorum has a complete state")
         elif not made.heals:
             self._reach(made.version.step)
+        self._since = [made.version.step if step == _NEW else step for step in since]
+        self.has_joiner = len(set(since)) > 1 or (bool(made.healing) and made.version.step > 0)
         self._compare_with_writer(made, since[0])
         self._check_finished(made)
         self.resumes = self.resumes and not lost and not made.healing
@@ -479,6 +506,36 @@ class Rank:
         else:
             self._settle()
         return made
+
+    def plead(self) -> list[int]:
+        """Return the integers that accompany `greeting`. After `met`, `settle_dispute` reads them."""
+        assert self.quorum is not None, "the rank is in a quorum"
+        return [self.has_joiner, *self.dispute.greeting(self.quorum, self.replica_id, self._failures)]
+
+    def settle_dispute(self, reduced: Sequence[int]) -> str:
+        """Dismiss the members that keep the others from committing (I18). Return the reason, or ""."""
+        assert self.plan is not None, "the rendezvous has succeeded"
+        self.has_joiner |= bool(reduced[0])
+        leavers, differ = self.dispute.met(
+            reduced[1:], self._since, self.plan.version.step, self.plan.sources
+        )
+        if not leavers:
+            return ""
+        what = (
+            "it keeps disagreeing with its peers" if differ else "it joined last, and the steps keep failing"
+        )
+        why = (
+            f"{', '.join(leavers)} must leave at step {self.plan.version.step}, because {what}: {self.failed}"
+        )
+        self.dismiss(leavers, Fault.DISAGREES if differ else Fault.FAILS, why)
+        return why
+
+    def dismiss(self, leavers: Sequence[str], fault: Fault, why: str) -> None:
+        """End the quorum, so that the next one forms without `leavers`."""
+        if self.replica_id in leavers:
+            self.give_up(fault, why)
+        self.fail(why)
+        self._failures = 0
 
     def _reach(self, step: int) -> None:
         """Record that this rank now holds the state of `step`.

@@ -52,6 +52,7 @@ from ftkit.runtime.exit_code import (
     running_script,
     stack,
 )
+from ftkit.runtime.features.arbiter import Arbiter
 from ftkit.runtime.features.batch_check import BatchCheck
 from ftkit.runtime.features.final_check import PATIENCE_S, FinalCheck
 from ftkit.runtime.features.frozen_sums import FrozenSums
@@ -198,6 +199,7 @@ class Engine:
         if not self.settings.alone:
             driver.add_feature(self._batch_check)
             driver.add_feature(LibraryCheck(step, driver.has_loader))
+        driver.add_feature(Arbiter(step.rank))
         driver.add_feature(self.meter)
         driver.add_feature(self.loops)
         self._compilations = Compilations(step.rank)

@@ -19,7 +19,7 @@ import msgspec
 from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.model import BROKEN, Quorum, newest_quorums
-from ftkit.core.rank import FINISHED, Phase
+from ftkit.core.rank import FINISHED, Fault, Phase
 from ftkit.core.role import RoleEvent
 from ftkit.errors import (
     Aborted,
@@ -295,6 +295,7 @@ class Quorums:
             if any(feature.prepare(may_block=until is None) for feature in self.features.using("prepare")):
                 continue
             if rank.phase is Phase.OUT:
+                self._stop_if_given_up(in_step=until is not None)
                 if until is not None and not rank.resumes:  # the ranks have just agreed that the step is lost
                     return
                 began = time.monotonic()
@@ -346,10 +347,6 @@ class Quorums:
         if before is not None and rank.quorum is None:
             self.connections.abort(rank.failed)
             self.connections.drop_ahead(rank.failed)
-        if rank.gave_up:
-            self.say_goodbye(how=f"gave up: {rank.gave_up}")
-            limit = self.settings.max_retries
-            raise StepFailed(f"{self.settings.replica_id}: {rank.gave_up} (max_retries={limit})")
         return bool(numbers[0])
 
     @property
@@ -598,6 +595,28 @@ class Quorums:
         return True
 
     # -- the end -----------------------------------------------------------------------------------------
+
+    def _stop_if_given_up(self, *, in_step: bool) -> None:
+        """Exit together with the group's other ranks if one of them has given up, but not within a step."""
+        rank, own = self.rank, self.settings.replica_id
+        try:
+            fault = Fault(*self.connections.agree([rank.fault]))
+        except GroupError as error:
+            self.end_with_group(error)
+        if fault is Fault.NONE:
+            return
+        rank.give_up(fault, f"another rank of the group has given up: {rank.failed}")
+        rank.give_step_up()
+        if in_step:
+            return
+        if fault is Fault.FAILS:  # The peers may give up too, so the last committed state must be saved.
+            self._keeper.send(ev.Leaving(False))
+            for feature in self.features:
+                feature.before_exit(ended=False)
+        self.say_goodbye(how=f"gave up: {rank.gave_up}")
+        if fault is Fault.DISAGREES:
+            raise StateDiffers(own, self.healer.differing(), why=rank.gave_up)
+        raise StepFailed(f"{own}: {rank.gave_up} (max_retries={self.settings.max_retries})") from self.error
 
     def _leave_job(self) -> None:
         """Leave the job gracefully, and stop training in this process."""

@@ -93,6 +93,8 @@ class Collective:
     """
     parts: Sequence[Part] = ()
     """The parameter shards that the tensor contains. They are needed if the groups shard differently."""
+    index: int = 0
+    """The number of all-reduces that precede this one in its step."""
     started: bool = False
     done: bool = False
     filled: torch.cuda.Event | None = None
@@ -182,6 +184,7 @@ class Collectives:
         on_error: Callable[[Exception], None],
         gate: Gate = lambda current: True,
         timer: StepTimer | None = None,
+        admits: Callable[[Collective], bool] = lambda call: True,
     ) -> None:
         """Create the queue.
 
@@ -190,10 +193,15 @@ class Collectives:
         `gate` is called when all gradients of a backward pass are averaged. It returns whether the script may
         use the averages. It receives one argument: a function that checks whether the averages are still
         valid. If `gate` returns False, the owner of the queue must later call `resume` or `fail`.
+
+        `admits` sees each all-reduce before it starts. If it returns False, the all-reduce stays in the queue
+        until a later one is admitted.
         """
         self._launch = launch
         self._on_error = on_error
         self._gate = gate
+        self._admits = admits
+        self._waiting: list[Collective] = []
         self.timer = timer or StepTimer()
         """The timer that records how long the script is blocked in all-reduces."""
         self.opened = False
@@ -240,12 +248,18 @@ class Collectives:
         sums = (total if isinstance(total, float) else float(total.get()) for total in self._squares[::-1])
         return all(total < _HUGE for total in sums)  # also False for NaN
 
+    @property
+    def num_started(self) -> int:
+        """How many reductions of this step have reached the backend. Reading this takes no lock."""
+        return self.num_begun - sum(not call.started for call in tuple(self._calls))
+
     # -- the training thread and autograd ------------------------------------------------------------
 
     def begin(self) -> None:
         """Reset the queue for a new step."""
         with self.lock:
             self._calls = []
+            self._waiting = []
             self._unproven.clear()
             self._generation += 1
             self._handed_out = self._broken_off = self.failed = self.paused = self.opened = False
@@ -261,14 +275,15 @@ class Collectives:
         waiting = self.timer.begin_wait()
         try:
             with self.lock:
+                call.index = self.num_begun
                 self.num_begun += 1
                 if self.failed:
                     call.hand_out()
                 else:
                     self._calls.append(call)
                     if not self.paused:
-                        self._start(call)
-                    elif call.tensor.is_cuda:  # it will start from another thread, hence on another stream
+                        self._offer(call)
+                    if not call.started and call.tensor.is_cuda:  # it may start on another stream
                         call.filled = torch.cuda.current_stream(call.tensor.device).record_event()
             if call.last:
                 self._collect_held()
@@ -407,14 +422,14 @@ class Collectives:
                 self._failed(GroupError(_BROKEN_OFF), self._generation)
                 return
             for call in self._calls:
-                if call.filled is not None:
-                    torch.cuda.current_stream(call.tensor.device).wait_event(call.filled)
                 if call.started and call.restore is not None:
                     call.restore()
                     call.divided_by = 1
                 call.started = call.done = False
+            self._waiting = []
             for call in self._calls:
-                self._start(call)
+                if not self.paused:
+                    self._offer(call)
             single = [call for call in self._calls if not call.held]
         for call in single:  # queued since the failure, and the script may be waiting for them
             self.collect_later(call)
@@ -458,12 +473,20 @@ class Collectives:
                 self._unproven.append(call.work)
         self._calls = [call for call in self._calls if not call.handed_out]
 
-    def _start(self, call: Collective) -> None:
-        call.started = True
-        self.moved_at = time.monotonic()
+    def _offer(self, newest: Collective) -> None:
+        """Start `newest` and the all-reduces that wait before it, if it is admitted."""
+        self._waiting.append(newest)
         generation = self._generation
         try:
-            call.work = self._launch(call)
+            if not self._admits(newest):
+                return
+            admitted, self._waiting = self._waiting, []
+            for call in admitted:
+                call.started = True
+                self.moved_at = time.monotonic()
+                if call.filled is not None:
+                    torch.cuda.current_stream(call.tensor.device).wait_event(call.filled)
+                call.work = self._launch(call)
         except Exception as error:  # the group was just aborted, or its backend failed
             self._failed(error, generation)
 

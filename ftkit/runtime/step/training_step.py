@@ -28,6 +28,7 @@ from ftkit.runtime.step.ballot import FeatureBallot
 from ftkit.runtime.step.collectives import Collective, Collectives
 from ftkit.runtime.step.passes import Passes
 from ftkit.runtime.step.salvager import Salvager
+from ftkit.runtime.step.size_check import Clash, SizeCheck
 
 logger = logging.getLogger(__name__)
 
@@ -97,7 +98,8 @@ class TrainingStep:
         """
         self._weight: float | None = None
         """This replica's weight in the averages, or None if `set_weight` was not used in this step."""
-        self.collectives = Collectives(self._launch, self.fail, self._gate, self._timer)
+        self._size_check = SizeCheck(quorums)
+        self.collectives = Collectives(self._launch, self.fail, self._gate, self._timer, self._admits)
         self._salvager = Salvager(quorums, self.collectives, self._may_salvage, self._can_resume)
         self._mailbox.on_abort = lambda message: self.abort(
             message.quorum_id, message.why, left_out=message.left_out
@@ -350,6 +352,13 @@ class TrainingStep:
         finally:
             self._timer.end_wait(waiting)
 
+    def _admits(self, call: Collective) -> bool:
+        try:
+            return self.in_background or not self.rank.has_joiner or self._size_check.admits(call)
+        except Clash:
+            self._bound, self._is_answered = True, False  # Another quorum could not salvage this step.
+            raise
+
     def _launch(self, call: Collective) -> Work | None:
         num = self.num_copies()
         if call.average:  # Scaling before the sum prevents an overflow in reduced precision.
@@ -501,6 +510,10 @@ class TrainingStep:
         committed = self.rank.conclude(agreed[: len(outcome)])
         if committed:
             ballot.commit(across, agreed[len(outcome) :])
+        else:
+            self.rank.dispute.lost_step(
+                hash((ballot.position, ballot.digest, self.collectives.num_begun)) >> 2
+            )
         return committed
 
     def _end_reductions(self) -> None:

@@ -153,7 +153,7 @@ class Watchdog:
             votes.say_waiting()
             parted = connections.is_missed_before()
         else:
-            parted = reductions.is_stuck(PARTED_S) and votes.is_missed(reductions.num_begun)
+            parted = reductions.is_stuck(PARTED_S) and votes.is_missed(reductions.num_started)
         if not parted:
             return None
         if not self._has_warned:

@@ -1,0 +1,71 @@
+"""Keep all-reduces of different sizes away from the backend, once a replica has joined the running job.
+
+A joiner's local variables, such as the index of `enumerate`, differ from its peers', so its script may take
+another branch. `core/sequence.py` decides when the members compare their all-reduces.
+"""
+
+from __future__ import annotations
+
+import logging
+from zlib import crc32
+
+from ftkit.core.sequence import Predictor
+from ftkit.errors import USE_THE_STEP, GroupError
+from ftkit.runtime.quorum.quorums import Quorums
+from ftkit.runtime.step.collectives import Collective
+
+logger = logging.getLogger(__name__)
+
+
+class Clash(GroupError):
+    """The members were about to start different all-reduces."""
+
+
+class SizeCheck:
+    """Holds back the all-reduces that the members have not agreed on."""
+
+    def __init__(self, quorums: Quorums) -> None:
+        self._quorums = quorums
+        self._predictor = Predictor()
+        self._votes: object = None
+        """The connection of the quorum to which the predictions apply."""
+
+    def admits(self, call: Collective) -> bool:
+        """Return whether `call` and all earlier all-reduces may start. Raise GroupError if they never may.
+
+        A bucket waits for the last bucket of its pass, so that a backward pass does not block (H1).
+        """
+        if self._quorums.connections.votes.size == 1 and not self._quorums.rank.behind:
+            return True
+        if self._votes is not self._quorums.connections.votes:
+            self._votes = self._quorums.connections.votes
+            self._predictor = Predictor()
+        # The parts have different sizes if the groups shard differently.
+        size = [number for number, _ in call.parts] or call.tensor.numel()
+        signature = crc32(f"{size} {call.tensor.dtype} {call.codec} {call.held} {call.last}".encode())
+        self._predictor.add(call.index, signature)
+        if self._predictor.unconfirmed and (call.last or not call.held):
+            self._compare(call)
+        return not self._predictor.unconfirmed
+
+    def _compare(self, call: Collective) -> None:
+        rank, votes = self._quorums.rank, self._quorums.connections.votes
+        own, size = self._predictor.unconfirmed, call.tensor.numel()
+        votes.reduced = call.owner.num_started
+        try:
+            highest, lowest, largest, smallest = votes.highest([own, -own, size, -size], heard=4)
+            if highest != -lowest:
+                raise Clash(
+                    f"the replicas average different tensors in step {rank.version.step + 1}, as if they "
+                    f"stepped different optimizers (the last has {-smallest} to {largest} elements)"
+                )
+        except GroupError as error:
+            if isinstance(error, Clash):
+                logger.warning("%s, so the step is repeated. %s", error, USE_THE_STEP)
+            # After a surprise, the peers may have started the predicted all-reduce instead of answering.
+            if isinstance(error, Clash) or self._predictor.is_surprise:
+                rank.dispute.clashed(own, rank.version.step)
+            raise
+        if self._predictor.is_surprise:  # All members have taken an unusual branch together.
+            rank.dispute.forget_clashes()
+        self._predictor.confirm()
