@@ -112,7 +112,8 @@ x-trainer: &trainer
     - --step-time=${STEP_TIME:-0.1}
     - --hash
   # A trainer that has finished exits with code 0 and must not be restarted, so this is not "always".
-  restart: on-failure
+  # Docker cannot tell the other codes apart, so a limit ends the restarts of a bug (2) or a bad device (76).
+  restart: on-failure:20
   # This gives a replica time to finish its step and leave the job.
   stop_grace_period: 60s
   shm_size: 256mb

@@ -83,7 +83,7 @@ def test_a_service_uses_only_valid_compose_keys(name):
     service = SERVICES[name]
     assert set(service) <= SERVICE_KEYS
     assert "image" in service or "build" in service
-    assert service.get("restart", "no") in {"no", "always", "on-failure", "unless-stopped"}
+    assert service.get("restart", "no") in {"no", "always", "on-failure:20", "unless-stopped"}
     for value in service.get("environment", {}).values():
         assert isinstance(value, str), "compose takes numbers and truth values differently; quote them"
     for other, how in service.get("depends_on", {}).items():
@@ -126,7 +126,7 @@ def test_the_variables_are_settings_and_fit_together(name, monkeypatch):
 def test_a_trainer_has_a_replica_id_and_a_stop_grace_period(name):
     service = SERVICES[name]
     assert environment(name)["FTKIT_REPLICA_ID"] == name
-    assert service["restart"] == "on-failure"
+    assert service["restart"] == "on-failure:20"
     assert service["init"] is True
     assert int(service["stop_grace_period"].removesuffix("s")) >= 30
     assert set(service["depends_on"]) == set(ETCDS)

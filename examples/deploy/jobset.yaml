@@ -23,7 +23,7 @@ spec:
               - action: Ignore  # The group has left on request.
                 onExitCodes: {containerName: trainer, operator: In, values: [75]}
               - action: FailIndex  # A restart would not help. FailJob would end the healthy groups too.
-                onExitCodes: {containerName: trainer, operator: In, values: [2]}
+                onExitCodes: {containerName: trainer, operator: In, values: [2, 76]}  # 76: a new pod might get the same bad GPU.
           template:
             spec:
               restartPolicy: Never

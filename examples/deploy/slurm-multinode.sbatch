@@ -14,8 +14,8 @@ srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=0 --wait=60 \
     ftkit run --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "$SLURM_GPUS_ON_NODE" -- "$@"
 code=$?
 
-# Codes 0 and 2 are final. A task that has left (75) always returns; one that crashed, up to a limit.
-if ((code == 75 || (code != 0 && code != 2 && ${SLURM_RESTART_COUNT:-0} < 100))); then
+# Codes 0, 2 and 76 (a bad device) are final. A task that has left (75) always returns; one that crashed, up to a limit.
+if ((code == 75 || (code != 0 && code != 2 && code != 76 && ${SLURM_RESTART_COUNT:-0} < 100))); then
     # Do not use SLURM_JOB_ID: in the last task it is the id of the array, and would requeue all tasks.
     scontrol requeue "${SLURM_ARRAY_JOB_ID}_${SLURM_ARRAY_TASK_ID}"
 fi

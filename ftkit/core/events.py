@@ -173,6 +173,8 @@ class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
     planned: bool = False
     """Whether the other members agreed, at the end of this group's last step, to continue without it."""
     finished: bool = False
+    reached_end: bool = False
+    """Whether the script's loop has ended, even if it has failed later; see `Departed.reached_end`."""
     trains_since: int = 0
     """The step at which the ranks began their current unbroken run of steps."""
 

@@ -6,6 +6,7 @@ The functions are pure. The state machine decides what follows from their answer
 from __future__ import annotations
 
 from ftkit.core import events as ev
+from ftkit.core.failures import unconfirmed_end
 from ftkit.core.model import FRESH, Abort, Finished, Quorum, Run, Ticket, Version
 from ftkit.core.quorum import exit_reason, is_live, pending_ticket
 from ftkit.core.seen import Seen
@@ -134,6 +135,8 @@ def has_finished(seen: Seen, replica_id: str, want: ev.Want, run: Run) -> bool:
     step, so it runs its script to the end.
     """
     finished = seen.finished
+    if (finished is None or not run.has_ended(finished)) and want.version.step <= 0:
+        finished = unconfirmed_end(seen)
     if finished is None or want.version.step > finished.version.step:
         return False
     # A user has started it by hand to train longer.

@@ -17,6 +17,7 @@ import math
 import msgspec
 
 from ftkit.core import events as ev
+from ftkit.core.failures import count_repeats
 from ftkit.core.judge import (
     end_of,
     has_finished,
@@ -87,6 +88,8 @@ class Member:
         self.ticket: Ticket | None = None
         self.last_quorum: Quorum | None = None
         self.departed: Departed | None = None
+        self._previous_exit: Departed | None = None
+        """The record of this replica's previous start, which may expire in etcd before this start ends."""
         self.gone = self.frozen = self.silent = False
         self._frozen_how = ""
         self._stalled_at: Version | None = None
@@ -145,6 +148,7 @@ class Member:
         if isinstance(event, ev.Listed | ev.Changed):
             self.seen.absorb(event, now)
             self._notice_own_keys(event)
+            self._previous_exit = self.seen.departed.get(self.replica_id, self._previous_exit)
         elif isinstance(event, ev.Ready):
             self.record, self._run_of = event.record, event.run
             if event.running is not None:
@@ -223,6 +227,12 @@ class Member:
             return []
         live = (s.replica_id for s in seen.quorum.members if is_live(seen, s))
         return [seen.members[name] for name in live if pending_ticket(seen, name) is None]
+
+    def repeats(self, end: ev.Died | ev.Goodbye) -> int:
+        """Return how many restarts in a row have ended like `end`, each after joining a quorum."""
+        return (
+            0 if self.last_quorum is None else count_repeats(self._previous_exit, end.how, end.version.step)
+        )
 
     def is_missed(self) -> bool:
         """Return whether this group's quorum has ended, and its ranks have not requested another one."""
@@ -337,18 +347,23 @@ class Member:
             how=event.how,
             host="" if self.record is None else self.record.host,
             version=event.version,
+            repeats=self.repeats(event),
         )
-        if isinstance(event, ev.Goodbye) and event.finished:
+        if isinstance(event, ev.Goodbye) and (event.finished or event.reached_end):
             run, since, before = self._run_of, event.trains_since, self.seen.finished
             if before is not None and before.version == event.version:
                 since = min(since, before.trains_since)
-            self._finished = Finished(
+            end = Finished(
                 version=event.version,
                 run_id=run.id,
                 by=self.replica_id,
                 training=run.training,
                 trains_since=since,
             )
+            if event.finished:
+                self._finished = end
+            else:
+                self.departed = msgspec.structs.replace(self.departed, reached_end=end)
 
     # -- reactions ---------------------------------------------------------------------------------
 

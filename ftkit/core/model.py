@@ -246,6 +246,10 @@ class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     This exit notice then also proves that the earlier process has exited.
     """
+    repeats: int = 0
+    """How many restarts in a row have failed in this way without getting further; see `core/failures.py`."""
+    reached_end: Finished | None = None
+    """The end of this replica's loop. Unlike the key `finished`, it only prevents a start from step 0."""
 
     def proves(self, incarnation: str) -> bool:
         """Return whether this notice shows that a particular start of the replica has ended.

@@ -196,6 +196,10 @@ class CoreDriver:
         """Return the members for whose tickets this group waits as a proposer."""
         return self._core.awaited()
 
+    def repeats(self, end: ev.Died | ev.Goodbye) -> int:
+        """Return how many restarts in a row have ended like `end`, without getting further."""
+        return self._core.repeats(end)
+
     def is_missed(self) -> bool:
         """Return whether this group's quorum has ended, and its ranks have not requested another one."""
         return self._core.is_missed()

@@ -331,8 +331,11 @@ class EtcdWriter:
     def _prove(self, effect: ev.Depart) -> bool:
         proof = self._keys.departed_of(self._replica_id)
         conditions = [Unchanged(self._member, self._own.revision)]
+        end = effect.departed.reached_end and msgspec.structs.replace(
+            effect.departed.reached_end, time=time.time()
+        )
         then: list[Op] = [
-            Put(proof, encode(effect.departed), self._proof_lease),
+            Put(proof, encode(msgspec.structs.replace(effect.departed, reached_end=end)), self._proof_lease),
             Delete(self._member),
             Delete(self._ticket),
         ]

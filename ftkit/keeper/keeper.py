@@ -613,7 +613,13 @@ class Keeper:
         finished = isinstance(event, ev.Goodbye) and event.finished
         # The ranks answer `finished` like a request, and they do not answer a request between two quorums.
         asked = self._told_to_leave != "finished" if self._told_to_leave else self._core.leaves
-        self._launcher.exiting(event.version.step, finished=finished, asked=asked, totals=self._totals())
+        self._launcher.exiting(
+            event.version.step,
+            finished=finished,
+            asked=asked,
+            totals=self._totals(),
+            repeats=self._core.repeats(event),
+        )
         self._loop.call_later(self._settings.takeover_after, self._give_up)
         self._core.feed_now(event)
 

@@ -175,6 +175,7 @@ class ReplicaGroup:
             how=next((g.how for g in said if g.how != "left"), "left"),
             version=min(g.version for g in said),
             trains_since=max(g.trains_since for g in said),
+            reached_end=any(g.reached_end for g in said),
             planned=all(g.planned for g in said) and not self.deserted,
             finished=any(g.finished for g in said) if self.deserted else all(g.finished for g in said),
         )

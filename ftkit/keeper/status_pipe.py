@@ -63,6 +63,8 @@ class Exiting(msgspec.Struct, frozen=True, tag="ends"):
     """Whether a signal or an operator asked the group to leave."""
     totals: Totals | None = None
     """The job's counters of productive and lost time at the exit, or None if they are unknown."""
+    repeats: int = 0
+    """How many restarts in a row have failed with the same exception, without getting further."""
 
 
 class Saved(msgspec.Struct, frozen=True, tag="saved"):
@@ -112,9 +114,11 @@ class StatusWriter:
         """Report that the group has committed a step in a new quorum."""
         self.send(Training(self._group, step, self.unit))
 
-    def exiting(self, step: int, *, finished: bool, asked: bool, totals: Totals | None) -> None:
+    def exiting(
+        self, step: int, *, finished: bool, asked: bool, totals: Totals | None, repeats: int = 0
+    ) -> None:
         """Report that the group is exiting, and its last step."""
-        self.send(Exiting(self._group, max(0, step), finished, asked, totals))
+        self.send(Exiting(self._group, max(0, step), finished, asked, totals, repeats))
 
     def saved(self, step: int | None, error: str, failed_step: int | None = None) -> None:
         """Report the step of the newest checkpoint, or why a checkpoint has failed."""

@@ -14,7 +14,9 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import TypeAlias
 
-from ftkit.errors import FINAL_EXIT, LEFT_EXIT
+from ftkit.core.failures import MOST_REPEATS
+from ftkit.errors import LEFT_EXIT, SICK_EXIT
+from ftkit.launcher.outcome import NO_RESTART, describe_repeats
 from ftkit.launcher.spec import LaunchSpec
 
 RANKS_GRACE_S = 5.0
@@ -91,6 +93,10 @@ class GroupMachine:
         """Whether the group has left the job on request since its last start."""
         self.has_failed_to_save = False
         """Whether the group's final checkpoint could not be saved, so that its last step is lost."""
+        self.is_stuck = False
+        """Whether the last start has raised the same exception as the one before, and got no further."""
+        self._repeats = -1
+        """The number of such starts in a row, or -1 before the first failure."""
         self._spec = spec
         self._uniform = uniform
         self._restarts = 0
@@ -135,7 +141,8 @@ class GroupMachine:
         """Record that a rank has exited. `code` is negative if a signal killed the rank."""
         self._alive.discard(rank)
         effects: list[Effect] = []
-        if code != 0 and self._failure is None:
+        # An excluded rank makes the others fail, and their exits may be noticed first.
+        if code == SICK_EXIT or (code != 0 and self._failure is None):
             self._failure = rank, code
             if self._alive and self.phase is Phase.RUNNING:
                 self.phase, self.due = Phase.ENDING, now + min(RANKS_GRACE_S, self._spec.grace_s)
@@ -166,8 +173,8 @@ class GroupMachine:
         restarts = 1 if ran_s >= spec.healthy_after_s else self._restarts + 1
         if self._stopping:
             return self._over(code, f"{ended}; not restarted, because the launcher is stopping")
-        if code == FINAL_EXIT:
-            return self._over(code, f"{ended}; exit code {code} marks an error that a restart cannot fix")
+        if code in NO_RESTART:
+            return self._over(code, f"{ended}; exit code {code} marks {NO_RESTART[code]}")
         if spec.max_restarts == 0:
             return self._over(code, f"{ended}; restarts are off (--max-restarts 0)")
         if 0 <= spec.max_restarts < restarts:
@@ -185,6 +192,9 @@ class GroupMachine:
                 f"{ended}; not restarted, because its script has failed {restarts} times before it joined "
                 "the job (see its output above)",
             )
+        self._repeats = self._repeats + 1 if self.is_stuck else 0
+        if self._repeats >= min(most, MOST_REPEATS) >= 0:
+            return self._over(code, f"{ended}; not restarted, because {describe_repeats(self._repeats)}")
         self._restarts = restarts
         delay_s = restart_delay(spec, restarts, self._uniform())
         if spec.restarts_healthy_at_once and self.joined and ran_s >= spec.healthy_after_s:

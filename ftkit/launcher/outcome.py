@@ -10,7 +10,14 @@ from collections.abc import Mapping
 
 import msgspec
 
-from ftkit.errors import FINAL_EXIT, LEFT_EXIT
+from ftkit.core.failures import MOST_REPEATS
+from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
+
+NO_RESTART = {
+    FINAL_EXIT: "an error that a restart cannot fix",
+    SICK_EXIT: "a replica that the job has excluded for its bad gradients; test its device",
+}
+"""The exit codes after which a group is not restarted in place, with their meanings."""
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,6 +41,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the group has declared training complete."""
     unsaved: bool = False
     """Whether the group's final checkpoint could not be saved."""
+    repeats: int = 0
+    """How many restarts in a row have failed with the same exception, without getting further."""
 
     def merge(self, later: Outcome) -> Outcome:
         """Return the combination of this outcome and a later one.
@@ -41,10 +50,11 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         The result keeps the exit code of the earlier failure, because that failure usually causes the later
         ones.
 
-        Exit code 2, which reports an invalid setting, always wins. A rank that exits with code 2 makes the
-        other ranks fail, and their exits may be noticed first.
+        The codes in `NO_RESTART` always win. A rank that exits with such a code makes the other ranks fail,
+        and their exits may be noticed first.
         """
-        counts = later if not self.code or later.code == FINAL_EXIT != self.code else self
+        overrules = later.code in NO_RESTART and self.code not in NO_RESTART
+        counts = later if overrules or not self.code else self
         return Outcome(
             code=counts.code,
             cause=counts.cause,
@@ -52,6 +62,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             asked=self.asked or later.asked,
             finished=self.finished or later.finished,
             unsaved=self.unsaved or later.unsaved,
+            repeats=max(self.repeats, later.repeats),
         )
 
     def verdict(self) -> tuple[int, str]:
@@ -62,10 +73,19 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             return LEFT_EXIT, "the group has left on request and should be started again"
         if self.code == FINAL_EXIT:
             return self.code, f"{self.cause}, and a restart cannot fix that error"
+        if self.code == SICK_EXIT:
+            return self.code, f"{self.cause}, which marks {NO_RESTART[SICK_EXIT]}"
+        if self.code and self.repeats >= MOST_REPEATS and not self.asked:
+            return FINAL_EXIT, f"{self.cause}, and {describe_repeats(self.repeats)}"
         if self.unsaved and not self.code:
             return FINAL_EXIT, "the script has finished, but its last checkpoint could not be saved"
         how = "finished" if self.joined else "exited without joining the job"
         return self.code, self.cause or f"the script has {how}"
+
+
+def describe_repeats(repeats: int) -> str:
+    """Explain why a script that has failed again in `repeats` restarts is not restarted any more."""
+    return f"the script has failed {repeats + 1} times in a row with the same exception, and got no further"
 
 
 def combine(verdicts: Mapping[str, tuple[int, str]]) -> tuple[int, str]:
@@ -75,7 +95,7 @@ def combine(verdicts: Mapping[str, tuple[int, str]]) -> tuple[int, str]:
     group with a broken GPU then cannot keep the node's other groups from returning. The code is 0 only if
     all groups have succeeded.
     """
-    priority = {LEFT_EXIT: 0, FINAL_EXIT: 2, 0: 3}
+    priority = {LEFT_EXIT: 0, FINAL_EXIT: 2, SICK_EXIT: 3, 0: 4}
     verdict = min(verdicts.values(), key=lambda verdict: priority.get(verdict[0], 1))
     names = ", ".join(name for name in verdicts if verdicts[name] == verdict)
     return verdict[0], f"{names}: {verdict[1]}"

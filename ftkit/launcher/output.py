@@ -6,6 +6,7 @@ import contextlib
 import io
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import IO
 
@@ -46,11 +47,17 @@ class Console:
 
 
 def forward_output(
-    output: IO[str], console: Console, label: str, index: int, log: Path | None = None
+    output: IO[str],
+    console: Console,
+    label: str,
+    index: int,
+    log: Path | None = None,
+    watch: Callable[[str], None] = lambda line: None,
 ) -> None:
     """Copy one rank's output line by line to the console and the optional log file, until end-of-file.
 
     Open `output` with universal newlines, because progress bars end their lines with a carriage return.
+    `watch` receives each line too.
     """
     reported = False
 
@@ -72,5 +79,6 @@ def forward_output(
     keep(f"--- {label} started {time.strftime('%Y-%m-%d %H:%M:%S')}\n")
     with output:
         while line := output.readline(_LONGEST_LINE):
+            watch(line)
             keep(line)
             console.line(label, line.removesuffix("\n"), index)

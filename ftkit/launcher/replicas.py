@@ -37,5 +37,6 @@ class NodeSupervisor(Supervisor):
             verdicts[name] = code, "training has finished, but the rest of the script has failed"
         code, why = combine(verdicts)
         self._say(*self._status.saved(is_complete=not code))
+        self._show_traceback()
         self._say(f"{why}; exiting with code {code}")
         return code

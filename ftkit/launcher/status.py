@@ -60,6 +60,8 @@ class _Group:
     """
     was_in_quorum: bool = False
     """Whether the group has been in a quorum since its last start."""
+    is_writer: bool = False
+    """Whether the group is the first member of its latest quorum, whose script saves the result."""
     overdue_at: float = math.inf
     """The time at which to warn that the group's process is still running.
 
@@ -108,6 +110,10 @@ class StatusTracker:
         """Return True if the group has been in a quorum since its last start."""
         return self._groups[name].was_in_quorum
 
+    def is_writer(self, name: str) -> bool:
+        """Return True if the group is the first member of its latest quorum."""
+        return self._groups[name].is_writer
+
     def trains(self, name: str) -> bool:
         """Return True if the group has committed a step since its last start, and still runs."""
         return self._groups[name].trains
@@ -118,7 +124,9 @@ class StatusTracker:
         if end is None:
             return Outcome(joined=joined)
         unsaved = self.has_failed_to_save(name)
-        return Outcome(joined=joined, asked=end.asked, finished=end.finished, unsaved=unsaved)
+        return Outcome(
+            joined=joined, asked=end.asked, finished=end.finished, unsaved=unsaved, repeats=end.repeats
+        )
 
     def receive(self, message: StatusMessage, now: float) -> list[str]:
         """Process one status message, and return the lines to print immediately."""
@@ -136,6 +144,7 @@ class StatusTracker:
             return []
         if isinstance(message, QuorumFormed):
             group.why, group.was_in_quorum = "", True
+            group.is_writer = message.members[:1] == (message.group,)
             return self._formed(group, message)
         if isinstance(message, Training):
             group.unit = message.unit

@@ -22,6 +22,7 @@ from ftkit.launcher.output import Console, forward_output
 from ftkit.launcher.processes import start_rank, with_early_keeper
 from ftkit.launcher.spec import LaunchSpec, rank_environment
 from ftkit.launcher.standby import Standbys
+from ftkit.launcher.tracebacks import LastTraceback
 
 _LAST_OUTPUT_S = 0.05
 """How many seconds to wait for the last output of a rank before reporting its exit.
@@ -52,6 +53,11 @@ class Supervisor(ProcessLoop[GroupMachine]):
         """The name and exit code of a group whose script failed after it had finished training."""
         self._trained_well = False
         """Whether the script of any group has trained and then exited successfully."""
+        self._unsaved_by = ""
+        """The group that should have saved the result, if its script has failed after the training."""
+        self._tracebacks: dict[tuple[str, int], LastTraceback] = {}
+        self._raised: dict[GroupMachine, tuple[str, ...]] = {}
+        """The traceback of each group's latest failure."""
         self._ports: dict[int, int] = {}
         """The rendezvous port of each group."""
         self._outputs: dict[tuple[str, int], threading.Thread] = {}
@@ -97,7 +103,8 @@ class Supervisor(ProcessLoop[GroupMachine]):
         process = standby or start_rank(spec.argv, with_early_keeper(env))
         label = group.name if spec.num_ranks == 1 else f"{group.name}/{rank}"
         log = None if spec.log_dir is None else spec.log_dir / f"{label.replace('/', '.rank')}.log"
-        arguments = process.stdout, self._console, label, group.index, log
+        traceback = self._tracebacks[group.name, rank] = LastTraceback()
+        arguments = process.stdout, self._console, label, group.index, log, traceback.read
         self._outputs[group.name, rank] = threading.Thread(target=forward_output, args=arguments, daemon=True)
         self._outputs[group.name, rank].start()
         return process
@@ -126,12 +133,39 @@ class Supervisor(ProcessLoop[GroupMachine]):
         group.joined |= reported.joined
         group.was_asked = reported.asked and (was_in_quorum or self._spec.is_scheduled)
         group.has_failed_to_save = reported.unsaved
+        if code and not group.last_code:
+            self._note_failure(group, rank, code)
+        group.is_stuck |= reported.repeats > 0
         self._apply(group, group.rank_exited(rank, code, now))
         if code != 0 and reported.finished:
             self._failed_after = group.name, shell_code(code)
-        self._trained_well |= group.exit_code == 0 and was_in_quorum and not reported.asked
+            if code > 0 and self._status.is_writer(group.name):
+                self._unsaved_by, self._trained_well = group.name, False
+        if group.exit_code == 0 and was_in_quorum and not reported.asked:
+            self._trained_well |= self._unsaved_by in ("", group.name)
         if group.exit_code == 0 and not self._signals and not reported.joined:
             self._say(f"{group.name}: its script exited without joining job {self._context.job}")
+
+    def _note_failure(self, group: GroupMachine, rank: int, code: int) -> None:
+        """Keep the traceback of the rank that has failed first, and compare it with that of the start before.
+
+        The keeper compares the failures of a member. The comparison here covers a script that fails before it
+        joins, and one that waits in vain for a group that will not return.
+        """
+        lines = self._tracebacks.get((group.name, rank), LastTraceback()).lines if code > 0 else ()
+        is_same = bool(lines) and lines[:-1] == self._raised.get(group, ())[:-1]  # A message may vary.
+        is_idle = not any(self._status.trains(other.name) for other in self._groups)
+        is_hopeless = bool(self._failed) or not self._status.outcome(group.name).joined
+        group.is_stuck = is_same and is_idle and is_hopeless and not self._status.was_in_quorum(group.name)
+        if code != FINAL_EXIT:  # That code may only report an earlier failure.
+            self._raised[group] = lines
+
+    def _show_traceback(self) -> None:
+        """Repeat the traceback of the first group that was given up, because later output has buried it."""
+        for group in self._failed:
+            if lines := self._raised.get(group):
+                self._say(f"the last exception of {group.name} was:", *lines)
+                return
 
     def _clean_up(self) -> None:
         for standbys in self._standbys.values():
@@ -152,7 +186,7 @@ class Supervisor(ProcessLoop[GroupMachine]):
                 name, code = self._failed_after
                 self._say(
                     f"training has finished, but the rest of the script has failed on {name} (exit {code}), "
-                    "and no other group has completed the script"
+                    "so its result may be missing"
                 )
                 return code
             if any(self._status.has_failed_to_save(group.name) for group in self._groups):
@@ -167,6 +201,7 @@ class Supervisor(ProcessLoop[GroupMachine]):
             elif not is_stopped:
                 self._say(f"{f'all {num} replica groups' if num > 1 else 'the replica group'} ended well")
             return 0
+        self._show_traceback()
         names = ", ".join(f"{group.name} (exit {group.exit_code})" for group in self._failed)
         self._say(f"{len(self._failed)} of {len(self._groups)} replica groups failed: {names}")
         return self._failed[0].exit_code or 0

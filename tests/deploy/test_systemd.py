@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from ftkit.errors import SICK_EXIT
 from ftkit.etcd.embedded import find_etcd
 from tests.deploy.programs import from_debian
 from tests.deploy.recipes import RECIPES, Training, start_etcd_of_the_unit
@@ -59,7 +60,7 @@ def test_the_units_command_trains_and_exits_with_the_codes_that_the_unit_expects
         first = start(0)
         training.wait_for({0: 2, 1: 1})
         training.fail(1, 2)
-        assert [code_of(second)] == words("RestartPreventExitStatus")
+        assert [code_of(second), str(SICK_EXIT)] == words("RestartPreventExitStatus")
         training.finish(0)
         assert code_of(first) == "0"
         training.check_model(0)

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ftkit.errors import SICK_EXIT
 from ftkit.launcher.group import Action, Effect, GroupMachine, Phase, restart_delay
 from ftkit.launcher.spec import LaunchSpec
 
@@ -230,3 +231,25 @@ def test_whatever_happens_ranks_are_never_started_twice_and_the_end_is_final(
             assert not alive
         else:
             assert group.due is not None or alive
+
+
+@pytest.mark.parametrize(
+    ("most", "stuck", "num_starts"),
+    [(10, "-sssssss", 4), (1, "ssssssss", 2), (10, "-ss-sss-", 7), (-1, "-sssssss", 8)],
+)
+def test_a_long_run_does_not_excuse_a_failure_that_repeats(most: int, stuck: str, num_starts: int) -> None:
+    """A bug in the first validation comes later than `--healthy-after`, in every start."""
+    group, starts = machine(max_restarts=most), 0
+    while starts < len(stuck) and acts(group.tick(1000.0 * starts)):
+        group.is_stuck = stuck[starts] == "s"
+        group.rank_exited(0, 1, 1000.0 * starts + 500)
+        starts += 1
+    assert starts == num_starts
+
+
+def test_an_excluded_group_is_not_restarted_even_if_another_rank_exits_first() -> None:
+    group = machine(2, max_restarts=-1)
+    group.tick(0.0)
+    group.rank_exited(0, 1, 100.0)
+    assert "bad gradients" in group.rank_exited(1, SICK_EXIT, 100.0)[-1]
+    assert group.exit_code == SICK_EXIT

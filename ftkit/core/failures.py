@@ -1,0 +1,70 @@
+"""Tell a bug in the script from a fault of the machine, by the records of earlier exits.
+
+A restart helps only after a fault. The records are in etcd, so the answers hold under any launcher.
+"""
+
+from __future__ import annotations
+
+from ftkit.core.model import Departed, Finished
+from ftkit.core.seen import Seen
+
+MOST_REPEATS = 3
+"""The number of restarts in a row that may fail in the same way, without progress, before they end."""
+
+_OUTSIDE = ("QuorumTimeout", "HealError", "KeeperError", "GroupError", "StorageError", "Etcd")
+"""The errors whose cause lies outside the script, and may pass."""
+
+
+def is_script_failure(how: str) -> bool:
+    """Return whether `Departed.how` blames the script, rather than a signal, a peer, etcd or the storage."""
+    is_outside = how.removeprefix("raised ").startswith(_OUTSIDE)
+    return how.startswith(("raised ", "gave up: ")) and not is_outside
+
+
+def count_repeats(before: Departed | None, how: str, step: int) -> int:
+    """Return how many restarts in a row have failed like the start before them, and have got no further.
+
+    A member exits at `step` for the reason `how`. `before` is the record of its previous exit.
+    """
+    if before is None or before.how != how or not is_script_failure(how):
+        return 0
+    return before.repeats + 1 if 0 <= step <= before.version.step else 0
+
+
+def _exit_of_writer(seen: Seen) -> Departed | None:
+    """Return how the first member of the last quorum, whose script saves the result, has exited."""
+    if seen.quorum is None:
+        return None
+    writer = seen.quorum.members[0]
+    gone = seen.departed.get(writer.replica_id)
+    return gone if gone is not None and gone.incarnation == writer.incarnation else None
+
+
+def unconfirmed_end(seen: Seen) -> Finished | None:
+    """Return the end of training that a member of the last quorum has reached, if the writer has failed."""
+    writer = _exit_of_writer(seen)
+    if seen.quorum is None or (writer is not None and writer.how == "left"):
+        return None
+    for gone in seen.departed.values():
+        if gone.reached_end is not None and seen.quorum.names(gone.replica_id, gone.incarnation):
+            return gone.reached_end
+    return None
+
+
+def failure_after_training(seen: Seen, replica_id: str) -> str | None:
+    """Return why a restarted replica must not report success although training has ended, or None."""
+    writer, finished = _exit_of_writer(seen), seen.finished
+    if writer is None or writer.replica_id != replica_id or writer.how == "left":
+        return None
+    # A peer that has recorded the end may have saved in place of a writer that was killed.
+    is_recorded = finished is not None and finished.version >= writer.version
+    is_late_bug = (
+        finished is not None and finished.version == writer.version and is_script_failure(writer.how)
+    )
+    if is_recorded and not is_late_bug:
+        return None
+    return (
+        f"training has ended at step {writer.version.step}, but the rest of the script has failed on "
+        f"{replica_id} ({writer.how}), so its result may be missing. Fix the cause, and start a new run_id. "
+        "With checkpoint_dir, that run repeats only the rest of the script"
+    )
