@@ -7,8 +7,8 @@ A job is planned for a certain number of ranks. The batches that DDP would give 
 sequence per epoch. Each step takes the next batches of the sequence, one for each rank that takes part. If
 the planned number of replicas is present, each rank therefore gets the same batches as under DDP.
 
-All replicas hold the same epoch and the same position in the sequence. Both advance only when a step is
-committed.
+The `Ledger` holds the epoch and the position in the sequence. A loop of the script ends with the sequence.
+With the setting `planned_epochs`, it ends after `len(loader)` batches, and the next loop continues there.
 """
 
 from __future__ import annotations
@@ -17,38 +17,32 @@ import logging
 import re
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from typing import Any
 
 import msgspec
 
 from ftkit.core.role import Role
 from ftkit.data import sharding
+from ftkit.data.feed import Feed
 from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of
+from ftkit.data.ledger import TRIES, Deal, Place
 from ftkit.data.loader import Iteration
 from ftkit.data.positions import not_loading
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.replay import Replay
-from ftkit.data.stream import Span, StreamPosition, num_positions
+from ftkit.data.stream import StreamPosition, num_positions
 from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate
 from ftkit.errors import FtkitError, JobMismatch
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.activity.timer import Use
-from ftkit.runtime.feature import Numbers
 from ftkit.runtime.features.library_check import check_split_by_node
 
 logger = logging.getLogger(__name__)
 
 Follow = Callable[[int | None], None]
 """A callback for each drawn batch. It receives the number of steps left in the epoch, or None if unknown."""
-
-_TRIES = 3
-"""How many times a step may fail before its batches are skipped.
-
-A script may discard a batch on only some replicas. The replicas then read different numbers of batches, so
-the step fails. Without this limit, the step would be retried endlessly.
-"""
 
 _OTHER_ORDER = (
     "the replicas divide the loader %r among themselves, but their first batches differ. Unless it draws or "
@@ -57,22 +51,6 @@ _OTHER_ORDER = (
 
 _FAR = 2**40
 """A position beyond the end of every epoch."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Place:
-    """An epoch, and a position in its sequence of batches."""
-
-    epoch: int
-    within: StreamPosition = StreamPosition()  # noqa: RUF009  # it is frozen
-
-    @property
-    def first_needed(self) -> int:
-        """The position of the earliest batch that still needs training.
-
-        This may be a batch that was handed to a replica that then died.
-        """
-        return self.within.holes[0][0] if self.within.holes else self.within.position
 
 
 def planned_world_size(manager: Manager) -> int:
@@ -96,6 +74,7 @@ class Batches(LoaderProxy):
         is_plain: whether no framework has divided the loader. Its `DistributedSampler` is then run for the
             planned ranks, and the batches of any other loader are dealt out in turn.
         sets_epoch: returns whether to call the samplers' `set_epoch`, which the script may do itself.
+        is_rebuilt: whether `replace` may bring other data, so that an epoch cannot leave batches to the next.
     """
 
     def __init__(
@@ -112,7 +91,9 @@ class Batches(LoaderProxy):
         tensor_parallel: int = 1,
         is_plain: bool = False,
         sets_epoch: Callable[[], bool] = lambda: True,
+        is_rebuilt: bool = False,
     ) -> None:
+        self._is_rebuilt = is_rebuilt
         self._manager, self._driver, self._follow = manager, driver_of(manager), follow
         self._name, self._splits, self._restarts, self._epoch_of = name, splits, restarts, epoch_of
         self._on_iter, self._is_plain, self._sets_epoch = on_iter, is_plain, sets_epoch
@@ -124,28 +105,19 @@ class Batches(LoaderProxy):
         self._replay = Replay(manager, name)
         self._use(loader)
         # The replicated state.
-        self._place = _Place(0)
-        """The epoch and data position that the job has reached in committed steps."""
         self._first_epoch = 0
         self._framework_epoch: int | None = None
-        self._begun: dict[str, Any] = {}
-        """The world size, batch size and number of batches with which the current epoch began.
+        self._begun: dict[int, dict[str, Any]] = {}
+        """The world size, batch size and number of batches with which each open epoch began.
 
         A saved position in the epoch is valid only for these values. A replica that resumes mid-epoch
         therefore compares them with the values of its own loader.
         """
         self._agreed_world_size = 0
         # The running step.
-        self._after: _Place | None = None
-        """Where the job will be in the data if the current step succeeds.
-
-        It is None until the step has drawn a batch.
-        """
-        self._assigned: list[tuple[tuple[str, int], int]] = []
-        """Which rank got which batch in the current step, as ((replica id, rank), batch position) pairs.
-
-        If a replica dies before the commit, this list tells which batches must be handed out again.
-        """
+        self._own_ranks: list[int] = []
+        """For each batch that this replica has drawn in the step, the rank that has got it."""
+        self._index = 0
         self._first_hash = 0
         """The hash of the first batch of a stream that the replicas divide among themselves, or 0."""
         self._stands_in = False
@@ -159,13 +131,17 @@ class Batches(LoaderProxy):
         batch.
         """
         self._next_loop = 0
+        self._planned: int | None = None
+        """The number of draws after which the current loop ends, or None if it ends with the data."""
+        self._total = 0
+        """The number of batches in the latest epoch, or 0 if it is unknown."""
         self._next_unseen: int | None = None
         """The first epoch for which this process has not run the samplers yet.
 
         A replica that joins late has missed some epochs. It runs its samplers once for each missed epoch,
         because a custom sampler may keep state between epochs.
         """
-        self._num_failed = self._reached = 0
+        self._num_failed = 0
         self._received: tuple[object, dict[str, Any]] | None = None
         """A pair of the data source and the sampler RNG states that it got from a peer or a checkpoint.
 
@@ -173,7 +149,8 @@ class Batches(LoaderProxy):
         again, for the new loader.
         """
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
-        self._driver.add_hook("ballot", self._ballot)  # A base class would hide the loader's attributes.
+        self._feed = Feed(manager, name, "batches", self._describe_left)
+        self._ledger = self._feed.ledger
         manager.on_vote(self._compare_order)
         manager.on_commit(self._commit)
         manager.on_abort(self._abort)
@@ -231,6 +208,29 @@ class Batches(LoaderProxy):
         return self._planned_size() if self._is_planned else self._source.world_size
 
     @property
+    def _place(self) -> Place:
+        return self._ledger.place
+
+    @property
+    def index(self) -> int:
+        """The job's index of the latest batch in the script's loop."""
+        return self._index
+
+    @property
+    def num_skipped(self) -> int:
+        """How many batches the job has skipped for good."""
+        return self._place.num_skipped
+
+    def _describe_left(self) -> str:
+        place, world_size = self._place, self._world_size()
+        total = self._total or (self._planned or 0) * world_size
+        done = place.within.position - num_positions(place.within.holes)
+        left, size = place.lag * total + place.index * world_size - done, batch_size_of(self._loader)
+        if not self._planned or left <= 0:
+            return ""
+        return f"up to {left * size} samples ({left} batches)" if size else f"the samples of {left} batches"
+
+    @property
     def data_epoch(self) -> int:
         """The epoch that the job's data position has reached, counting only committed steps."""
         return self._place.epoch
@@ -238,12 +238,12 @@ class Batches(LoaderProxy):
     @property
     def is_at_end(self) -> bool:
         """Whether the current loop over this loader has drawn its last batch."""
-        return self._loop is not None and (self._after or self._place).epoch > self._loop
+        return self._loop is not None and (self._ledger.after or self._place).loop > self._loop
 
     @property
     def has_committed_end(self) -> bool:
         """Whether the script's current `for` loop has read its last batch, and that step has succeeded."""
-        return self._loop is not None and self._place.epoch > self._loop
+        return self._loop is not None and self._place.loop > self._loop
 
     @property
     def stands_in(self) -> bool:
@@ -262,14 +262,15 @@ class Batches(LoaderProxy):
         loop = self._loop
         if loop is not None and self._restarts:
             self._manager.finish_step()
-            has_trained = self._after is not None and self._driver.passes.num_begun > 0
+            after = self._ledger.after
+            has_trained = after is not None and self._driver.passes.num_begun > 0
             if self.is_at_end:
-                if self._after is not None and not has_trained:  # the script has only read the data
-                    self._move_to(self._after)
-            elif has_trained or self._place.within.position:
-                self._move_to(_Place(loop + 1))
+                if after is not None and not has_trained:  # the script has only read the data
+                    self._move_to(after)
+            elif has_trained or self._place.index:
+                self._restart(loop + 1)
             else:  # the script has only looked at the first batches
-                self._after, self._assigned = None, []
+                self._move_to(self._place)
         if loop is not None and self.is_at_end:
             self._next_loop = loop + 1
         self._loop = None
@@ -283,18 +284,20 @@ class Batches(LoaderProxy):
         self._follow_framework()
         while True:
             self._stop_at_end()
-            start = self._after or self._place
-            epoch = self._epoch(start)
-            start = self._after or self._place
-            if self._deals and start == _Place(start.epoch):
+            epoch = self._epoch(self._ledger.head)
+            start = self._ledger.head
+            if self._deals and not start.within.position:
                 epoch = self._agree_on_order(start)
-            count = sum(self._takes().values()) if self._source.is_shared else 1
-            total = epoch.length(start.within.position + count + 1)
-            if self._loop is None and (total == 0 or not start.within.ended(total)):
-                self._loop = max(start.epoch, self._next_loop)
+            owners = self._owners()
+            total = epoch.length(start.within.position + len(owners) + 1)
+            if self._loop is None:
+                is_planned = self._manager.settings.planned_epochs and self._source.is_shared
+                self._planned = length_of(self) if is_planned else None
+                if total == 0 or not start.within.ended(total):
+                    self._loop = max(start.loop, self._next_loop)
             if not start.within.ended(total):
-                return self._draw(epoch, start, count, total)
-            self._move_to(_Place(start.epoch + 1))
+                return self._draw(epoch, start, owners, total)
+            self._move_to(start.wrapped(total, self._planned))
 
     def _stop_at_end(self) -> None:
         if self.is_at_end:
@@ -309,10 +312,14 @@ class Batches(LoaderProxy):
 
     def skip_rest(self) -> None:
         """Continue with the next epoch, because the script has left its loop early."""
-        if self._loop == self._place.epoch and self._after is None:
-            self._move_to(_Place(self._loop + 1))
+        if self._loop == self._place.loop and self._ledger.after is None:
+            self._restart(self._loop + 1)
 
-    def _agree_on_order(self, start: _Place) -> IndexedEpoch | StreamedEpoch:
+    def _restart(self, loop: int) -> None:
+        """Leave out the rest of the epoch, and begin the loop with this number."""
+        self._move_to(self._place.restarted(loop))
+
+    def _agree_on_order(self, start: Place) -> IndexedEpoch | StreamedEpoch:
         """Return an epoch in the first rank's order. The ranks may have shuffled with different seeds."""
         if isinstance(self._source, IndexedSource):
             with self._driver.channel() as channel:
@@ -331,21 +338,20 @@ class Batches(LoaderProxy):
             known, self._framework_epoch = self._framework_epoch, self._epoch_of()
             if known is not None and self._framework_epoch > known:
                 self._loop = self._received = None
-                if self._place.within.position:
-                    self._move_to(_Place(self._place.epoch + 1))
-        elif self._loop is None and self._after is None and self._place == _Place(self._first_epoch):
+                if self._place.index:
+                    self._restart(self._place.loop + 1)
+        elif self._loop is None and self._ledger.head == Place(self._first_epoch):
             self._first_epoch = max(self._first_epoch, sharding.announced_epoch(self._loader))
-            self._move_to(_Place(self._first_epoch))
+            self._move_to(Place(self._first_epoch))
 
-    def _takes(self) -> dict[str, int]:
-        """Return a dict from replica id to the number of batches that the replica takes at a time.
+    def _owners(self) -> list[tuple[str, int]]:
+        """Return the replica and the rank that take each batch of a draw."""
+        if not self._source.is_shared:
+            return [(self._driver.acts_for, self._rank)]
+        takers = self._feed.takers()
+        return [(taker, rank) for taker in takers for rank in range(self._ranks.get(taker, self._num_ranks))]
 
-        A replica takes one batch for each of its ranks. The dict includes replicas that have died since the
-        step began. This keeps the dict equal on all survivors, which notice a death at different times.
-        """
-        return {member: self._ranks.get(member, self._num_ranks) for member in self._driver.step_members()}
-
-    def _epoch(self, place: _Place) -> IndexedEpoch | StreamedEpoch:
+    def _epoch(self, place: Place) -> IndexedEpoch | StreamedEpoch:
         """Return the batches of an epoch, and run the samplers for it if they have not run yet."""
         number, is_committed = place.epoch, place.epoch == self._place.epoch
         first = self._place.first_needed if is_committed else 0
@@ -362,34 +368,42 @@ class Batches(LoaderProxy):
                 self._source.skip_epoch()
                 self._replay(0, first)
         self._next_unseen = number + 1
-        if self._sets_epoch():
-            known = self._framework_epoch
-            sharding.set_epoch(self._loader, number if known is None else known)
-        begun = self._begun if is_committed and self._place.within.position else {}
+        begun = self._begun.get(number, {}) if is_committed and self._place.within.position else {}
         world_size = begun.get("world_size") or self._agreed_world_size or self._world_size()
-        with replaying() if begun else nullcontext():
+        with self._announcing(place), replaying() if begun else nullcontext():
             self._open[number] = epoch = self._source.open(number, world_size)
-            if is_committed:
-                self._begun = {"world_size": world_size, "batch_size": batch_size_of(self._loader)}
-                self._begun["total"] = epoch.total
-                self._convert_position(begun)
+            self._begun[number] = {
+                "world_size": world_size,
+                "batch_size": batch_size_of(self._loader),
+                "total": epoch.total,
+            }
+            if begun:
+                self._convert_position(begun, self._begun[number])
                 first = self._place.first_needed
             epoch.seek(first)
-            if begun:
-                epoch.length(first + 1)  # A stream skips its earlier batches only when it is read.
+            epoch.length(first + 1)  # A stream begins, and skips its earlier batches, only when it is read.
+        self._total = epoch.total or 0
         return epoch
 
-    def _convert_position(self, saved: dict[str, Any]) -> None:
+    def _announcing(self, place: Place) -> AbstractContextManager[None]:
+        """Return a context in which the samplers shuffle for the epoch of `place`."""
+        if not self._sets_epoch():
+            return sharding.lagging(self._loader, place.lag, place.loop)
+        known = self._framework_epoch
+        sharding.set_epoch(self._loader, place.epoch if known is None else max(0, known - place.lag))
+        return nullcontext()
+
+    def _convert_position(self, saved: dict[str, Any], own: dict[str, Any]) -> None:
         """Check a saved mid-epoch position against this replica's loader.
 
         The position counts batches, so it is rescaled if the batch size has changed. If the batch size is the
         same but the epoch has a different number of batches, `JobMismatch` is raised.
         """
-        old, new, within = saved.get("batch_size"), self._begun["batch_size"], self._place.within
+        old, new, within = saved.get("batch_size"), own["batch_size"], self._place.within
         if not self._source.is_shared:
             return
         if old and new and old != new:
-            world_size = self._begun["world_size"]
+            world_size = own["world_size"]
             position = self._place.first_needed // world_size * old // new * world_size
             logger.warning(
                 "the batch size of the data loader %r has changed from %d to %d in the middle of an epoch; "
@@ -398,26 +412,43 @@ class Batches(LoaderProxy):
                 old,
                 new,
             )
-            self._place = _Place(self._place.epoch, StreamPosition(position))
-        elif within.position and saved.get("total") not in (None, self._begun["total"]):
+            index = self._place.index * old // new
+            self._ledger.move_to(replace(self._place, within=StreamPosition(position), index=index))
+        elif within.position and saved.get("total") not in (None, own["total"]):
             raise JobMismatch(
-                f"the data loader {self._name!r} has {self._begun['total']} batches in the current epoch, "
+                f"the data loader {self._name!r} has {own['total']} batches in the current epoch, "
                 f"but the state from a checkpoint or peer expects {saved['total']}; "
                 "give all replicas the same dataset and sampler"
             )
 
-    def _draw(self, epoch: IndexedEpoch | StreamedEpoch, start: _Place, count: int, total: int | None) -> Any:
+    def _draw(
+        self,
+        epoch: IndexedEpoch | StreamedEpoch,
+        start: Place,
+        owners: list[tuple[str, int]],
+        total: int | None,
+    ) -> Any:
+        count, me = len(owners), self._driver.acts_for
         spans, within = start.within.take(count, total)
         positions = [at for span in spans for at in range(*span)]
-        is_last = within.ended(total)
-        self._after = _Place(start.epoch + 1) if is_last else _Place(start.epoch, within)
-        slot = 0
+        after = start.drawn(within).wrapped(total, self._planned)
+        if self._is_rebuilt and not after.index and after.within.position:
+            after = Place(
+                after.epoch + 1,
+                lag=after.lag - 1,
+                skipped_before=after.num_skipped + (within.left(total) or 0),
+            )
         if self._source.is_shared:
-            owners = [(member, rank) for member, number in self._takes().items() for rank in range(number)]
-            slot = owners.index((self._driver.acts_for, self._rank))
-            self._assigned += zip(owners, positions, strict=False)
-            if is_last or self._ranks:
+            served = owners[: len(positions)]
+            takers = [taker for taker, _ in served]
+            self._ledger.draw(after, Deal(start.epoch, takers, lambda i: [(positions[i], positions[i] + 1)]))
+            self._own_ranks += [rank for taker, rank in served if taker == me]
+            if after.epoch > start.epoch or self._ranks:
                 self._bind(weighted=len(positions) < count or bool(self._ranks))
+        else:
+            self._ledger.draw(after, Deal(start.epoch, self._feed.takers(), lambda _: spans, can_move=False))
+        self._index = start.index
+        slot = owners.index((me, self._rank))
         self._stands_in = slot >= len(positions)
         self._driver.passes.begin_batch(is_last=True, stands_in=self._stands_in)
         with self._driver.passes.timer.spend(Use.DATA):  # The loader need not be torch's.
@@ -429,7 +460,8 @@ class Batches(LoaderProxy):
             words = re.findall(r"\w+", re.sub(r"0x\w+|cuda:\d+", "", repr(first)))
             self._first_hash = 1 + zlib.crc32(ascii(sorted(words)).encode())
         left = within.left(total)
-        self._follow(None if left is None else -(-left // count))
+        steps_left = None if left is None else -(-left // count)
+        self._follow(max(0, self._planned - start.index - 1) if self._planned else steps_left)
         return batch
 
     def _bind(self, *, weighted: bool) -> None:
@@ -444,7 +476,7 @@ class Batches(LoaderProxy):
         manager = self._manager
         try:
             if weighted:
-                ranks = [rank for (owner, rank), _ in self._assigned if owner == self._driver.acts_for]
+                ranks = self._own_ranks
                 manager.set_weight(float(ranks.count(self._rank) if self._driver.copies > 1 else len(ranks)))
             else:
                 self._driver.gather(0)
@@ -462,36 +494,28 @@ class Batches(LoaderProxy):
 
         Under DDP, Accelerate reads a stream on one rank, so a shuffle buffer may seed itself from the clock.
         """
-        own = self._first_hash if any(position == 0 for _, position in self._assigned) else 0
+        own = self._first_hash
         if own and self._driver.highest(own) > own:
             logger.warning(_OTHER_ORDER, self._name)
 
-    def _ballot(self) -> Numbers:
-        """Return this replica's data position. If the replicas' positions differ, the step fails."""
-        # The hash of a tuple of integers is the same in all processes.
-        return Numbers(position=0 if self._after is None else hash(self._after) >> 8)
-
     def _commit(self) -> None:
-        if self._after is None:
-            return
-        voters = self._manager.members()
-        lost: list[Span] = [(at, at + 1) for (owner, _), at in self._assigned if owner not in voters]
         self._num_failed = 0
-        self._move_to(_Place(self._after.epoch, self._after.within.without(lost)))
+        self._move_to(self._place)
 
     def _abort(self) -> None:
-        reached = self._after or self._place
-        self._reached = reached.within.position if reached.epoch == self._place.epoch else _FAR
         self._num_failed += self._driver.role is not Role.REHEARSING
-        self._after, self._assigned = None, []
+        self._move_to(self._place)
 
-    def _move_to(self, place: _Place) -> None:
-        if place.epoch != self._place.epoch:
-            for number in [number for number in self._open if number < place.epoch]:
+    def _move_to(self, place: Place) -> None:
+        """Forget the draws of the running step, and close the epochs before `place`."""
+        self._ledger.move_to(place)
+        self._own_ranks = []
+        self._first_hash = 0
+        for number in [number for number in self._begun.keys() | self._open.keys() if number < place.epoch]:
+            self._begun.pop(number, None)
+            if number in self._open:
                 self._open.pop(number).close()
             self._source.forget(place.epoch)
-            self._begun = {}
-        self._place, self._after, self._assigned = place, None, []
 
     def _agree(self) -> None:
         """Agree with the other replicas on how to read the data, after replicas have joined or left.
@@ -507,9 +531,9 @@ class Batches(LoaderProxy):
             self._ranks = ranks if len(set(ranks.values())) > 1 else {}
         self._agreed_world_size = highest(self._world_size())
         # A script that leaves its loop after some batches counts them from where this replica joined.
-        if (epoch := highest(self._place.epoch)) > self._place.epoch:
-            self._move_to(_Place(epoch))
-        if highest(int(self._num_failed >= _TRIES)):
+        if (loop := highest(self._place.loop)) > self._place.loop:
+            self._restart(loop)
+        if highest(int(self._num_failed >= TRIES)):
             self._skip_disputed()
         if not self._source.is_shared and len(self._driver.step_members()) > 1:
             check_split_by_node(
@@ -525,7 +549,8 @@ class Batches(LoaderProxy):
         """
         highest, place = self._driver.highest, self._place
         has_failed = self._num_failed > 0
-        far, near = highest(self._reached * has_failed), _FAR - highest((_FAR - self._reached) * has_failed)
+        reached = self._ledger.reached.within.position if self._ledger.reached.epoch == place.epoch else _FAR
+        far, near = highest(reached * has_failed), _FAR - highest((_FAR - reached) * has_failed)
         if place.within.position < near < far:
             skipped = (*place.within.holes, (place.within.position, near))
             logger.warning(
@@ -533,10 +558,10 @@ class Batches(LoaderProxy):
                 "script discarded one of these batches on some replicas but not on the others",
                 num_positions(skipped),
                 self._name,
-                _TRIES,
+                TRIES,
             )
             self._num_failed = 0
-            self._move_to(_Place(place.epoch, place.within.skipping(skipped)))
+            self._move_to(replace(place, within=place.within.skipping(skipped)))
 
     # -- the replicated state --------------------------------------------------------------------------
 
@@ -545,10 +570,13 @@ class Batches(LoaderProxy):
         return {
             "epoch": self._place.epoch,
             "batches": msgspec.to_builtins(self._place.within),
+            "index": self._place.index,
+            "lag": self._place.lag,
+            "skipped": self._place.skipped_before,
             "first_epoch": self._first_epoch,
             "framework_epoch": self._framework_epoch,
             "loop": max(self._loop or 0, self._next_loop),
-            "begun": dict(self._begun),
+            "begun": dict(self._begun.get(self._place.epoch, {})),
             "order": self._source.state_dict(),
         }
 
@@ -557,9 +585,14 @@ class Batches(LoaderProxy):
         if "batches" not in state:
             self._move_to(self._released_place(state))
         else:
-            self._move_to(_Place(state["epoch"], msgspec.convert(state["batches"], StreamPosition)))
+            within = msgspec.convert(state["batches"], StreamPosition)
+            index = state.get(
+                "index", -(-within.position // (state["begun"].get("world_size") or self._world_size()))
+            )
+            self._move_to(Place(state["epoch"], within, state.get("lag", 0), index, state.get("skipped", 0)))
             self._first_epoch, self._framework_epoch = state["first_epoch"], state["framework_epoch"]
-            self._next_loop, self._begun = state["loop"], dict(state["begun"])
+            self._next_loop = state["loop"]
+            self._begun[state["epoch"]] = dict(state["begun"])
             theirs, own = state["order"], self._source.state_dict()
             # In a rehearsal, this replica may have shuffled an epoch before its peers did.
             if theirs != own and (
@@ -569,7 +602,7 @@ class Batches(LoaderProxy):
             self._source.load_state_dict(state["order"])
         self._loop, self._received = None, (self._source, self._source.state_dict())
 
-    def _released_place(self, state: Any) -> _Place:
+    def _released_place(self, state: Any) -> Place:
         """Read the position in the data from a checkpoint of an older ftkit release.
 
         Those releases counted samples, or batches per replica. This release counts the batches of all ranks.
@@ -580,11 +613,11 @@ class Batches(LoaderProxy):
                     f"the checkpoint stores the position of the loader {self._name!r} as a sample index, but "
                     "that loader cannot be read by index; resume with the original map-style dataset"
                 )
-            return _Place(self._source.resume_released(state, self._name))
+            return Place(self._source.resume_released(state, self._name))
         read = int(state.get("read", 0))
         if "length" in state and self._source.is_shared:  # each replica had read so many batches
             read *= self._world_size()
-        return _Place(int(state.get("epoch", 0)), StreamPosition(read))
+        return Place(int(state.get("epoch", 0)), StreamPosition(read), index=-(-read // self._world_size()))
 
 
 def real_loader(batches: Batches) -> Any:

@@ -1,14 +1,10 @@
-"""Track the job's position in the stream of samples, and advance it only when a step is committed.
+"""Draw the samples of `ftkit.DataLoader`, and notice when the script leaves out a batch.
 
-A replica that joins receives the position with the rest of the training state. All replicas compute the same
-new position after a step. It depends only on the previous position, and on which replicas began and committed
-the step. This module does not depend on datasets, workers or tensors; the arithmetic is in
-`ftkit.data.stream`.
+This module does not depend on datasets, workers or tensors. `ftkit.data.ledger` holds the position, and the
+arithmetic is in `ftkit.data.stream`.
 
 On one replica, a script may fetch a batch and not train on it. The other replicas would then wait for that
-replica's gradient, so the step is aborted and all replicas repeat it. All replicas must also learn which
-samples are skipped permanently. They exchange that information in the first step of each quorum, because
-every aborted step is followed by a new quorum.
+replica's gradient, so the step is aborted and all replicas repeat it.
 """
 
 from __future__ import annotations
@@ -17,10 +13,12 @@ import logging
 from typing import Any
 
 from ftkit.core.role import Role
-from ftkit.data.stream import Draw, Part, Span, Stream, StreamPosition, check_group_rank, least_of
+from ftkit.data.feed import Feed
+from ftkit.data.ledger import TRIES, Deal, Place
+from ftkit.data.stream import Draw, Part, Stream, StreamPosition, check_group_rank, least_of
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager, driver_of
-from ftkit.runtime.feature import Feature, Numbers
+from ftkit.manager import Manager
+from ftkit.runtime.feature import Numbers
 
 logger = logging.getLogger(__name__)
 
@@ -29,9 +27,6 @@ _SAME_SAMPLES = (
     "replicated_ranks=True to the Manager to train as DDP does, or replicated_ranks=False to turn this "
     "warning off (docs/sharding.md#several-ranks-and-an-unsharded-model)"
 )
-
-_TRIES = 3
-"""How many times in a row a replica may draw a batch and not train on it. The batch is then skipped."""
 
 _SEVERAL, _ONE = 1, 2
 """The two ways in which a script can draw batches: several per step, or only one.
@@ -49,15 +44,8 @@ check for missing backward passes. The cursor replaces the value after watching 
 _ALL_AT_ONCE = _ANY - 1
 """The value of `Cursor._together` for a script that runs a single backward pass for all batches of a step."""
 
-_LENGTH_BITS = 20
-"""The number of bits that store the length of a range of samples.
 
-Replicas exchange each range of skipped samples as a single integer. The low bits hold the length, and the
-high bits hold the start.
-"""
-
-
-class Cursor(Feature):
+class Cursor(Feed):
     """Tracks how far the job has read through its training samples.
 
     The samples of all epochs form one sequence, which is called a stream. At the start of a step, all
@@ -110,8 +98,8 @@ class Cursor(Feature):
         check_group_rank(group_rank, group_world_size)
         self.stream = stream
         self.batch_size = batch_size
-        self.place = StreamPosition()
-        """The samples that the whole job has trained on in committed steps."""
+        self._loop: int | None = None
+        """The epoch of `manager.epochs` in which the latest draw was made, if any."""
         self.draws: list[Draw] = []
         """The batches that this rank drew in the current step.
 
@@ -134,8 +122,6 @@ class Cursor(Feature):
         This happens if the script skips a batch, or receives a batch and does not train on it.
         """
         self.whole = accumulate is not None or global_batch_size is not None
-        self._manager = manager
-        self._driver = driver_of(manager)
         self._global_batch_size = global_batch_size
         self._gives_up = gives_up
         self._group_rank = group_rank
@@ -151,22 +137,7 @@ class Cursor(Feature):
         The value is set only if the replica groups are sharded differently. They may then have different
         numbers of ranks, and must agree on the minimum.
         """
-        self._name = name
-        self._begun_by: tuple[str, ...] = ()
-        self._takers: list[str] = []
-        """The replica of each part of the step's batch. A replica appears `takers_per_group` times."""
         self._voted = False
-        self._after: StreamPosition | None = None
-        """Where the job will be in the data if the current step succeeds.
-
-        The commit copies this value to `place`. It is None while the step has used no samples.
-        """
-        self._skipped: tuple[Span, ...] = ()
-        """The samples that this replica has decided to skip permanently.
-
-        They stay here until a committed step has marked them as skipped for the whole job.
-        """
-        self._skipped_by_all: tuple[Span, ...] = ()
         self._habit = 0
         """Whether the script drew one batch (`_ONE`) or several (`_SEVERAL`) in its last step.
 
@@ -188,8 +159,35 @@ class Cursor(Feature):
         self._num_failed = 0
         """How many batches in a row this replica has not trained on."""
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
+        super().__init__(manager, name, "samples", self._describe_left)
         self._driver.passes.on_drop(self._hear_drop)
-        self._driver.add_feature(self)
+
+    @property
+    def place(self) -> StreamPosition:
+        """The samples that the whole job has trained on in committed steps."""
+        return self.ledger.place.within
+
+    @property
+    def _planned_size(self) -> int:
+        """The number of samples in a draw of the planned number of replicas."""
+        return (
+            self._global_batch_size or self.takes * self.takers_per_group * self._manager.planned_replicas()
+        )
+
+    def has_ended(self, loop: int) -> bool:
+        """Return whether the data loop in this epoch of `manager.epochs` is complete."""
+        if self._manager.settings.planned_epochs:
+            return self.ledger.place.in_loop(loop).index * self._planned_size >= self.stream.length
+        return self.place.position // self.stream.length > loop
+
+    def _describe_left(self) -> str:
+        place, length = self.ledger.place, self.stream.length
+        most = length if self._loop is not None else self.stream.total
+        in_loop = place.index * self._planned_size
+        left = (
+            place.loop * length + min(in_loop, most or in_loop) - self.place.num_trained - place.num_skipped
+        )
+        return f"{left} samples" if left > 0 else ""
 
     @property
     def _at_once(self) -> int:
@@ -208,24 +206,28 @@ class Cursor(Feature):
     @property
     def finished(self) -> bool:
         """Whether the committed steps have used up all samples of all epochs. A rehearsal cannot tell."""
-        return self.place.ended(self.stream.total) and self._driver.role is not Role.REHEARSING
+        total = self.stream.total
+        is_planned = total is not None and self._loop is None and self._manager.settings.planned_epochs
+        is_due = is_planned and self.ledger.place.index * self._planned_size >= (total or 0)
+        return (is_due or self.place.ended(total)) and self._driver.role is not Role.REHEARSING
 
-    def draw(self) -> Draw | None:
+    def draw(self, loop: int | None = None) -> Draw | None:
         """Return this rank's samples from the next global batch, and begin a step if none is in progress.
 
         Several calls in one step (gradient accumulation) return consecutive batches. If a step is not
         committed, the same samples are drawn again and split among the new quorum's replicas. At the end of
         the stream, this method returns None and begins no step, because the other replicas may have exited
-        already.
+        already. Inside `manager.epochs`, `loop` is the current epoch.
         """
+        self._loop = loop
         self._manager.finish_step()  # for a script that calls `should_commit` and updates the model itself
         while not self.finished:
             if self._is_left_out():
                 self._give_up()
             self._driver.start_step()
             follows = bool(self.draws) and not self._voted
-            start = self.draws[-1].after if follows else self.place.skipping(self._skipped_by_all)
-            if not start.ended(self.stream.total):
+            start = self.ledger.head if loop is None else self.ledger.head.in_loop(loop)
+            if not start.within.ended(self.stream.total):
                 return self._draw_at(start)
             if follows:
                 if not self.lost and not self._lacks_gradients():
@@ -234,33 +236,31 @@ class Cursor(Feature):
                 continue
             # All remaining samples are skipped. A vote moves the position, so all members stop or none does.
             self._forget_draws()
-            self._after = start
+            self.ledger.draw(start)
             self._driver.passes.skip_gradients()
             if self._manager.should_commit():
                 self._manager.finish_step()
         self._driver.complete_state()
         return None
 
-    def _draw_at(self, start: StreamPosition) -> Draw:
+    def _draw_at(self, start: Place) -> Draw:
         if self._voted:
             self._forget_draws()
-        # The current members may change during a step, and the replicas do not notice that at once.
-        self._begun_by = self._driver.step_members()
         per_group = self.takers_per_group
-        self._takers = [member for member in self._begun_by for _ in range(per_group)]
-        taker = self._takers.index(self._driver.acts_for) + self._manager.settings.group_rank % per_group
+        takers = [member for member in self.takers() for _ in range(per_group)]
+        taker = takers.index(self._driver.acts_for) + self._manager.settings.group_rank % per_group
         drawn = Draw.at(
-            start,
+            start.within,
             batch_size=self._at_once,
             least=self._least,
-            size=self._global_batch_size or self.takes * len(self._takers),
-            num_slots=len(self._takers) * self._ranks,
+            size=self._global_batch_size or self.takes * len(takers),
+            num_slots=len(takers) * self._ranks,
             slot=taker * self._ranks + self._group_rank,
             ranks=self._ranks,
             total=self.stream.total,
         )
         self.draws.append(drawn)
-        self._after = drawn.after
+        self.ledger.draw(start.drawn(drawn.after), Deal(0, takers, drawn.of_replica))
         if drawn.short or self._global_batch_size is not None:
             # All replicas see the same batch, so all of them set a weight in this step.
             self._weigh(float(sum(d.weight for d in self.draws)))
@@ -279,7 +279,7 @@ class Cursor(Feature):
         except FtkitError as error:
             # The only member with samples has died, so the step is repeated with a new split.
             self._repeat(error)
-        if self._global_batch_size is not None and self._manager.members() != self._begun_by:
+        if self._global_batch_size is not None and self._manager.members() != self._driver.step_members():
             self._repeat(
                 FtkitError("a replica that held samples of this step has died, so the step is repeated")
             )
@@ -305,7 +305,9 @@ class Cursor(Feature):
             self._forget_draws()
 
     def _forget_draws(self) -> None:
-        self.draws, self._handed, self._after, self._voted = [], [], None, False
+        self.draws, self._handed = [], []
+        self._voted = False
+        self.ledger.put_back()
 
     # -- left-out batches ------------------------------------------------------------------------------
 
@@ -332,10 +334,10 @@ class Cursor(Feature):
         is skipped.
         """
         if parts and self._ranks == 1:
-            self._skipped += tuple(span for part in parts for span in part.mine)
+            self.ledger.propose((0, span) for part in parts for span in part.mine)
         else:  # the other ranks of the group have parts of their own
             for draw in {part.draw: None for part in parts} or self.draws[-1:]:
-                self._skipped += draw.of_replica(draw.slot // draw.ranks)
+                self.ledger.propose((0, span) for span in draw.of_replica(draw.slot // draw.ranks))
         self._lose("this replica has skipped a batch")
 
     def _without_pass(self) -> list[Part]:
@@ -399,13 +401,13 @@ class Cursor(Feature):
     def _note_failure(self) -> None:
         """Record that the script received a batch but did not train on it.
 
-        At first, this only logs a warning. After `_TRIES` failures in a row, the samples are skipped
+        At first, this only logs a warning. After `TRIES` failures in a row, the samples are skipped
         permanently.
         """
         self._num_failed += 1
         indices = [i for draw in self.draws for i in self.stream.indices(draw.mine)]
         what = f"samples {str(indices[:8])[1:-1]}{' …' if len(indices) > 8 else ''} of {self._name!r}"
-        if self._num_failed < _TRIES:
+        if self._num_failed < TRIES:
             logger.warning(
                 "%s were drawn, but optimizer.step() did not follow, so they will be drawn again. To train "
                 "on several batches in a step, pass `accumulate` to the DataLoader; to leave a batch out, "
@@ -416,7 +418,7 @@ class Cursor(Feature):
         logger.warning(
             "%s were drawn %d times in a row without being trained on, so they are skipped permanently",
             what,
-            _TRIES,
+            TRIES,
         )
         self._skip(self._without_pass())
         self._together = _ANY  # if it happens again immediately, it is the script's normal behavior
@@ -433,8 +435,7 @@ class Cursor(Feature):
 
     def ballot(self) -> Numbers:
         """Return the position in the data. The step fails if the replicas' positions differ."""
-        # The hash of a tuple of numbers is the same in all processes.
-        position = 0 if self._after is None else hash(self._after) >> 8
+        position = self.ledger.fingerprint
         if self.draws and self._driver.passes.num_ended and not (self._voted or self.lost):
             position += self._together  # If only one replica discards batches, the vote fails.
         return Numbers(position=position)
@@ -468,17 +469,7 @@ class Cursor(Feature):
                 self._habit = habit  # this member may have had a gradient when it skipped a batch
         if known := self._driver.highest(_ANY - self._together):
             self._together = _ANY - known
-        own = {
-            at << _LENGTH_BITS | min(stop - at, 2**_LENGTH_BITS - 1)
-            for start, stop in self._skipped
-            for at in range(start, stop, 2**_LENGTH_BITS - 1)
-        }
-        found: list[Span] = []
-        while highest := self._driver.highest(max(own, default=0)):
-            own.discard(highest)
-            start = highest >> _LENGTH_BITS
-            found.append((start, start + highest % 2**_LENGTH_BITS))
-        self._skipped_by_all = tuple(found)
+        super().on_quorum()
 
     def _warn_of_equal_samples(self) -> None:
         shards = max((replica.num_shards for replica in self._driver.passes.replicas), default=1)
@@ -496,11 +487,21 @@ class Cursor(Feature):
 
     def state_dict(self) -> dict[str, object]:
         """Return the position in the data, with the dataset length, `shuffle`, `seed` and `batch_size`."""
-        return self.stream.state_dict(self.place, self.batch_size)
+        place = self.ledger.place
+        return self.stream.state_dict(self.place, self.batch_size) | {
+            "loop": place.loop,
+            "index": place.index,
+        }
 
     def load_state_dict(self, state: Any) -> None:
         """Load a saved data position. Raise `JobMismatch` if a peer's dataset or shuffling differs."""
-        self.place = self.stream.place_of(state, self._name, self._driver.state.edits)
+        within = self.stream.place_of(state, self._name, self._driver.state.edits)
+        # Older releases did not count the draws.
+        loop, offset = (
+            (0, within.position) if self.stream.total else divmod(within.position, self.stream.length)
+        )
+        index = state.get("index", offset // self._planned_size)
+        self.ledger.move_to(Place(0, within, state.get("loop", loop), index))
         if state.get("batch_size") != self.batch_size:
             logger.warning(
                 "the data loader %r has batch_size %s on this replica, but %s in the state that it loaded. "
@@ -514,20 +515,11 @@ class Cursor(Feature):
 
     def on_commit(self) -> None:
         """Advance the position past the samples of the committed step."""
-        if self._after is not None:
-            voters = self._manager.members()
-            unused = [
-                span
-                for draw in self.draws
-                for rank, replica_id in enumerate(self._takers)
-                if replica_id not in voters
-                for span in draw.of_replica(rank)
-            ]
-            self.place = self._after.without(unused)
-            self._skipped = self._skipped_by_all = ()
+        if self.ledger.after is not None:
             self._num_failed = 0
             self._note_habit()
-        self._voted, self._after, self.lost = True, None, False
+        super().on_commit()
+        self._voted, self.lost = True, False
 
     def _note_habit(self) -> None:
         if self.draws:
@@ -537,6 +529,6 @@ class Cursor(Feature):
         """Forget the draws of a failed step, so that its samples are drawn again."""
         self._note_habit()
         if self._driver.role is Role.REHEARSING:  # The peers must not adopt anything from it.
-            self._habit, self._together, self._num_failed, self._skipped = 0, _ANY, 0, ()
-        self._voted, self._after, self.lost = True, None, False
-        self._skipped_by_all = ()
+            self._habit, self._together, self._num_failed = 0, _ANY, 0
+        super().on_abort()
+        self._voted, self.lost = True, False

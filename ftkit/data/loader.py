@@ -247,6 +247,10 @@ class DataLoader:
                 gives_up=self._gives_up,
                 **place,
             )
+        elif manager.settings.planned_epochs:
+            raise ConfigError(
+                "local training does not support planned_epochs; each replica steps at its own pace"
+            )
         elif accumulate is None and global_batch_size is None:  # local training assigns samples ahead
             self._cursor = self._driver.allocator.open(self._stream, **place)
         else:
@@ -291,18 +295,18 @@ class DataLoader:
         With `accumulate` or `global_batch_size`, the result is a `MicroBatches` object with all batches of
         the step.
         """
+        cursor, loop = self._cursor, None
         if not self._driver.passes.has_loop:
-            if self._cursor.place.position >= self._stream.length:
+            if cursor.place.position >= self._stream.length:
                 self._warn(_ENDLESS)
-        elif (loops := loops_of(self._manager)).is_in_epoch and not loops.begin_step(
-            self._name, lambda: self.epoch > loops.epoch
-        ):
-            raise StopIteration
-        draw = self._cursor.draw()
+        elif (loops := loops_of(self._manager)).is_in_epoch and isinstance(cursor, Cursor):
+            if not loops.begin_step(self._name, lambda: cursor.has_ended(loops.epoch)):
+                raise StopIteration
+            loop = loops.epoch
+        draw = cursor.draw(loop) if isinstance(cursor, Cursor) else cursor.draw()
         if draw is None:
             self.close()
             raise StopIteration
-        cursor = self._cursor
         if isinstance(cursor, Cursor) and self._sized_for not in (0, cursor.takers_per_group):
             raise ConfigError(_SIZED_EARLY)
         if isinstance(cursor, Cursor) and cursor.whole:
@@ -341,13 +345,14 @@ class DataLoader:
 
         The result is computed for the number of replicas in the current step. Before the first step, it is
         computed for `expected_replicas`, so that all replicas get the same length for their learning rate
-        schedules. With `global_batch_size`, the result does not depend on the number of replicas.
+        schedules. With `global_batch_size` or the setting `planned_epochs`, the result never changes.
         """
         return -(-(self._stream.total or self._stream.length) // self._per_batch())
 
     def _per_batch(self) -> int:
         """Return how many samples all replicas take in a step."""
-        replicas = len(self._driver.step_members()) or self._manager.planned_replicas()
+        present = () if self._manager.settings.planned_epochs else self._driver.step_members()
+        replicas = len(present) or self._manager.planned_replicas()
         takes = self._group_takes
         if isinstance(self._cursor, Cursor) and not self._global_batch_size:
             self._sized_for = self._cursor.takers_per_group
@@ -362,6 +367,11 @@ class DataLoader:
         if the last batch of the data had no sample left for this rank.
         """
         return [i for draw in self._cursor.draws for i in self._stream.indices(draw.mine)]
+
+    @property
+    def index(self) -> int | None:
+        """The job's index of the latest batch in its loop, or None in local training."""
+        return self._cursor.ledger.head.index - 1 if isinstance(self._cursor, Cursor) else None
 
     @property
     def num_trained(self) -> int:

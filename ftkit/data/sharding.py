@@ -14,6 +14,7 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
+from ftkit.data.positions import parts_of
 from ftkit.data.proxy import inner_loader, patched
 
 
@@ -146,6 +147,28 @@ def set_epoch(loader: Any, epoch: int) -> None:
     for target in targets:
         if callable(getattr(target, "set_epoch", None)):
             target.set_epoch(epoch)
+
+
+def epoch_takers(loader: Any) -> list[Any]:
+    """Return the parts of a loader whose order of samples a script may choose through `set_epoch`."""
+    parts = (
+        samplers_of(loader) if has_indices(loader) else [*parts_of(loader), getattr(loader, "dataset", None)]
+    )
+    return [part for part in parts if callable(getattr(part, "set_epoch", None))]
+
+
+@contextmanager
+def lagging(loader: Any, lag: int, loop: int) -> Iterator[None]:
+    """Within the context, lower the epoch that the script has passed to `set_epoch` by `lag`.
+
+    If a sampler does not show that epoch, the script is taken to have passed the number of its `loop`.
+    """
+    with ExitStack() as stack:
+        for part, shown in [(part, getattr(part, "epoch", None)) for part in epoch_takers(loader) if lag]:
+            epoch = shown if isinstance(shown, int) else loop
+            part.set_epoch(max(0, epoch - lag))
+            stack.callback(part.set_epoch, epoch)
+        yield
 
 
 def announced_epoch(loader: Any) -> int:

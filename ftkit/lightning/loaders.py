@@ -80,6 +80,7 @@ class TrainingLoaders:
             epoch_of=self._epoch,
             on_iter=self._begin_iteration,
             tensor_parallel=self._trainer.strategy.tensor_parallel,
+            is_rebuilt=bool(self._trainer.reload_dataloaders_every_n_epochs),
         )
         if number < len(self.resumed):
             batches.load_state_dict(self.resumed[number])

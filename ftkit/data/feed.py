@@ -1,0 +1,94 @@
+"""Connect a loader's `Ledger` to the votes and quorums of the job."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterator
+
+from ftkit.core.role import Role
+from ftkit.data.ledger import Entry, Ledger
+from ftkit.data.stream import num_positions
+from ftkit.manager import Manager, driver_of
+from ftkit.runtime.feature import Feature, Numbers
+
+logger = logging.getLogger(__name__)
+
+
+class Feed(Feature):
+    """Keeps the ledgers of one loader equal on all replicas.
+
+    Args:
+        manager: the manager of this replica.
+        name: the name of the loader.
+        unit: what the ledger's positions count, "samples" or "batches".
+        left: describes the data that `planned_epochs` has left in the queue, or returns "" if there is none.
+    """
+
+    def __init__(self, manager: Manager, name: str, unit: str, left: Callable[[], str]) -> None:
+        self.ledger = Ledger()
+        self._manager = manager
+        self._driver = driver_of(manager)
+        self._name = name
+        self._unit = unit
+        self._left = left
+        self._owes_summary = manager.settings.planned_epochs
+        self._driver.add_feature(self)
+
+    def takers(self) -> tuple[str, ...]:
+        """Return the replicas in the order in which they take their shares of the running step.
+
+        The result includes replicas that have died since the step began. This keeps it equal on all
+        survivors, which notice a death at different times.
+        """
+        return self._driver.step_members()
+
+    def can_move(self) -> bool | None:
+        """Return whether the replicas could swap the running step's batches, or None if it has none."""
+        if not self.ledger.deals:
+            return None
+        return all(deal.can_move for deal in self.ledger.deals) and not self._driver.shardings_differ()
+
+    def skip_batches_of(self, replicas: Collection[str]) -> None:
+        """Skip for good what these replicas have drawn in the running step, which the caller makes fail."""
+        if entries := sorted(self.ledger.held_by(replicas)):
+            self.ledger.propose(entries)
+            spans = [span for _, span in entries]
+            message = "skipping %d of the %s of the loader %r, in the ranges %s"
+            logger.warning(message, num_positions(spans), self._unit, self._name, spans)
+
+    def on_quorum(self) -> None:
+        """Tell the peers which positions this replica skips. A new quorum follows every failed step."""
+        self.ledger.agree(self._all_proposals())
+
+    def _all_proposals(self) -> Iterator[Entry]:
+        """Yield the proposals of all replicas in descending order, with one all-reduce for each number."""
+        highest = self._driver.highest
+        own = {(epoch + 1, *span) for epoch, span in self.ledger.proposed}
+        while epoch := highest(max(own, default=(0,))[0]):
+            start = highest(max((one[1] for one in own if one[0] == epoch), default=0))
+            stop = highest(max((one[2] for one in own if one[:2] == (epoch, start)), default=0))
+            if stop <= start:  # The step has failed.
+                return
+            own.discard((epoch, start, stop))
+            yield epoch - 1, (start, stop)
+
+    def ballot(self) -> Numbers:
+        """Return the position in the data. The step fails if the replicas' positions differ."""
+        return Numbers(position=self.ledger.fingerprint)
+
+    def on_commit(self) -> None:
+        """Advance past the positions of the committed step."""
+        if self.ledger.after is not None:
+            self.ledger.commit(self._manager.members())
+
+    def on_abort(self) -> None:
+        """Put back the positions of a failed step. The peers must not adopt anything from a rehearsal."""
+        self.ledger.abort(withdraws=self._driver.role is Role.REHEARSING)
+
+    def before_exit(self, *, ended: bool) -> None:
+        """Say how much data the planned epochs have left untrained."""
+        if ended and self._owes_summary and self.ledger.num_votes:
+            self._owes_summary = False
+            left = self._left()
+            message = "the planned epochs have ended with %s left in the queue of the loader %r"
+            logger.log(logging.WARNING if left else logging.INFO, message, left or "0 samples", self._name)

@@ -1,0 +1,176 @@
+"""Record which positions of the data are drawn, committed, lost or skipped.
+
+A position stands for a sample in `ftkit.DataLoader`, and for a batch in all other loaders. Each replica has
+its own `Ledger`, and all of them reach the same place, because they see the same draws and votes. This module
+is pure: it has no manager, I/O or clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from ftkit.data.stream import Span, StreamPosition
+
+TRIES = 3
+"""How many times in a row a script may leave out a batch on only some replicas. The batch is then skipped."""
+
+Entry = tuple[int, Span]
+"""An epoch, and a range of its positions."""
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """How far the job has got in its data, and in the script's loop over that data."""
+
+    epoch: int = 0
+    """The pass over the data. It stays 0 if the positions of all passes form one sequence."""
+    within: StreamPosition = StreamPosition()  # noqa: RUF009  # it is frozen
+    lag: int = 0
+    """By how much the number of the script's loop exceeds `epoch`; see the setting `planned_epochs`."""
+    index: int = 0
+    """How many draws the loop has made."""
+    skipped_before: int = 0
+    """How many positions of earlier epochs were skipped."""
+
+    @property
+    def loop(self) -> int:
+        """The number of the script's loop."""
+        return self.epoch + self.lag
+
+    @property
+    def first_needed(self) -> int:
+        """The earliest position that still needs training. It may have belonged to a replica that died."""
+        return self.within.holes[0][0] if self.within.holes else self.within.position
+
+    @property
+    def num_skipped(self) -> int:
+        """How many positions of all epochs were skipped."""
+        return self.skipped_before + self.within.num_skipped
+
+    def restarted(self, loop: int) -> Place:
+        """Return the place at which the loop with this number begins a new pass over the data."""
+        return Place(loop - self.lag, lag=self.lag, skipped_before=self.num_skipped)
+
+    def in_loop(self, loop: int) -> Place:
+        """Return the place at which the loop with this number continues the current pass."""
+        return self if loop == self.loop else replace(self, lag=loop - self.epoch, index=0)
+
+    def drawn(self, within: StreamPosition) -> Place:
+        """Return the place after one more draw, which has reached `within`."""
+        return Place(self.epoch, within, self.lag, self.index + 1, self.skipped_before)
+
+    def wrapped(self, total: int | None, planned: int | None = None) -> Place:
+        """Return this place, or the start of the next pass or loop if one of them is complete.
+
+        A pass has `total` positions, if that number is known. A loop has `planned` draws, or else one pass.
+        """
+        place = self.restarted(self.loop + 1) if self.within.ended(total) else self
+        if not planned or total == 0:
+            return place
+        if self.index >= planned:
+            return place.in_loop(self.loop + 1)
+        return replace(place.in_loop(self.loop), index=self.index)
+
+
+class Deal(NamedTuple):
+    """The division of one draw among the replicas."""
+
+    epoch: int
+    takers: Sequence[str]
+    """The replica that takes each share. A replica may take several."""
+    share: Callable[[int], Iterable[Span]]
+    """Returns the positions of the share with the given number."""
+    can_move: bool = True
+    """Whether another replica could take a share. That is not so if each replica reads its own data."""
+
+    def held_by(self, is_wanted: Callable[[str], bool]) -> Iterator[Span]:
+        """Yield the positions of the wanted replicas."""
+        for number, taker in enumerate(self.takers):
+            if is_wanted(taker):
+                yield from self.share(number)
+
+
+class Ledger:
+    """One loader's record of the committed place, and of what the running step has drawn and skipped."""
+
+    def __init__(self) -> None:
+        self.place = Place()
+        """The place that the job has reached in committed steps."""
+        self.after: Place | None = None
+        """The place that the job reaches if the running step commits, or None if it has drawn nothing."""
+        self.deals: list[Deal] = []
+        self.proposed: set[Entry] = set()
+        """The positions that this replica wants to skip. They stay here until a commit has skipped them."""
+        self._agreed: set[Entry] = set()
+        self.reached = self.place
+        """The place that the latest failed step had reached."""
+        self.num_votes = 0
+        """How many steps that drew from this ledger have ended, with either result."""
+
+    @property
+    def head(self) -> Place:
+        """The place at which the next draw begins."""
+        place = self.after or self.place
+        spans = [span for epoch, span in self._agreed if epoch == place.epoch]
+        return replace(place, within=place.within.skipping(spans)) if spans else place
+
+    @property
+    def fingerprint(self) -> int:
+        """A number that is equal on replicas whose running steps have drawn the same positions."""
+        # The hash of a tuple of integers is the same in all processes.
+        return 0 if self.after is None else hash((self.after.epoch, self.after.within)) >> 8
+
+    def draw(self, after: Place, *deals: Deal) -> None:
+        """Record that the running step takes all positions from `head` up to `after`."""
+        self.after = after
+        self.deals += deals
+
+    def held_by(self, replicas: Collection[str]) -> set[Entry]:
+        """Return the positions that these replicas have drawn in the running step."""
+        return {(deal.epoch, span) for deal in self.deals for span in deal.held_by(replicas.__contains__)}
+
+    def propose(self, entries: Iterable[Entry]) -> None:
+        """Ask to skip positions for good. That takes effect when the replicas have called `agree`."""
+        self.proposed.update(entries)
+
+    def agree(self, entries: Iterable[Entry]) -> None:
+        """Leave out these positions, which are the proposals of all replicas, until a step fails."""
+        self._agreed = set(entries)
+
+    def commit(self, voters: Collection[str]) -> None:
+        """Advance past the running step's positions. Those of a replica without a vote are drawn again.
+
+        A step that completes an epoch must have the votes of all takers, because no later step returns to it.
+        """
+        if (after := self.after) is None:
+            return
+        present = set(voters)
+        movable = (deal for deal in self.deals if deal.can_move)
+        lost = [span for deal in movable for span in deal.held_by(lambda taker: taker not in present)]
+        self.move_to(replace(after, within=after.within.without(lost)) if lost else after)
+        self._agreed = {
+            one for one in self._agreed if (one[0], one[1][1]) > (after.epoch, after.within.position)
+        }
+        self.proposed = set(self._agreed)
+        self.num_votes += 1
+
+    def abort(self, *, withdraws: bool = False) -> None:
+        """Put back the positions of a failed step. With `withdraws`, also forget this replica's proposals."""
+        self.reached = self.after or self.place
+        self.num_votes += self.after is not None
+        self._agreed = set()
+        if withdraws:
+            self.proposed = set()
+        self.put_back()
+
+    def put_back(self) -> None:
+        """Forget the draws of the running step, so that the same positions are drawn again."""
+        self.after = None
+        self.deals = []
+
+    def move_to(self, place: Place) -> None:
+        """Continue at `place`, which comes from a received state or from the script's own decision."""
+        self.place = place
+        self.put_back()
