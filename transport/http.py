@@ -193,6 +193,12 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         self.withdraw()
         self._put(encode(state, version=version, chunk_bytes=self._chunk_bytes), snapshot=snapshot)
 
+    def forward(self, version: str, state: object, *, snapshot: bool = False) -> None:
+        """Publish the result of a fetch under a new name, and keep serving that fetch's other `joiners`."""
+        self._check_open()
+        encoded = encode(state, version=version, chunk_bytes=self._chunk_bytes)
+        self._put(encoded, snapshot=snapshot, is_fetched=True)
+
     def publish_file(self, version: str, path: str | Path) -> None:
         """Memory-map a safetensors file, and make its tensors available to peers until `withdraw`.
 
@@ -212,14 +218,15 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         self.withdraw()
         self._put(open_folder(path, version=version, chunk_bytes=self._chunk_bytes))
 
-    def _put(self, encoded: Encoded, *, snapshot: bool = False) -> None:
+    def _put(self, encoded: Encoded, *, snapshot: bool = False, is_fetched: bool = False) -> None:
         for device in encoded.devices:
             wait_for_device(device)  # queued kernels may still write to the state
         memory = Memory(encoded.views, on_cpu=encoded.on_cpu, tensors=encoded.tensors)
         if snapshot:
             spare, self._spare = self._spare, None
             memory = copy_of(encoded.size, [(0, encoded.views(0, encoded.size))], spare)
-        known, blocks = (None, []) if snapshot else (self.known, encoded.memories)
+        # The cached checksums may describe the tensors as they were before a fetch.
+        known, blocks = (None, []) if snapshot or is_fetched else (self.known, encoded.memories)
 
         def checksums(block: int) -> Sequence[bytes] | None:
             found = known and known(blocks[block], self._chunk_bytes)

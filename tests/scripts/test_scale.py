@@ -27,3 +27,24 @@ def test_a_small_job_is_measured() -> None:
     assert row["death_bytes"] > 60 * NUM * NUM, "every member is notified about every member"
     assert row["join_epochs"] >= 1
     assert row["other_requests_per_s"] == 0, "an idle job makes no other requests"
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("ranks", "mib"),
+    [pytest.param(70, 1, marks=pytest.mark.slow), pytest.param(1024, 16, marks=pytest.mark.extended)],
+)
+def test_many_ranks_vote_and_no_replica_of_64_sends_more_than_eight_copies(ranks: int, mib: int) -> None:
+    """The script itself compares the results of the votes, and the weights."""
+    words = [
+        str(SCRIPT.with_name("scale_ranks.py")),
+        "--ranks",
+        str(ranks),
+        "--state-mib",
+        str(mib),
+        "--json",
+    ]
+    row = json.loads(subprocess.run([sys.executable, *words], stdout=subprocess.PIPE, check=True).stdout)
+    assert (row["ranks"], row["replicas"]) == (ranks, 64)
+    assert row["copies_sent"] >= 63
+    assert row["most_copies_sent"] <= 8

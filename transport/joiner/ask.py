@@ -24,6 +24,10 @@ class NotPublished(Exception):
     """The source has not published any state at the moment."""
 
 
+class Busy(Lost):
+    """The source has reached its limit of connections, and asks the client to try again."""
+
+
 class OtherLayout(VersionMismatch):
     """Two sources serve the same version of a state, but arrange its bytes differently.
 
@@ -61,7 +65,7 @@ def ask(
     if reply.status == 412:
         raise _other(detail)
     if reply.status == 503:
-        raise Lost("the source is busy")
+        raise Busy("the source is busy")
     raise Garbled(f"the source responded with HTTP status {reply.status}")
 
 

@@ -15,7 +15,7 @@ import numpy as np
 
 from transport import wire
 from transport.errors import MalformedState, ProtocolError, SourceError, TokenRefused, VersionMismatch
-from transport.joiner.ask import SMALL_BODY, NotPublished, OtherLayout, ask, checked_body
+from transport.joiner.ask import SMALL_BODY, Busy, NotPublished, OtherLayout, ask, checked_body
 from transport.joiner.context import FetchContext, Source
 from transport.joiner.ledger import Extent
 from transport.joiner.link import Garbled, Link, Lost
@@ -31,6 +31,7 @@ This is long polling: the source answers as soon as it has data, or after this t
 """
 PAUSE_S: Final = 0.05
 MAX_PAUSE_S: Final = 1.0
+BUSY_S: Final = 0.25
 HEDGE_S: Final = 0.1
 """The number of seconds to wait for a source's manifest before also asking the next source."""
 MAX_LOST: Final = 3
@@ -111,6 +112,9 @@ class Worker:
             context.note(
                 source, f"was silent for {context.settings.stall_s:g} s", self._pause_s(source.num_stalls)
             )
+        except Busy:
+            context.note(source, "is busy")
+            context.pause(BUSY_S)  # The connections that the source has admitted continue.
         except Lost as error:
             source.total_lost += 1
             source.num_lost += self._is_new_failure()

@@ -13,6 +13,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final
@@ -35,6 +36,8 @@ The tensors must not change during a send, so `withdraw` waits for the send to e
 delays `withdraw` by this time, and at most by twice this time.
 """
 _NOTHING: Final = Request("", "", {}, {})
+_SMALL_ROUTES: Final = ("hashes", "probes", "pieces", "sums", "sent", "answer")
+"""The routes that are served beyond the limit, because the downloads within the limit may wait for them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,6 +77,7 @@ class Connection:
         self.since = time.monotonic()
         self.authorized = False
         self.evicted = False
+        """Whether this connection is beyond the server's limit."""
         self._service = service
         self._stopping = False
         self._buffer = bytearray()
@@ -87,6 +91,12 @@ class Connection:
     def abort(self) -> None:
         """Abort the connection immediately. Any thread may call this method."""
         net.shut_down(self.sock)
+
+    def evict(self) -> None:
+        """Stop waiting for a request, and tell the client to retry. Any thread may call this method."""
+        self.evicted = self._stopping = True
+        with suppress(OSError):
+            socket.socket.shutdown(self.sock, socket.SHUT_RD)
 
     def stop(self) -> None:
         """Abort the connection immediately and answer no more requests. Any thread may call this method."""
@@ -124,12 +134,18 @@ class Connection:
         service = self._service
         try:
             head = self._read_head()
-            if head is None:
-                return False
-            request = parse_request(head)
+            request = _NOTHING if head is None else parse_request(head)
         except wire.BadHead as err:
             status = 431 if isinstance(err, wire.HeadTooLong) else 400
             self._send(error(status, str(err), close=True), _NOTHING)
+            return False
+        is_small = request.path.rpartition("/")[2] in _SMALL_ROUTES or "digest" in request.query
+        if self.evicted and not is_small:
+            busy = error(503, "the server is busy; try again", close=True)
+            busy.headers["Retry-After"] = "1"
+            self._send(busy, request)
+            return False
+        if head is None:
             return False
         try:
             response = respond(request, service.token(), service.board)

@@ -1,7 +1,8 @@
 """Accept connections up to a limit, and serve each one on its own thread.
 
-When the limit is reached, the oldest connection that has not presented the token is closed first.
-`connection.py` handles the requests on a connection.
+When the limit is reached, the oldest connection that has not presented the token is closed first. If
+there is none, the new connection is answered with "busy". Beyond twice the limit, clients wait in the
+kernel's queue. `connection.py` handles the requests on a connection.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from transport.source.connection import Connection, Service
 from transport.threadpool import ThreadPool
 
 logger = logging.getLogger(__name__)
+
+_FULL_S = 0.005
 
 
 class Server:
@@ -56,8 +59,9 @@ class Server:
         poll = select.poll()
         poll.register(self._listener, select.POLLIN)
         while poll.poll() and not self._closed:
-            sock = net.accept(self._listener)
-            if sock is not None:
+            if len(self._connections) >= 2 * self._limits.connections:
+                time.sleep(_FULL_S)
+            elif (sock := net.accept(self._listener)) is not None:
                 self._admit(sock)
 
     def _admit(self, sock: socket.socket) -> None:
@@ -69,16 +73,10 @@ class Server:
             active = [c for c in self._connections if not c.evicted]
             if len(active) >= self._limits.connections:
                 unauthorized = [c for c in active if not c.authorized]
-                if not unauthorized or len(self._connections) >= 2 * self._limits.connections:
-                    sock.close()
-                    logger.warning(
-                        "the state server refused a connection because it has reached its limit of %d",
-                        self._limits.connections,
-                    )
-                    return
-                oldest = min(unauthorized, key=lambda c: c.since)
-                oldest.evicted = True
-                oldest.abort()
+                if unauthorized:
+                    min(unauthorized, key=lambda c: c.since).evict()
+                else:
+                    connection.evicted = True
             self._connections.add(connection)
         try:
             connection.task = self._pool.start(partial(self._serve, connection), "transport-serve")

@@ -4,8 +4,8 @@ This transfer is called a heal. The members with the newest state are the source
 serve their live tensors. A member that is behind receives the state in place. It also serves the received
 data to other members that are behind. The tensors do not change until all members have finished.
 
-`ftkit.core.heal_plan` decides who serves and who fetches. The transport moves the bytes. This module decides
-when all members may continue.
+`ftkit.core.heal_plan` decides who serves and who fetches, and `ftkit.core.heal_routes` pairs them. The
+transport moves the bytes. This module decides when all members may continue.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import TypeVar
 from ftkit.config import Settings
 from ftkit.core.drift import Held, choose, digest_of
 from ftkit.core.heal_plan import Plan
+from ftkit.core.heal_routes import Route, forwarders, routes_of
 from ftkit.core.model import Record, Version
 from ftkit.core.rank import Rank
 from ftkit.errors import ConfigError, GroupError, HealError, JobMismatch, StepFailed
@@ -272,7 +273,8 @@ class Healer:
                     f"`state_dict` returns a value that cannot be sent to a joining replica: {failure}"
                 ) from None
             failures = 0
-            if failure is None or plan.heals:  # a failed source must not let the others wait for its state
+            # A member that has failed must not let the others wait for its state, or in `_await_downloads`.
+            if failure is None or (plan.heals and not forwarders(routes_of(plan, records))):
                 # The others must learn of a failure, and a source must not train while its tensors are being
                 # read.
                 votes, told = self._connections.votes, [int(failure is not None)]
@@ -300,16 +302,22 @@ class Healer:
         An up-to-date rank makes its state available for download. A rank that is behind downloads and loads
         the state. Return a pair: the download's statistics or None, and the error or None.
         """
-        name = f"{plan.quorum_id}.{plan.version}"
+        routes = routes_of(plan, records)
+        forwarding = forwarders(routes)
+        depth = routes[rank.replica_id].depth if plan.heals else -1
+        name, served_as = _transfer_name(plan, depth), _transfer_name(plan, depth + 1)
+        heals = plan.heals
         report = TransferReport(f"healing to version {plan.version}", self.show_progress)
         state: object = None
         received: object = None
         failure: Exception | None = None
         is_rebuild = 0
         try:
-            if plan.heals and self.settle(plan.version):
+            if heals and self.settle(plan.version):
                 rank.end_heal()
-                return None, None
+                if not forwarding:
+                    return None, None
+                heals = False  # other members may expect the state from this one
             try:
                 state = self._state.save()  # before anything that may fail on only one rank (H5)
             finally:
@@ -317,23 +325,26 @@ class Healer:
             if plan.version.step == 0:
                 flatten(state)  # every member, not only the source, must find what cannot be sent
             self._begin(plan.quorum_id, name)
-            if rank.drift.is_checked and plan.heals and isinstance(self._transport, HTTPTransport):
+            if rank.drift.is_checked and heals and isinstance(self._transport, HTTPTransport):
                 self._transport.current = {(m.data_ptr(), len(m)) for m in self._state.large_memories()}
-            if not plan.heals:
-                changes = self._others_failed and self._state.beside_training and self.can_lend
-                self._transport.publish(name, state, **({"snapshot": True} if changes else {}))
+            if not heals:
+                self._serve(served_as, state)
             elif self.downloads:
                 with report, self._connections.script_waits():
-                    received = self._receive(name, state, plan, records, rank, report)
+                    received = self._receive(name, state, routes[rank.replica_id], records, rank, report)
+                if rank.replica_id in forwarding:
+                    self._serve(served_as, received, forwards=True)
                 is_rebuild = int(self._state.is_rebuild(received, state))
         except Exception as error:
             failure = error
-        if plan.heals and (self._state.is_equal_on_ranks or not self._state.beside_training):
+        if heals and (self._state.is_equal_on_ranks or not self._state.beside_training):
             numbers = [int(failure is not None), is_rebuild]
             failed, is_rebuild = self._connections.agree(numbers, timeout_s=self._group_timeout_s)
             if failed and failure is None:
                 return None, GroupError("another rank of the group has not received its state")
-        if failure is not None or not plan.heals:
+        if failure is None and forwarding:
+            self._await_downloads()
+        if failure is not None or not heals:
             return None, failure
         if self._state.is_equal_on_ranks:
             rank.begin_heal()
@@ -347,6 +358,24 @@ class Healer:
             return None, error
         rank.end_heal()
         return report.last, None
+
+    def _serve(self, name: str, state: object, *, forwards: bool = False) -> None:
+        """Publish this rank's state or, with `forwards`, the whole state that it has just received (I5)."""
+        transport = self._transport
+        if isinstance(transport, HTTPTransport):
+            publish = transport.forward if forwards else transport.publish
+            publish(name, state, snapshot=self._others_failed and self._state.beside_training)
+        else:
+            transport.publish(name, state)
+
+    def _await_downloads(self) -> None:
+        """Serve until all members have the state. Loading it earlier might change the forwarded tensors."""
+        with self._connections.script_waits():
+            try:
+                self._connections.votes.highest([0], timeout_s=self._timeout_s)
+            except GroupError:  # all ranks of the group still load (H5), and the next vote fails too
+                self._others_failed = True
+            self.end()
 
     @property
     def downloads(self) -> bool:
@@ -502,17 +531,15 @@ class Healer:
         self,
         name: str,
         into: object,
-        plan: Plan,
+        route: Route,
         records: Mapping[str, Record],
         rank: Rank,
         report: TransferReport,
     ) -> object:
         """Download the training state, directly into this rank's tensors if possible, and return it."""
         own = records[rank.replica_id].sharding
-        sources = _largest_alike(plan.sources, records, own)
-        healing = [
-            records[r].transports[self._group_rank] for r in plan.healing if records[r].sharding == own
-        ]
+        sources = route.sources
+        healing = [records[r].transports[self._group_rank] for r in route.siblings]
         transport = self._transport
         rank.begin_heal()
         if records[sources[0]].sharding == own:
@@ -556,12 +583,6 @@ class Healer:
             return fetch(Examples(self._state.trained(), into) if is_ours else None)
 
 
-def _largest_alike(sources: Sequence[str], records: Mapping[str, Record], own: str) -> list[str]:
-    """Choose the replicas to download the state from. All chosen replicas have the same sharding layout.
-
-    Prefer this group's layout, `own`. If no source has that layout, choose the most common layout.
-    """
-    by_sharding: dict[str, list[str]] = {}
-    for replica_id in sources:
-        by_sharding.setdefault(records[replica_id].sharding, []).append(replica_id)
-    return by_sharding.get(own) or max(by_sharding.values(), key=len)
+def _transfer_name(plan: Plan, depth: int) -> str:
+    """Return the name under which the members at one depth of the routes download the state."""
+    return f"{plan.quorum_id}.{plan.version}" + (f".{depth}" if depth > 0 else "")
