@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import torch
 
@@ -141,19 +141,26 @@ class Manager(DeprecatedManagerNames):
             self._loops.load_state_dict({"epoch": start})
         return self._loops.epochs(number)
 
-    def steps(self, number: int, *, start: int = 0) -> Iterator[int]:
+    def steps(
+        self, number: int, *, start: int = 0, count: Literal["updates", "iterations"] = "updates"
+    ) -> Iterator[int]:
         """Join the job, and yield the number of each step until `number` steps are committed.
 
         Each iteration begins a step, and must call `optimizer.step()`. If the step fails, the changes to the
         schedulers and to the plain dicts in `state` are undone, and the same number is yielded again. `start`
         is the first step of a new job, for a script that has loaded a checkpoint of its own.
 
+        With `count="iterations"`, the loop counts as `range` does. Its body may then step several optimizers
+        in turn, as in a GAN, or none, if all replicas skip a batch.
+
         Raises:
-            FtkitError: the loop's body keeps ending without `optimizer.step()`.
+            FtkitError: the loop counts updates, but its body keeps ending without `optimizer.step()`.
         """
+        if count not in ("updates", "iterations"):
+            raise ConfigError(f'count must be "updates" or "iterations", not {count!r}')
         if start > self._driver.current_step():
             self.load_state_dict({"step": start})
-        return self._loops.steps(number)
+        return self._loops.steps(number) if count == "updates" else self._loops.count_iterations(number)
 
     # -- the step ----------------------------------------------------------------------------------
 

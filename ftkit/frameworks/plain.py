@@ -19,7 +19,8 @@ from ftkit.data.loader import DataLoader
 from ftkit.data.proxy import length_of
 from ftkit.data.sharding import sharder_of
 from ftkit.errors import ConfigError
-from ftkit.frameworks.prepared import Prepared, PreparedLoader, is_sharded
+from ftkit.frameworks.metrics import SharedMetric, metrics_in
+from ftkit.frameworks.prepared import Prepared, PreparedLoader, holds_shards, is_sharded
 from ftkit.manager import Manager, driver_of, loops_of
 from ftkit.runtime.state.loop_state import is_scheduler
 
@@ -32,6 +33,10 @@ _OWN_LOOP = (
 _OPEN_STEP = (
     "an epoch has ended between two micro-batches of a step. A replica that joins mid-epoch counts batches "
     "from 0, so test `loader.is_at_end` instead of `i + 1 == len(loader)` to step after the last batch"
+)
+_OWN_METRIC = (
+    "the torchmetrics object %s in `state` sees only this replica's batches. If training updates it, pass it "
+    "to ftkit.prepare instead, so that it covers all ranks and survives their faults"
 )
 _OLD_LENGTH = (
     "the scheduler's %s is %d, which may come from len(loader) = %d. The prepared loader has %d steps per "
@@ -54,7 +59,7 @@ def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_opt
 
     A model is wrapped in `ftkit.DistributedDataParallel`, unless it is sharded or frozen. An optimizer is
     wrapped in `ftkit.Optimizer`, and a `GradScaler` is replaced with ftkit's. The script steps its schedulers
-    itself.
+    itself. Each update of a torchmetrics metric covers all ranks, so all must make it.
 
     A loader yields this rank's batches from the job's position on, and yields a batch again if its step has
     failed. With a `DistributedSampler`, these are DDP's batches. Otherwise the loader's batches are dealt out
@@ -78,6 +83,7 @@ def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_opt
     if prepared is None:
         prepared = _Plain(manager)
         _PREPARED[manager] = weakref.ref(prepared)
+        driver_of(manager).on_quorum(lambda: _check_metrics(manager))
     prepared.tensor_parallel = tensor_parallel
     found = [_prepare_one(prepared, item, ddp_options) for item in objects]
     for before, loader in zip(objects, found, strict=True):
@@ -89,6 +95,12 @@ def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_opt
 def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any]) -> Any:
     manager = prepared.manager
     if isinstance(item, _Loader | DataLoader | GradScaler):
+        return item
+    if metrics := metrics_in(item):
+        for metric in metrics:
+            shared = SharedMetric(manager, metric)
+            _register(prepared, "metric", shared)
+            loops_of(manager).small.add(shared)
         return item
     if isinstance(item, nn.Module):
         _register(prepared, "model", item.module if isinstance(item, DistributedDataParallel) else item)
@@ -104,15 +116,29 @@ def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any]) -> 
     if isinstance(item, Iterable) and not isinstance(item, str | dict | torch.Tensor):
         size, ranks = getattr(sharder_of(item), "num_replicas", 0), manager.settings.group_world_size
         if dist.is_initialized() and size % (ranks // prepared.tensor_parallel):
-            raise ConfigError(
-                f"the DistributedSampler is for {size} ranks, but this replica group has {ranks}; if several "
-                "ranks read the same batches, pass their number as tensor_parallel"
-            )
+            driver_of(manager).on_quorum(lambda: _check_sampler(manager, size))
         return prepared.loader(item, _Loader)
     raise ConfigError(
         "ftkit.prepare takes models, optimizers, schedulers, gradient scalers and loaders, but got "
         f"{type(item).__name__}; pass other objects and plain dicts as Manager(state=...)"
     )
+
+
+def _check_sampler(manager: Manager, size: int) -> None:
+    """Refuse a sampler for fewer ranks than the group has, unless each rank holds a copy of the model."""
+    if holds_shards(manager):
+        raise ConfigError(
+            f"the DistributedSampler has num_replicas={size}, but this replica group has "
+            f"{manager.settings.group_world_size} ranks; if several ranks read the same batches, pass their "
+            "number as tensor_parallel, and otherwise omit num_replicas and rank"
+        )
+
+
+def _check_metrics(manager: Manager) -> None:
+    """Warn of a torchmetrics metric that is in `state` instead of being prepared."""
+    for item in driver_of(manager).state.objects.by_name.values():
+        if any(metric.update.__module__ != SharedMetric.__module__ for metric in metrics_in(item)):
+            loops_of(manager).warn(_OWN_METRIC, type(item).__name__)
 
 
 def _register(prepared: Prepared, kind: str, item: Any) -> None:

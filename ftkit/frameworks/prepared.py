@@ -26,9 +26,11 @@ from ftkit.data.proxy import LoaderProxy, inner_loader
 from ftkit.data.sharding import unsharded
 from ftkit.data.streamed import iterate_whole
 from ftkit.errors import JobMismatch, Overtaken
-from ftkit.frameworks.rounds import Round
+from ftkit.frameworks.rounds import Round, part_of
 from ftkit.frameworks.torch_inside import device_of
+from ftkit.frameworks.unprepared import OptimizerCheck
 from ftkit.manager import Manager, driver_of, loops_of
+from ftkit.runtime.state.optimizer_state import is_zero
 
 _WHOLE_LENGTH = (
     "len(loader) was %d while the loader served for evaluation, but training on it takes %d steps per epoch. "
@@ -127,13 +129,15 @@ class Prepared:
         A script may load the checkpoint before it prepares its loaders. Each loader then takes its position
         from here.
         """
-        self.parts: list[Any] = []
+        self.parts: list[Any] = [self._loops.iterations]
         """The objects to back up when a script steps several optimizers on each batch.
 
         If one update is committed and another fails, these objects are restored before the batch is repeated.
         """
         self._round = Round(self.manager, lambda: self.parts)
-        self._loops.on_step.append(self._round.end)
+        self._loops.on_iteration.append(self._round.begin)
+        self._loops.on_step.append(self._end_iteration)
+        OptimizerCheck(driver_of(self.manager))
         self.has_trained = False
         """Whether this process has committed a step on the batches of any loader."""
         self.is_dealing = False
@@ -186,7 +190,7 @@ class Prepared:
         name = f"optimizer{self._num_optimizers}"
         self._num_optimizers += 1
         prepared = Optimizer(self.manager, optimizer, name=name)
-        self.manager.register_state_dict_fn(name, cast(Any, prepared.load_state_dict), prepared.state_dict)
+        self.manager.register_state_dict_fn(name, *part_of(optimizer if is_zero(optimizer) else prepared))
         self.parts.append(optimizer)
         return prepared
 
@@ -252,12 +256,18 @@ class Prepared:
             self._loops.keep()
         self._loops.take_back()
 
+    def _end_iteration(self) -> None:
+        if self._loops.iterations.current is not None:
+            self._take_back()
+        self._round.end()
+
     def draw(self, name: str, batches: Batches) -> Any:
         """Return the next training batch of the loader `name`, or raise StopIteration.
 
         If the previous step failed, its effects on the schedulers and optimizers are undone first.
         """
         self.is_dealing, begins = True, not driver_of(self.manager).in_step
+        begins &= self._loops.iterations.current is None  # Such an iteration is undone as a whole.
         if begins:
             self.manager.finish_step()
             self._take_back()

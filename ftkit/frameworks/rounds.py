@@ -15,18 +15,18 @@ from typing import Any
 import torch
 
 from ftkit.manager import Manager, driver_of
-from ftkit.runtime.state.objects import load_object
+from ftkit.runtime.state.objects import load_object, save_object
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 from ftkit.runtime.state.tree import deep_copy
 
-Part = tuple[Callable[[Any], object], Callable[[], Any]]
+Part = tuple[Callable[[Any], None], Callable[[], Any]]
 """The functions that load and save one part of the state."""
 
 
 def part_of(owner: Any) -> Part:
     """Return the `(load, save)` functions for the state dict of an optimizer or another object."""
     if isinstance(owner, torch.optim.Optimizer):
-        return partial(load_optimizer_state, owner), owner.state_dict
+        return partial(load_optimizer_state, owner), partial(save_object, owner)
     return partial(load_object, owner), owner.state_dict
 
 

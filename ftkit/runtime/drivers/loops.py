@@ -13,7 +13,7 @@ from __future__ import annotations
 import enum
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch.optim.lr_scheduler import OneCycleLR
@@ -22,6 +22,8 @@ from ftkit.core.role import STALE_ROLES, Role
 from ftkit.errors import FtkitError
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.drivers.driver import StepDriver
+from ftkit.runtime.drivers.iterations import Iterations
+from ftkit.runtime.drivers.repeats import undone, without_new_groups
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.loop_state import LoopState
 
@@ -32,7 +34,12 @@ _IDLE_LIMIT = 100
 
 _NO_UPDATE = (
     "the body of manager.steps() has run %d times without optimizer.step(), so the step number cannot "
-    "advance. To accumulate gradients, run all micro-batches of a step in an inner loop"
+    "advance. To accumulate gradients, run all micro-batches of a step in an inner loop. To skip a batch "
+    'that depends on the step number, use manager.steps(n, count="iterations")'
+)
+_SEVERAL_UPDATES = (
+    "the body of manager.steps(n) has made %d steps, so it runs fewer than n times. To run n times, it "
+    'must step the optimizer once, or the loop must be manager.steps(n, count="iterations")'
 )
 _NO_POSITION = (
     "an epoch has ended whose batches came from no prepared loader, so a restarted replica cannot continue "
@@ -82,6 +89,9 @@ class Loops(Feature):
         """The callbacks that run when the body of an epoch has ended."""
         self.on_step: list[Callable[[], None]] = []
         """The callbacks that run when the body of `steps` has ended."""
+        self.on_iteration: list[Callable[[], None]] = []
+        """The callbacks that run when `count_iterations` has begun a step."""
+        self.iterations = Iterations(self.small)
         # The replicated state.
         self.epoch, self._stage = 0, Stage.START
         self._ended: set[str] = set()
@@ -108,6 +118,8 @@ class Loops(Feature):
         self._left_alone_at: int | None = None
         self._completed_at: int | None = None
         self._warned: set[str] = set()
+        self._repeats = ExitStack()
+        """Closing it undoes the effects of repeated code on the models and optimizers."""
         watch.is_own = lambda: not (watch.is_managed or driver.passes.has_framework)
         driver.state.before_save.append(self.take_back)
         driver.state.after_load.append(self._keep_received)
@@ -162,7 +174,12 @@ class Loops(Feature):
                     logger.warning(_REPEATS_END, self.epoch)
                 driver.choose_writer()
                 before = self._num_commits
-                yield self.epoch
+                if self._stage > Stage.START:
+                    self._begin_repeat()
+                try:
+                    yield self.epoch
+                finally:
+                    self._repeats.close()
                 has_position = driver.has_loader() or self._has_steps or driver.passes.has_framework
                 if self._num_commits > before and not has_position:
                     self.warn(_NO_POSITION)
@@ -170,6 +187,12 @@ class Loops(Feature):
                     self.take_back()
                 else:
                     self._end_epoch()
+
+    def _begin_repeat(self) -> None:
+        """Prepare to undo the script's next code, because the received state contains its effects."""
+        if self._driver.role.may_serve:  # Otherwise a heal follows.
+            self._repeats.enter_context(undone(self._driver.state))
+        self._repeats.enter_context(without_new_groups(self._driver.state))
 
     def _end_stale_epoch(self) -> None:
         self._driver.end_stale_epoch()
@@ -191,13 +214,39 @@ class Loops(Feature):
         driver, self._has_steps, num_idle = self._driver, True, 0
         with self._loop("steps", number, driver.current_step) as runs:
             while runs and self.begin_step("steps", lambda: driver.current_step() >= number):
-                begun = driver.passes.step
+                begun, before = driver.passes.step, self._num_commits
                 yield driver.current_step()
                 for callback in self.on_step:
                     callback()
                 num_idle = num_idle + 1 if driver.in_step and driver.passes.step == begun else 0
                 if num_idle == _IDLE_LIMIT:
                     raise FtkitError(_NO_UPDATE % num_idle)
+                if self._num_commits > before + 1:
+                    self.warn(_SEVERAL_UPDATES, self._num_commits - before)
+
+    def count_iterations(self, number: int) -> Iterator[int]:
+        """Join the job, and yield the number of each iteration until `number` iterations are committed."""
+        driver, iterations = self._driver, self.iterations
+        self._has_steps = True
+        num_idle = 0
+
+        def num_done() -> int:
+            return driver.current_step() if iterations.num_done is None else iterations.num_done
+
+        with self._loop("steps", number, num_done) as runs, iterations.counting(driver):
+            while runs and self.begin_step("steps", lambda: num_done() >= number):
+                begun = driver.passes.step
+                iteration = iterations.begin(num_done(), num_idle)
+                for callback in () if num_idle else self.on_iteration:
+                    callback()
+                yield iteration
+                if driver.in_step and iteration + 1 == number:  # No later update could commit this step.
+                    driver.passes.skip_gradients()
+                    driver.should_commit()
+                num_idle = num_idle + 1 if driver.in_step and driver.passes.step == begun else 0
+                driver.finish_step()
+                for callback in () if num_idle else self.on_step:
+                    callback()
 
     @contextmanager
     def _loop(self, kind: str, limit: int, position: Callable[[], int]) -> Iterator[bool]:
@@ -286,6 +335,7 @@ class Loops(Feature):
         self.take_back()
         if self._driver.role in STALE_ROLES:
             self._dismissed.add(name)
+            self._begin_repeat()
             return
         self._skips.discard(name)
         self._begun = None  # A step that spans two epochs must not undo the code between them.
@@ -311,6 +361,7 @@ class Loops(Feature):
 
     def take_back(self) -> None:
         """Undo what the script has done to its small state since a failed step or a heal."""
+        self._repeats.close()
         if self._undo is not None:
             self.small.restore(self._undo)
 
@@ -325,6 +376,10 @@ class Loops(Feature):
         self._read_early = not self._driver.joined
 
     # -- events ----------------------------------------------------------------------------------------
+
+    def before_step(self) -> None:
+        """Undo repeated code before a step that no data loop has begun."""
+        self._repeats.close()
 
     def on_commit(self) -> None:
         """Keep the small state, and warn if the script counts steps from an outdated number."""
@@ -351,10 +406,11 @@ class Loops(Feature):
         """
         driver = self._driver
         finished = max(self._limit if driver.has_finished else 0, self._finished)
+        counts = {"finished": finished, "iterations": self.iterations.num_done}
         if self._stage is Stage.END and (self._saved or finished or driver.passes.has_framework):
-            return {"epoch": self.epoch + 1, "finished": finished}
+            return {"epoch": self.epoch + 1, **counts}
         within = {"stage": int(self._stage), "ended": sorted(self._ended), "rewind": self._rewind}
-        return {"epoch": self.epoch, "finished": finished, **within}
+        return {"epoch": self.epoch, **counts, **within}
 
     def load_state_dict(self, state: Any) -> None:
         """Continue at a position from a peer or a checkpoint."""
@@ -363,6 +419,7 @@ class Loops(Feature):
         if has_moved and "epochs" in self._running:
             self._driver.begin_stale_epoch()
         self.epoch, self._stage, self._finished = epoch, stage, int(state.get("finished", 0))
+        self.iterations.resume(state.get("iterations"))
         self._ended, self._rewind = set(state.get("ended", ())), state.get("rewind")
         self._skips, self._watch.repeats_end = set(self._ended), stage is Stage.END
         self._begun = self._undo = self._saved = None

@@ -40,12 +40,12 @@ class LoopState:
         self._schedules: list[Any] = []
 
     def add(self, schedule: Any) -> None:
-        """Include a scheduler that is replicated as a part of its own, and not through `state=`."""
+        """Include a scheduler that is not replicated through `state=`, or a metric."""
         self._schedules.append(schedule)
 
     def schedules(self) -> list[Any]:
         """Return all schedulers."""
-        return [item for item in self._items().values() if not isinstance(item, PlainDict)]
+        return [item for item in self._items().values() if is_scheduler(item)]
 
     def _items(self) -> dict[str, Any]:
         named = self._objects.by_name.items()

@@ -11,7 +11,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from ftkit.errors import ConfigError
 from ftkit.runtime.state.generators import AnyGenerator, RandomGenerator, is_generator
 from ftkit.runtime.state.layers import loading_all_entries
-from ftkit.runtime.state.optimizer_state import load_optimizer_state, members_of
+from ftkit.runtime.state.optimizer_state import is_zero, load_optimizer_state, members_of, save_zero
 
 _METHODS = ("state_dict", "load_state_dict")
 _HIDDEN = "ftkit schedulers"
@@ -90,7 +90,7 @@ def save_object(item: Stateful) -> Any:
 
     For example, timm's PlateauLRScheduler wraps one, but does not save its count of bad epochs.
     """
-    state = item.state_dict()
+    state = save_zero(item) if is_zero(item) else item.state_dict()
     if type(state) is not dict:
         return state
     inner = {name: scheduler.state_dict() for name, scheduler in _schedulers_in(item).items()}

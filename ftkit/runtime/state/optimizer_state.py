@@ -17,6 +17,8 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 
 from ftkit.errors import ConfigError
 
+_SHARD = "ftkit shard"
+
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     """Return the parameters of all groups of an optimizer, in order."""
@@ -151,6 +153,23 @@ def _set(state: dict[str, Any], key: str, value: Any) -> None:
         state[key] = type(state[key])(value)
 
 
+def is_zero(optimizer: object) -> bool:
+    """Return whether an optimizer is torch's ZeroRedundancyOptimizer, whose import is slow."""
+    return type(optimizer).__name__ == "ZeroRedundancyOptimizer"
+
+
+def save_zero(optimizer: Any) -> dict[str, Any]:
+    """Return this rank's shard of a ZeroRedundancyOptimizer, whose own `state_dict` needs all shards."""
+    _copy_options(optimizer, optimizer.optim)
+    prepare_optimizer_state(optimizer.optim)
+    return {_SHARD: optimizer.optim.state_dict()}
+
+
+def _copy_options(source: torch.optim.Optimizer, target: torch.optim.Optimizer) -> None:
+    for theirs, own in zip(source.param_groups, target.param_groups, strict=True):
+        own.update({key: value for key, value in theirs.items() if key != "params"})
+
+
 def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
     """Load a state dict and keep the dtype of each state tensor.
 
@@ -158,6 +177,11 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str,
     bfloat16 model, and the receiving replica would diverge from its source. If a sharded parameter gets an
     unsharded tensor, as from a single-process checkpoint, each rank takes its shard.
     """
+    if _SHARD in state_dict:
+        local = nested_optimizers(optimizer)["optim"]
+        load_optimizer_state(local, state_dict[_SHARD])
+        _copy_options(local, optimizer)
+        return
     if not {"state", "param_groups"} <= state_dict.keys():  # The optimizer has a layout of its own.
         optimizer.load_state_dict(state_dict)
         return

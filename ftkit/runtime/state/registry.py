@@ -31,6 +31,7 @@ from ftkit.runtime.state.structure.restore import Restoration
 from ftkit.runtime.state.structure.specs import is_plain
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, steps_in_backward
 from ftkit.runtime.state.tree import map_tensors, tensors_in, walk
+from ftkit.runtime.state.untrained import unmark
 from transport.errors import UnsupportedState
 from transport.state.boxes import Box
 from transport.state.tree import flatten
@@ -179,6 +180,10 @@ class StateRegistry:
         """Return the declared models."""
         return list(self._models.values())
 
+    def optimizers(self) -> list[torch.optim.Optimizer]:
+        """Return the declared optimizers."""
+        return list(self._optimizers)
+
     def generators(self) -> dict[str, RandomGenerator]:
         """Return the global random number generators and those that the parts of the state use."""
         savers = {f"state.{name}": item.state_dict for name, item in self.objects.by_name.items()}
@@ -265,13 +270,20 @@ class StateRegistry:
         if self.is_rebuild(state) if is_rebuild is None else is_rebuild:
             state = self._detached(state)
             self._let_script_rebuild(state, edits)
+        self.load_parts(state, edits)
+        for callback in self.after_load:
+            callback()
+        self.received = True
+
+    def load_parts(self, state: Mapping[str, object], edits: list[str] | None = None) -> None:
+        """Restore the structure, and load those parts that `state` has."""
         restoration = self._restoration(state)
         if restoration is not None:
             restoration.restore()
         owners = [getattr(load, "__self__", None) for load, _ in self._parts.values()]
         layers = loading_all_entries(() if self.beside_training else [*self.models(), *owners])
         with self._calling(edits, self.around_load), layers:
-            for name in sorted(self._parts):
+            for name in sorted(self._parts.keys() & state.keys()):
                 try:
                     self._parts[name][0](state[name])
                 except (*_MISFITS, RuntimeError) as error:
@@ -280,9 +292,6 @@ class StateRegistry:
                     raise
         if restoration is not None:
             restoration.finish()
-        for callback in self.after_load:
-            callback()
-        self.received = True
 
     def _detached(self, state: Mapping[str, object]) -> dict[str, object]:
         """Return a copy of `state` that shares no memory with the models.
@@ -342,6 +351,7 @@ class StateRegistry:
         `any_sharding` says whether each replica group may use its own sharding layout. `sent` is a text that
         describes how the gradients are sent. That text must also be the same on all replicas.
         """
+        unmark(module)
         self._in_models.update(module.parameters())
         if sent:
             self._ways.append(f"sent {sent}")

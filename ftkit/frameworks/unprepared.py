@@ -1,0 +1,46 @@
+"""Name an optimizer that updates prepared parameters without waiting for the replicas' vote."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from ftkit.runtime.drivers.driver import StepDriver
+from ftkit.runtime.state.optimizer_state import calls_closure_once, nested_optimizers, parameters_of
+
+logger = logging.getLogger(__name__)
+
+_UNPREPARED = (
+    "the optimizer %s updates a prepared model, but is not prepared itself, so its updates are not protected "
+    "against faults and count as no step. Pass every optimizer to ftkit.prepare (or to the framework) before "
+    "the first step, and use the returned object. To train further layers later, call add_param_group"
+)
+
+
+class OptimizerCheck:
+    """Looks at the first update of each optimizer in this process, through torch's global hook."""
+
+    def __init__(self, driver: StepDriver) -> None:
+        self._driver = weakref.ref(driver)
+        self._seen: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
+        handle = register_optimizer_step_pre_hook(self._before_update)
+        weakref.finalize(driver, handle.remove)
+
+    def _before_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if torch.compiler.is_compiling() or optimizer in self._seen:
+            return
+        driver = self._driver()
+        if driver is None or driver.closed or driver.in_state_callback() or not driver.step_members():
+            return
+        self._seen.add(optimizer)
+        declared = driver.state.optimizers()
+        if optimizer in declared:  # The script may have kept the object that it has passed to `prepare`.
+            is_protected = not (driver.in_step and calls_closure_once(optimizer))
+        else:
+            is_protected = any(optimizer in nested_optimizers(one).values() for one in declared)
+        is_ours = not set(parameters_of(optimizer)).isdisjoint(driver.state.declared_parameters())
+        if is_ours and not (is_protected or driver.is_committing):
+            logger.warning(_UNPREPARED, type(optimizer).__name__)

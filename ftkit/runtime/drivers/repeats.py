@@ -1,0 +1,64 @@
+"""Undo what a script does to its models and optimizers in code whose effect the state already contains.
+
+A replica that receives its state in the middle of an epoch still runs the head of that epoch, which may add
+a parameter group, prune a layer or reset an optimizer. The state is kept in host memory meanwhile.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+
+from ftkit.runtime.state.digest import plain_tensors
+from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.tree import tensors_in
+
+logger = logging.getLogger(__name__)
+
+MOST_BYTES = 2**31
+"""The size of the largest state that is copied. All ranks of a host make their copies at the same time."""
+
+_TOO_LARGE = (
+    "the script has changed its weights or its optimizer's state at the head of an epoch that had already "
+    "begun, and the state is too large to undo that. Record the change in a dict in `state`, and skip it then"
+)
+
+
+@contextmanager
+def without_new_groups(state: StateRegistry) -> Iterator[None]:
+    """Ignore `add_param_group` within the block, because the received optimizers have these groups."""
+    optimizers = state.optimizers()
+    for optimizer in optimizers:
+        vars(optimizer)["add_param_group"] = lambda param_group: None
+    try:
+        yield
+    finally:
+        for optimizer in optimizers:
+            del optimizer.add_param_group
+
+
+@contextmanager
+def undone(state: StateRegistry) -> Iterator[None]:
+    """Restore the script's objects after the block."""
+    # The position in the loops and in the data is no effect of the script's code.
+    parts = {name: part for name, part in state.save().items() if not name.startswith("data")}
+    del parts["ftkit"]
+    tensors = {id(tensor): tensor for tensor in tensors_in(parts)}
+    if sum(tensor.numel() * tensor.itemsize for tensor in state.trained()) > MOST_BYTES:
+        before = state.digest()
+        yield
+        if state.digest() != before:
+            logger.warning(_TOO_LARGE)
+        return
+    values = [(part, part.to("cpu", copy=True)) for part in plain_tensors(tensors.values())]
+    parts = copy.deepcopy(parts, tensors)  # The copy shares the tensors.
+    yield
+    with torch.inference_mode():
+        for part, value in values:
+            if 0 not in part.stride():  # An expanded tensor cannot be written.
+                part.copy_(value)
+    state.load_parts(parts)
