@@ -9,6 +9,7 @@ They share this host's CPUs with etcd, whereas real keepers have their own, so t
 the CPU seconds are reported too. Effects that arise only from running dozens of keepers in one process are
 disabled. The script prints etcd's idle load, the time until all members know of a death or of 100 joiners,
 and the power of the member count with which each metric grew. The exit code is 1 if a target is missed.
+The figures of a death exclude the idle load. `scale_ranks.py` measures what the trainers do.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ import tempfile
 import time
 import urllib.request
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +44,8 @@ WAVE = 100
 """The number of members that start at a time. On a few CPUs, a thousand at once would starve etcd."""
 DEATH_S = 2.0
 """The number of seconds within which all members must learn of a death."""
+GROWTH = math.log10(15)
+"""The power of the member count with which a death's cost may grow: 15 times for ten times the members."""
 TOLERANCE = 1.1
 """The tolerance on the allowed request rates, because the measurement is not aligned with keep-alives."""
 SLACK = 5
@@ -215,7 +219,7 @@ def measure(num: int, args: argparse.Namespace) -> Row:
         say(f"{num} members: {held - began:.1f} s to start, in one quorum after {known - began:.1f} s")
         row: Row = {"members": num}
         time.sleep(SETTLE_S)
-        for part in (steady, deaths, joiners):
+        for part in (steady, partial(deaths, idle=row), joiners):
             found = part(workers, etcd, names, args)
             say("  " + ", ".join(f"{name} {value:.4g}" for name, value in found.items()))
             row |= found
@@ -248,29 +252,33 @@ def steady(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.
     }
 
 
-def deaths(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.Namespace) -> Row:
+def deaths(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.Namespace, idle: Row) -> Row:
     """Kill members one at a time, including the first quorum proposer, and measure each recovery."""
     times: list[float] = []
     costs: list[Counter] = []
-    cpu = 0.0
     victims = [names[0], *names[len(names) // 2 :]][: args.deaths]
     for victim in victims:
-        before, used = figures(etcd), workers.cpu()
+        before, used, began = figures(etcd), workers.cpu(), time.monotonic()
         workers.kill(victim)
         at = next(message["at"] for _, message in workers.wait("killed", 60.0))
         _, known = workers.wait_together(120.0)
         say(f"  {victim}: {known - at:.3f} s")
         times.append(known - at)
-        costs.append(difference(figures(etcd), before))
-        cpu += workers.cpu() - used
+        used = workers.cpu() - used
+        more, seconds = difference(figures(etcd), before), time.monotonic() - began
+        costs.append(
+            {
+                "death_requests": requests(more) - more["requests LeaseKeepAlive"] - more["requests Put"],
+                "death_bytes": more["bytes in"] + more["bytes out"] - seconds * idle["steady_bytes_per_s"],
+                "death_etcd_cpu_s": more["cpu"] - seconds * idle["steady_etcd_cpu"],
+                "death_keeper_cpu_s": used - seconds * idle["steady_keeper_cpu_per_member"] * len(names),
+            }
+        )
         time.sleep(1.0)
     return {
         "death_p50_s": statistics.median(times),
         "death_max_s": max(times),
-        "death_requests": statistics.median(requests(c) for c in costs),
-        "death_bytes": statistics.median(c["bytes in"] + c["bytes out"] for c in costs),
-        "death_etcd_cpu_s": statistics.median(c["cpu"] for c in costs),
-        "death_keeper_cpu_s": cpu / len(victims),
+        **{name: statistics.median(cost[name] for cost in costs) for name in costs[0]},
     }
 
 
@@ -331,7 +339,7 @@ def main() -> int:
     """Parse the command line and measure."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     add = parser.add_argument
-    add("--members", default="50,200,1000", metavar="N,N", help="job sizes (default: 50,200,1000)")
+    add("--members", default="100,1000", metavar="N,N", help="job sizes (default: 100,1000)")
     add("--per-process", type=int, default=25, metavar="N", help="members in one process (default: 25)")
     add("--per-connection", type=int, default=16, metavar="N", help="members on one connection (default: 16)")
     add("--lease-ttl", type=int, default=45, metavar="S", help="lease TTL in seconds (default: 45)")
@@ -344,6 +352,9 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     rows = [measure(int(num), args) for num in args.members.split(",")]
     wrong = [line for row in rows for line in verdict(row)]
+    for name in ("death_bytes", "death_keeper_cpu_s"):
+        if (power := growth(rows).get(name, 0.0)) > GROWTH:
+            wrong.append(f"{name} grows as N^{power:.2f}")
     if args.json:
         print(json.dumps({"rows": rows, "grows_as_power_of_n": growth(rows), "wrong": wrong}))
     else:

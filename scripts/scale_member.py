@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import random
 import sys
 import threading
 import time
@@ -156,9 +157,9 @@ class Simulated:
     def _trouble(self, error: Exception) -> None:
         self.crowd.tell(trouble=f"{self.name}: {error}")
 
-    def _publish(self) -> None:
+    def _publish(self, next_s: float = 10.0) -> None:
         """Publish statistics every 10 seconds, which is more often than the keepers of a large job do."""
-        self.crowd.loop.call_later(10.0, self._publish)
+        self.crowd.loop.call_later(next_s, self._publish)
         self._core.look()  # A keeper's heartbeat does this, to refresh a stale view of etcd.
         self._steps += 200
         now = RankProgress(1, self.rank.version, StepPhase.COMPUTE, committed=self._steps)
@@ -177,7 +178,7 @@ class Simulated:
     def _on_handled(self, event: ev.Event) -> None:
         if isinstance(event, ev.Held) and event.member and not self._welcome:
             self._welcome = True
-            self._publish()
+            self._publish(random.uniform(0, 10.0))  # An even load can be subtracted from that of a death.
             self.crowd.holds()
             self._go_on()
         elif isinstance(event, ev.Vanished):
@@ -248,4 +249,5 @@ def obey(pipe: Connection, setup: dict[str, Any]) -> None:
             for member in list(crowd.members.values()):
                 member.vote()
         elif "cpu" in order:
-            crowd.tell(cpu=time.process_time())
+            # The loop first finishes what the members have begun.
+            crowd.loop.call_soon_threadsafe(lambda: crowd.tell(cpu=time.process_time()))

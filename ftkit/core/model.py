@@ -7,7 +7,10 @@ them.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping
+from functools import cached_property
+from itertools import chain
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -66,7 +69,7 @@ class QuorumMember(NamedTuple):
     version: Version
 
 
-class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, dict=True):
     """The set of replicas that train together.
 
     A new quorum with a higher `id` is formed when replicas join or leave. `members` is sorted by
@@ -101,11 +104,17 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def newest(self) -> Version:
         """Return the newest state version that any member had when the quorum was formed."""
-        return max(entry.version for entry in self.members)
+        return self._newest
+
+    @cached_property
+    def _newest(self) -> Version:
+        return max({entry.version for entry in self.members})
 
     def entry(self, replica_id: str) -> QuorumMember | None:
         """Return this quorum's entry for a replica id, or None if the replica is not a member."""
-        return next((s for s in self.members if s.replica_id == replica_id), None)
+        at = bisect_left(self.members, (replica_id,))  # Only a stored list that is invalid may be unsorted.
+        likely = self.members[at : at + 1]
+        return next((s for s in chain(likely, self.members) if s.replica_id == replica_id), None)
 
     def names(self, replica_id: str, incarnation: str) -> bool:
         """Return whether this replica is a member of the quorum.

@@ -6,6 +6,8 @@ different delay. The module does no I/O: its inputs are the cached etcd keys and
 
 from __future__ import annotations
 
+import math
+
 import msgspec
 
 from ftkit.core import events as ev
@@ -23,6 +25,13 @@ PROPOSE_STAGGER_S = 0.1
 The first replica writes at once. Each backup waits this much longer than the one before it.
 """
 
+REST_S, REST_PER = 0.01, 32
+"""After deciding to wait, a proposer rests for `REST_S` seconds per `REST_PER` replicas without a ticket.
+
+A decision examines all members, so one decision per ticket would take quadratic time. The rest shrinks to
+nothing as the last tickets arrive, and a small job never rests.
+"""
+
 
 class Proposing:
     """The logic with which one replica decides to write the next quorum to etcd.
@@ -36,6 +45,7 @@ class Proposing:
         self._replica_id = replica_id
         self._policy = policy
         self._ready_since: float | None = None
+        self._waited_at = -math.inf
         self._trained_in: Quorum | None = None
         """The last quorum in which this replica has committed a training step."""
         self._pause_begun = 0.0
@@ -55,6 +65,9 @@ class Proposing:
         quorum's first step. Otherwise `at_work` is None. Several replicas may try to write the quorum, one
         after another. `place` is this replica's position in that order.
         """
+        rests = (len(seen.members) - len(seen.tickets_seen)) // REST_PER
+        if rests and now < (until := self._waited_at + rests * REST_S):
+            return Wait(reason="", until=until)
         finished_at = None
         if at_work is None:
             finished_at, policy = final_step(seen, run), self._policy
@@ -68,6 +81,7 @@ class Proposing:
             decision = follow(seen, *at_work, self._policy, now, begun=self._pause_begun)
         if isinstance(decision, Wait):
             self._ready_since = None
+            self._waited_at = now
             return decision
         self._ready_since = now if self._ready_since is None else self._ready_since
         turn = self._ready_since + PROPOSE_STAGGER_S * place

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from enum import Enum, IntEnum
+from functools import cache
 
 from ftkit.core.dispute import Dispute
 from ftkit.core.drift import NOTHING, Drift, Held, without_drifted
@@ -485,7 +486,7 @@ class Rank:
         self.drift.found, self.drift.is_checked = bool(differ), False
         self.all_ask = last == -first > 0
         self.loop.met(numbers[:2])
-        versions = [Version(*pair) for pair in zip(numbers[2::3], numbers[3::3], strict=True)]
+        versions = list(map(cache(Version), numbers[2::3], numbers[3::3]))  # most members have the same one
         since = numbers[4::3]
         new = {
             entry.replica_id for entry, step in zip(self.quorum.members, since, strict=True) if step == _NEW

@@ -59,6 +59,8 @@ class Seen(View):
     """
     _entries: dict[str, QuorumMember] = field(default_factory=dict)
     """The members' entries in the current quorum, by replica id."""
+    _other: tuple[Quorum, dict[str, QuorumMember], list[str]] | None = None
+    """The last other quorum that `in_doubt` has examined, its entries, and those that are not tracked."""
     _salvaging: set[str] = field(default_factory=set)
     """The replicas that have asked for a new quorum in the middle of a step.
 
@@ -71,6 +73,8 @@ class Seen(View):
 
         The cost of a change to one member's key does not depend on the number of members.
         """
+        entries = self._entries
+        gone = list(self.gone_since) if event.section == "epoch" else []
         if isinstance(event, ev.Changed):
             self._absorb_change(event)
         else:
@@ -83,8 +87,10 @@ class Seen(View):
                 self._absorb_change(change)
         if event.section == "epoch":
             self.quorum_since = now
-        if isinstance(event, ev.Listed) or event.section == "epoch":
+        if isinstance(event, ev.Listed):
             self._look_at_all(now)
+        elif event.section == "epoch":  # a member that stays and was live is still live
+            self._look_at_all(now, [*gone, *_not_among(self._entries, entries)])
         else:
             self._look_at(event.name, now)
 
@@ -110,6 +116,7 @@ class Seen(View):
         if number != self._highest:
             self.emptied, self._highest = number < self._highest, max(number, self._highest)
         self.quorum = quorum
+        self._other = None
         self.quorum_revision = 0 if quorum is None else revision
         self._entries = {} if quorum is None else {s.replica_id: s for s in quorum.members}
 
@@ -122,12 +129,12 @@ class Seen(View):
         self._past.discard((name, incarnation))
         self._last[name] = incarnation
 
-    def _look_at_all(self, now: float) -> None:
-        last = self._last
-        missing = sorted(self._entries.keys() - self.members.keys())
-        replaced = [name for name, entry in self._entries.items() if last.get(name) != entry.incarnation]
+    def _look_at_all(self, now: float, entries: list[str] | None = None) -> None:
+        """Update all timers. `entries` names the only members of the quorum that may be missing."""
+        if entries is None:
+            entries = [name for name, entry in self._entries.items() if not is_live(self, entry)]
         noted = (self.tickets, self.gone_since, self.tickets_seen, self.behind)
-        for name in dict.fromkeys(itertools.chain(missing, replaced, *noted)):
+        for name in dict.fromkeys(itertools.chain(entries, *noted)):
             self._look_at(name, now)
 
     def _look_at(self, name: str, now: float) -> None:
@@ -218,12 +225,24 @@ class Seen(View):
         """Return the members of `quorum` that may be missing or dead, in rank order.
 
         The caller checks only these members, and so saves time in a large job. The cache tracks missing
-        members only for the current quorum. For any other quorum, all members are returned.
+        members only for the current quorum. Of any other quorum, the members that the current one lacks are
+        returned too.
         """
+        entries, untracked = self._entries, list[str]()
         if not self.is_current(quorum):
-            return list(quorum.members)
-        proven = self.departed.keys() & self._entries.keys()
-        return [self._entries[name] for name in sorted({*self.gone_since, *proven})]
+            if self._other is None or self._other[0] is not quorum:
+                entries = {s.replica_id: s for s in quorum.members}
+                self._other = quorum, entries, _not_among(entries, self._entries)
+            _, entries, untracked = self._other
+        proven = self.departed.keys() & entries.keys()
+        return [entries[name] for name in sorted({*self.gone_since, *proven, *untracked}) if name in entries]
+
+
+def _not_among(entries: dict[str, QuorumMember], others: dict[str, QuorumMember]) -> list[str]:
+    """Return the replicas in `entries` that `others` lacks, or lists with another incarnation."""
+    return [
+        name for name, s in entries.items() if name not in others or others[name].incarnation != s.incarnation
+    ]
 
 
 def _date(times: dict[str, float], name: str, holds: bool, now: float) -> None:

@@ -121,7 +121,7 @@ class Board:
         The result is None if there are no such quorums. `keys` holds all watched etcd entries, including the
         entry of the current quorum.
         """
-        value = next((kv.value for kv in keys if kv.key == self._keys.quorum), b"")
+        value = self._keys.whole_quorum({kv.key: kv.value for kv in keys}.get)
         quorum, spans = decode(value, Quorum), self.timeline.spans
         last = spans[-1].epoch if spans else 0
         if isinstance(quorum, str) or quorum.id <= last:

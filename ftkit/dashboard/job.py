@@ -56,13 +56,14 @@ def decode(value: bytes, kind: type[T]) -> T | str:
 def parse(name: str, keys: Mapping[str, bytes]) -> Job:
     """Decode a job's keys into a `Job`."""
     job, prefix = Job(name), JobKeys(name).prefix
+    quorum = JobKeys(name).whole_quorum(keys.get)
     for key, raw in keys.items():
         where = key.removeprefix(prefix)
         section, _, name = where.partition("/")
         if section not in KINDS:
             continue
         field = "quorum" if section == "epoch" else section  # The etcd key keeps its released name.
-        value, place = decode(raw, KINDS[section]), getattr(job, field)
+        value, place = decode(quorum if where == "epoch" else raw, KINDS[section]), getattr(job, field)
         if isinstance(value, str):
             job.broken.append(f"{where}: {value}")
         elif isinstance(place, dict):

@@ -52,7 +52,8 @@ def overview(etcd: Etcd, job: str) -> Overview:
         value = None if found is None else decode(found.value, kind)
         return None if isinstance(value, str) else value
 
-    live, quorum, finished = count_keys(etcd, keys.members), get(keys.quorum, Quorum), None
+    quorum = get(keys.quorum, Quorum) or get(keys.membership, Quorum)
+    live, finished = count_keys(etcd, keys.members), None
     reports: list[tuple[Version, float]] = []
     stats = None
     if quorum is not None and quorum.members:

@@ -101,7 +101,7 @@ class Timeline:
         if value is not None:
             self.known[key] = value
         section, _, name = key.removeprefix(self._prefix).partition("/")
-        kind = KINDS.get("epoch" if section == "timeline" else section, dict)
+        kind = KINDS.get("epoch" if section in ("timeline", "membership") else section, dict)
         moment = self._moment(section, name, before, None if value is None else decode(value, kind))
         return [] if moment is None else [moment]
 
@@ -110,7 +110,7 @@ class Timeline:
 
         Quorums sort first. Departed groups come next, then live groups, and then all other keys.
         """
-        order = ("timeline", "epoch", "departed", "members", "tickets", "control", "abort")
+        order = ("timeline", "epoch", "membership", "departed", "members", "tickets", "control", "abort")
         section = key.removeprefix(self._prefix).partition("/")[0]
         return (order.index(section) if section in order else len(order)), key
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
+from ftkit.core.delta import Delta
 from ftkit.core.events import Section
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Abort, Control, Departed, Finished, JobConfig, Quorum, Record, Ticket
@@ -116,7 +118,7 @@ KINDS: dict[str, type] = {
 For example, the job's key `stats/<replica_id>` holds a `Stats`.
 """
 _DECODERS: dict[str, msgspec.json.Decoder[Any]] = {
-    section: msgspec.json.Decoder(kind) for section, kind in KINDS.items()
+    section: msgspec.json.Decoder(kind) for section, kind in {**KINDS, "delta": Delta}.items()
 }
 _ENCODER = msgspec.json.Encoder()
 
@@ -136,6 +138,7 @@ class JobKeys:
         self.finished = self.prefix + "finished"
         self.checkpoint = self.prefix + "checkpoint"
         self.members = self.prefix + "members/"
+        self.membership = self.prefix + "membership"  # It directly follows the keys that are watched.
         self.tickets = self.prefix + "tickets/"
         self.departed = self.prefix + "departed/"
         self.control = self.prefix + "control/"
@@ -176,6 +179,14 @@ class JobKeys:
         """
         return f"{self.timeline}{quorum_id:010d}"
 
+    def whole_quorum(self, value_of: Callable[[str], bytes | None]) -> bytes:
+        """Return the encoded current quorum, or b"", given a function that returns the value of a key.
+
+        In a large job, the key `epoch` usually holds a delta, and `membership` then holds the whole quorum.
+        """
+        value = value_of(self.quorum) or b""
+        return (value_of(self.membership) or b"") if is_delta(value) else value
+
     def locate(self, key: str) -> tuple[Section, str] | None:
         """Split one of the job's etcd keys into its kind and its name.
 
@@ -189,6 +200,11 @@ class JobKeys:
         if section in ("members", "tickets", "departed", "control") and name:
             return section, name  # type: ignore[return-value]
         return None
+
+
+def is_delta(value: bytes) -> bool:
+    """Return whether a value of the key `epoch` is a `Delta` instead of a `Quorum`."""
+    return value.startswith(b'{"type":"delta"')
 
 
 def timeline_kept(quorum_bytes: int) -> int:

@@ -81,7 +81,9 @@ class Watch(Closing):
     - `on_response()` is called for every message from etcd.
     - `on_error(error)` is called for every failure. The watch then retries.
 
-    If a callback raises an exception, the watch passes the exception to `on_error` and stops.
+    If a callback raises an exception, the watch passes the exception to `on_error` and stops. `on_events`
+    may raise `Compacted` to get a new listing instead. With `listing_end`, a listing also has the keys from
+    `end` up to that key, whose changes are not reported.
     """
 
     def __init__(
@@ -93,10 +95,13 @@ class Watch(Closing):
         on_events: Callable[[list[WatchEvent], int], None],
         on_response: Callable[[], None] = _ignore,
         on_error: Callable[[Exception], None] = _ignore,
+        *,
+        listing_end: str = "",
     ) -> None:
         self.etcd = etcd
         self.start = start
         self.end = end
+        self._listing_end = listing_end or end
         self.revision = 0
         """The revision up to which all changes have been delivered."""
         self.broken_since: float | None = time.monotonic()
@@ -206,8 +211,8 @@ class Watch(Closing):
                 callback(changed, self.revision)
 
     def _list(self) -> None:
-        kvs, revision = self.etcd.range(self.start, self.end)
-        self._known = {kv.key: (kv.mod_revision, kv.value) for kv in kvs}
+        kvs, revision = self.etcd.range(self.start, self._listing_end)
+        self._known = {kv.key: (kv.mod_revision, kv.value) for kv in kvs if kv.key < self.end}
         self.revision = revision
         self._listed = True
         self._answered()

@@ -1,7 +1,8 @@
 """Watch the job's keys in etcd and turn changes into events for the protocol state machine.
 
 Every keeper has one watch. Only the few keepers that may propose a quorum also watch `tickets/` (the join
-requests), so that a membership change costs O(N) messages instead of O(N²).
+requests), so that a membership change costs O(N) messages instead of O(N²). In a large job, a new quorum
+arrives as a delta, so that the bytes are O(N) too. The state machine always receives the whole quorum.
 """
 
 from __future__ import annotations
@@ -11,8 +12,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from ftkit.core import events as ev
+from ftkit.core.model import Quorum
+from ftkit.etcd.channel import Compacted
 from ftkit.etcd.client import KV, Etcd, prefix_end
-from ftkit.etcd.keys import JobKeys, NewestCheckpoint, decode
+from ftkit.etcd.keys import JobKeys, NewestCheckpoint, decode, is_delta
 from ftkit.etcd.watch import Watch, WatchEvent
 
 
@@ -39,6 +42,8 @@ class EtcdWatcher:
         self._replica_id = replica_id
         self._post = post
         self._watches: dict[str, Watch] = {}
+        self._quorum: Quorum | None = None
+        """The quorum that the watch has delivered last, to which the next delta applies."""
         self.checkpoint: NewestCheckpoint | None = None
         """The value of the key `checkpoint`, which the state machine does not need."""
 
@@ -89,9 +94,12 @@ class EtcdWatcher:
             on_listing=lambda kvs, _: self._listed(kvs, sections),
             on_events=lambda events, _: self._changed(events),
             on_error=self._post,
+            listing_end=self._keys.membership + "\0" if "epoch" in sections else "",
         )
 
     def _listed(self, kvs: list[KV], sections: tuple[ev.Section, ...]) -> None:
+        whole = self._keys.whole_quorum({kv.key: kv.value for kv in kvs}.get)
+        kvs = [kv._replace(value=whole) if kv.key == self._keys.quorum else kv for kv in kvs]
         found = [
             change for kv in kvs if (change := self._change(kv)) is not None and change.value is not None
         ]
@@ -124,8 +132,21 @@ class EtcdWatcher:
         place = self._keys.locate(kv.key)
         if place is None or (place[0] == "control" and place[1].partition("/")[2] != self._replica_id):
             return None
+        if place[0] == "epoch":
+            self._quorum = self._read_quorum(kv)
+            return ev.Changed(*place, self._quorum, kv.mod_revision)
         value = None if kv.value is None else decode(place[0], kv.key, kv.value)
         return ev.Changed(*place, value, kv.mod_revision)
+
+    def _read_quorum(self, kv: KV | WatchEvent) -> Quorum | None:
+        """Decode the key `epoch`. If it holds a delta that does not fit, make the watch list the keys."""
+        if isinstance(kv, KV) or kv.value is None or not is_delta(kv.value):
+            return None if kv.value is None else decode("epoch", kv.key, kv.value)
+        delta = decode("delta", kv.key, kv.value)
+        quorum: Quorum | None = delta and self._quorum and delta.apply(self._quorum)
+        if quorum is None:
+            raise Compacted("the new quorum does not follow from the previous one")
+        return quorum
 
 
 class StalenessDetector:

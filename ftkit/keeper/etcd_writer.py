@@ -17,11 +17,12 @@ from typing import NamedTuple
 import msgspec
 
 from ftkit.core import events as ev
-from ftkit.core.model import Abort, Record, number_by_time
+from ftkit.core.delta import delta_between
+from ftkit.core.model import Abort, Quorum, Record, number_by_time
 from ftkit.errors import EtcdError, EtcdNoSpace, EtcdUnavailable, FtkitError, NameInUse
 from ftkit.etcd.channel import LeaseLost
 from ftkit.etcd.client import KV, Delete, Etcd, Op, Put, Unchanged
-from ftkit.etcd.keys import JobKeys, NewestCheckpoint, Stats, decode, encode, timeline_kept
+from ftkit.etcd.keys import JobKeys, NewestCheckpoint, Stats, decode, encode, is_delta, timeline_kept
 from ftkit.etcd.lease import LeaseKeeper
 from ftkit.keeper.admission import Admission, Admitted
 
@@ -36,6 +37,8 @@ _TWICE_BYTES = 100_000
 Each quorum is stored once as the current quorum and once in the job's history. An etcd request is limited to
 1.5 MB, so the second copy of a large record gets a separate request.
 """
+_DELTA_SHARE = 0.25
+"""A delta is stored if it has at most this share of the quorum's bytes. That takes about 20 members."""
 
 Write = (
     ev.Hold | ev.Depart | ev.PutAbort | ev.PutQuorum | ev.AckControl | Admission | NewestCheckpoint | Stats
@@ -389,7 +392,7 @@ class EtcdWriter:
         if effect.replaces is not None:
             # The transaction cannot compare the value, because releases encode a quorum differently.
             stored = self._etcd.get(self._keys.quorum)
-            if stored is None or decode("epoch", stored.key, stored.value) != effect.replaces:
+            if stored is None or not _holds(stored, effect.replaces):
                 self._post(ev.ProposalFailed())
                 return
         quorum, now = effect.quorum, time.time()
@@ -411,7 +414,7 @@ class EtcdWriter:
                 *([] if seen is None else [Unchanged(end, seen)]),
             ],
             [
-                Put(self._keys.quorum, value),
+                *self._store_quorum(quorum, value, effect.replaces),
                 *([Delete(end)] if trains_on else []),
                 *(timeline if fits_twice else ()),
             ],
@@ -422,6 +425,21 @@ class EtcdWriter:
         logger.info("quorum %d proposed: %s", quorum.id, quorum.reason)
         if not fits_twice:
             self._etcd.txn([], timeline)
+
+    def _store_quorum(self, quorum: Quorum, value: bytes, previous: Quorum | None) -> list[Op]:
+        """Return the writes that make `quorum`, whose encoding is `value`, the current quorum."""
+        delta = value if previous is None else encode(delta_between(previous, quorum))
+        if len(delta) > _DELTA_SHARE * len(value):
+            return [Put(self._keys.quorum, value), Delete(self._keys.membership)]
+        return [Put(self._keys.membership, value), Put(self._keys.quorum, delta)]
+
+
+def _holds(stored: KV, quorum: Quorum) -> bool:
+    """Return whether the key `epoch` holds `quorum`, whole or as a delta."""
+    if not is_delta(stored.value):
+        return bool(decode("epoch", stored.key, stored.value) == quorum)
+    delta = decode("delta", stored.key, stored.value)
+    return delta is not None and delta.describes(quorum)
 
 
 def _revision(kv: KV | None) -> int:

@@ -6,13 +6,14 @@ Unlike a member, the checker sees the state of all processes at once.
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from simulation.trainer import BETWEEN_STEPS_S, HANG_GRACE_S, PATIENCE_S
 from simulation.world import Violation
 
+from ftkit.core.delta import delta_between
 from ftkit.core.hang import Verdict
 from ftkit.core.heal_plan import Plan
 from ftkit.core.model import BROKEN, FRESH, Finished, Quorum, Ticket, Version
@@ -79,6 +80,7 @@ class Checks:
         """The time of each incarnation's first ticket for a quorum that had not formed yet."""
         self.admitted_at: dict[str, float] = {}
         """For each incarnation that joined a running job, the time at which its quorum was planned."""
+        self._stored: deque[Quorum] = deque(maxlen=2)
         self.forgiving = False
         """Whether etcd may be wiped, so that an unrelated job may reuse the same quorum ids (I8)."""
 
@@ -123,6 +125,16 @@ class Checks:
         self.formed_at = self.job.world.now
         self.clusters.setdefault((value.id, value.members), self.job.etcd.cluster)
         self._agree(value)
+        self._check_delta(value)
+
+    def _check_delta(self, quorum: Quorum) -> None:
+        """I2: a delta yields its quorum. A keeper that has missed the previous one gets that or nothing."""
+        if self._stored:
+            older, previous = self._stored[0], self._stored[-1]
+            delta = delta_between(previous, quorum)
+            if delta.apply(previous) != quorum or delta.apply(older) not in (quorum, None):
+                raise Violation("I2", f"the delta of quorum {quorum.id} yields other members")
+        self._stored.append(quorum)
 
     def _is_overdue(self, trainer: Trainer) -> bool:
         """Return whether a group has hung in the newest quorum for longer than I16 protects its state.

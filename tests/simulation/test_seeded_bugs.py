@@ -61,6 +61,11 @@ def forget_the_quorum_of_the_last_commit(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Rank, "applied", applied)
 
 
+def a_delta_fits_any_quorum(patch: pytest.MonkeyPatch) -> None:
+    """A keeper applies a delta without comparing the hash of the result."""
+    patch.setattr("ftkit.core.delta._digest", lambda quorum: "")
+
+
 def propose_without_compare(patch: pytest.MonkeyPatch) -> None:
     """A proposer writes its quorum without comparing the revision of the key."""
 
@@ -680,6 +685,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (a_refusal_is_a_proof_of_death, "I1", lambda: itertools.islice(REJECTED(), 476, None)),
     (a_ticket_counts_only_once_it_is_written, "I1", MUTE),
     (propose_without_compare, "I2", ANY),
+    (a_delta_fits_any_quorum, "I2", ANY),
     (skip_rule_4, "I3", TAKEOVERS),
     (no_fence, "I3", TAKEOVERS),
     (trust_a_lease_before_the_watches, "I3", NEW_KEEPER),
