@@ -24,6 +24,7 @@ from ftkit.algorithms.rollback import Rollback
 from ftkit.algorithms.torch_inside import creates_state, unscales_gradients, versions
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, driver_of
+from ftkit.runtime.drivers.pace import steps_left
 from ftkit.runtime.state.objects import load_object, save_object
 from ftkit.runtime.state.optimizer_state import (
     calls_closure_once,
@@ -53,13 +54,8 @@ class Scheduler(Protocol):
 
 
 def step_schedule(scheduler: Scheduler) -> bool:
-    """Advance a learning rate scheduler, and return whether it was advanced.
-
-    A OneCycleLR that has reached its end is not advanced, because it would raise an error. A script cannot
-    always predict the total number of steps. That number depends on how many replicas take part.
-    """
-    one_cycle = torch.optim.lr_scheduler.OneCycleLR
-    if isinstance(scheduler, one_cycle) and scheduler.last_epoch >= scheduler.total_steps:
+    """Advance a scheduler unless it has reached the end of its own plan, and return whether it has moved."""
+    if steps_left(scheduler) < 1:
         return False
     scheduler.step()
     return True
@@ -502,7 +498,7 @@ class Optimizer(torch.optim.Optimizer):
                 self._warned_of_schedule = True
                 logger.warning(
                     "the learning rate schedule ends before training does, so training continues at the last "
-                    "learning rate; pass `global_batch_size` to ftkit.DataLoader to make the number of steps "
+                    "learning rate; set planned_epochs=True to make the number of steps "
                     "independent of the number of replicas"
                 )
 

@@ -18,6 +18,7 @@ from ftkit.data.ledger import TRIES, Deal, Place
 from ftkit.data.stream import Draw, Part, Stream, StreamPosition, check_group_rank, least_of
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager
+from ftkit.runtime.drivers.pace import Batch
 from ftkit.runtime.feature import Numbers
 
 logger = logging.getLogger(__name__)
@@ -179,6 +180,16 @@ class Cursor(Feed):
         if self._manager.settings.planned_epochs:
             return self.ledger.place.in_loop(loop).index * self._planned_size >= self.stream.length
         return self.place.position // self.stream.length > loop
+
+    def place_in_plan(self, later_epochs: int | None) -> Batch | None:
+        """Return the place of the latest draw, if the number of replicas decides when its loop ends."""
+        head, stream = self.ledger.head, self.stream
+        length = stream.total if self._loop is None else stream.length
+        if length is None or self._manager.settings.planned_epochs:
+            return None
+        is_last = head.within.position >= length * ((self._loop or 0) + 1)
+        planned = -(-length // self._planned_size)
+        return Batch(head.index, planned, is_last, 0 if self._loop is None else later_epochs)
 
     def _describe_left(self) -> str:
         place, length = self.ledger.place, self.stream.length

@@ -16,13 +16,12 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from torch.optim.lr_scheduler import OneCycleLR
-
 from ftkit.core.role import STALE_ROLES, Role
 from ftkit.errors import FtkitError
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.iterations import Iterations
+from ftkit.runtime.drivers.pace import Batch, Pace, steps_left
 from ftkit.runtime.drivers.repeats import undone, without_new_groups
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.loop_state import LoopState
@@ -92,6 +91,7 @@ class Loops(Feature):
         self.on_iteration: list[Callable[[], None]] = []
         """The callbacks that run when `count_iterations` has begun a step."""
         self.iterations = Iterations(self.small)
+        self.pace = Pace()
         # The replicated state.
         self.epoch, self._stage = 0, Stage.START
         self._ended: set[str] = set()
@@ -112,6 +112,8 @@ class Loops(Feature):
         """The small state at the beginning of the running step."""
         self._undo: Any = None
         """The small state that is restored when the script next asks for a batch, a step or an epoch."""
+        self._held: Any = None
+        """The schedulers before the latest batch, if they may have to wait."""
         self._saved: Any = None
         """The small state that `save_checkpoint` has written at the end of this epoch."""
         self._has_steps = self._read_early = self._has_left_data = self._saved_after_break = False
@@ -205,7 +207,7 @@ class Loops(Feature):
             self.warn(_SAVED_AFTER_BREAK)
         self._has_left_data = False
         self.epoch, self._stage, self._ended, self._skips = self.epoch + 1, Stage.START, set(), set()
-        self._rewind = self._begun = self._undo = self._saved = None
+        self._rewind = self._held = self._begun = self._undo = self._saved = None
         for callback in self.on_epoch:
             callback()
 
@@ -302,7 +304,7 @@ class Loops(Feature):
         """
         driver = self._driver
         driver.finish_step()  # for a script that calls `should_commit` and updates the model itself
-        self.take_back()
+        self.end_batch()
         if name in self._dismissed:  # The script cycles through its loader, so it must continue from here.
             self._end_stale_epoch()
         for enter in (None,) if driver.in_step else (driver.join, driver.start_step, None):
@@ -318,10 +320,25 @@ class Loops(Feature):
         if self._begun is None:
             self._begun, self._undo = self.small.copy(), None
             for schedule in self.small.schedules():
-                # With fewer replicas than planned, an epoch has more steps. torch would raise an error.
-                if isinstance(schedule, OneCycleLR):
-                    schedule.last_epoch = min(schedule.last_epoch, schedule.total_steps - 1)
+                if (left := steps_left(schedule)) < 1:  # The script's next call repeats the last step.
+                    schedule.last_epoch += left - 1
         return True
+
+    @property
+    def later_epochs(self) -> int | None:
+        """How many epochs follow the running one, or None if the script counts in another way."""
+        return self._limit - self.epoch - 1 if self._running == ["epochs"] else None
+
+    def note_batch(self, batch: Batch) -> None:
+        """Record the place of a batch that the script is about to receive."""
+        self.pace.draw(batch)
+        if self.pace.may_wait and self.small.schedules():
+            self._held = self.small.copy(only_schedules=True)
+
+    def end_batch(self) -> None:
+        """Record that the body of a data loop has ended."""
+        self.take_back()
+        self._held = None
 
     def note_last_batch(self, name: str) -> None:
         """Record that the last step of the data loop `name` is committed."""
@@ -351,7 +368,7 @@ class Loops(Feature):
         if self._stage > Stage.START and not (
             self._driver.role in STALE_ROLES or self._skips or self._driver.closed
         ):
-            self.take_back()
+            self.end_batch()
             self.keep()
             self._has_left_data = self._stage is Stage.DATA
 
@@ -364,6 +381,8 @@ class Loops(Feature):
         self._repeats.close()
         if self._undo is not None:
             self.small.restore(self._undo)
+        if self._held is not None and self.pace.waits:
+            self.small.restore(self._held)
 
     def note_save(self) -> None:
         """Record that the script saves a checkpoint. At the end of an epoch, the epoch counts as done."""
@@ -383,6 +402,7 @@ class Loops(Feature):
 
     def on_commit(self) -> None:
         """Keep the small state, and warn if the script counts steps from an outdated number."""
+        self.pace.commit()
         self.keep()
         self._rewind, self._num_commits = None, self._num_commits + 1
         self._has_left_data = self._saved_after_break = False
@@ -393,6 +413,7 @@ class Loops(Feature):
 
     def on_abort(self) -> None:
         """Prepare to undo the loop body of a failed step."""
+        self.pace.abort()
         if self._driver.passes.has_loop:
             self._begun, self._undo = None, self._undo or self._begun or self.small.copy()
 
@@ -406,7 +427,11 @@ class Loops(Feature):
         """
         driver = self._driver
         finished = max(self._limit if driver.has_finished else 0, self._finished)
-        counts = {"finished": finished, "iterations": self.iterations.num_done}
+        counts = {
+            "finished": finished,
+            "iterations": self.iterations.num_done,
+            "pace": self.pace.state_dict(),
+        }
         if self._stage is Stage.END and (self._saved or finished or driver.passes.has_framework):
             return {"epoch": self.epoch + 1, **counts}
         within = {"stage": int(self._stage), "ended": sorted(self._ended), "rewind": self._rewind}
@@ -420,6 +445,7 @@ class Loops(Feature):
             self._driver.begin_stale_epoch()
         self.epoch, self._stage, self._finished = epoch, stage, int(state.get("finished", 0))
         self.iterations.resume(state.get("iterations"))
+        self.pace.load_state_dict(state.get("pace"))
         self._ended, self._rewind = set(state.get("ended", ())), state.get("rewind")
         self._skips, self._watch.repeats_end = set(self._ended), stage is Stage.END
         self._begun = self._undo = self._saved = None

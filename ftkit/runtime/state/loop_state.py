@@ -56,9 +56,10 @@ class LoopState:
     def _groups(self) -> list[dict[str, Any]]:
         return [group for wrapper in self._updates.wrappers for group in wrapper.param_groups]
 
-    def copy(self) -> dict[str, Any]:
+    def copy(self, *, only_schedules: bool = False) -> dict[str, Any]:
         """Return a copy of the state, which can also be sent to a peer."""
-        items = {name: save_object(item) for name, item in self._items().items()}
+        named = self._items().items()
+        items = {name: save_object(item) for name, item in named if not only_schedules or is_scheduler(item)}
         groups = [{key: group[key] for key in _SCHEDULED if key in group} for group in self._groups()]
         return {"items": _copied(items), "groups": _copied(groups)}
 
