@@ -17,8 +17,9 @@ import logging
 import re
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -26,14 +27,15 @@ import msgspec
 from ftkit.core.role import Role
 from ftkit.data import sharding
 from ftkit.data.feed import Feed
-from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of
+from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of, has_order
 from ftkit.data.ledger import TRIES, Deal, Place
 from ftkit.data.loader import Iteration
-from ftkit.data.positions import not_loading
-from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
+from ftkit.data.positions import OwnPositions
+from ftkit.data.proxy import LoaderProxy, inner_loader, length_of, patched
+from ftkit.data.randomness import Randomness
 from ftkit.data.replay import Replay
 from ftkit.data.stream import StreamPosition, num_positions
-from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate
+from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate, iterate_whole
 from ftkit.errors import FtkitError, JobMismatch
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.activity.timer import Use
@@ -118,6 +120,8 @@ class Batches(LoaderProxy):
         self._own_ranks: list[int] = []
         """For each batch that this replica has drawn in the step, the rank that has got it."""
         self._index = 0
+        self._asked: set[tuple[str, int, int]] = set()
+        """The collectives of the step's draws. A draw that repeats a peek must not repeat them."""
         self._first_hash = 0
         """The hash of the first batch of a stream that the replicas divide among themselves, or 0."""
         self._stands_in = False
@@ -131,6 +135,9 @@ class Batches(LoaderProxy):
         batch.
         """
         self._next_loop = 0
+        self._votes_before = 0
+        """The ledger's number of votes when the current loop began."""
+        self._is_exhausted = self._has_committed = False
         self._planned: int | None = None
         """The number of draws after which the current loop ends, or None if it ends with the data."""
         self._total = 0
@@ -155,22 +162,20 @@ class Batches(LoaderProxy):
         manager.on_commit(self._commit)
         manager.on_abort(self._abort)
         self._driver.on_quorum(self._agree)
-        self._driver.state.around_load.append(
-            lambda: not_loading(self._loader, name, lambda _: isinstance(self._source, StreamedSource))
-        )
+        self._driver.state.around_load.append(lambda: self._positions.not_loading())
         self._driver.declare_data(lambda: False, self._close)
 
-    def _use(self, loader: Any) -> None:
+    def _use(self, loader: Any, *, as_stream: bool = False) -> None:
         split, planned = None, self._planned_size()
         if self._splits:
             from ftkit.data import accelerated  # Accelerate is optional
 
             loader, split = accelerated.prepare(loader, self._splits, planned)
         self._loader, inner = loader, inner_loader(loader)
-        samplers = sharding.samplers_of(inner) if split is None and sharding.has_indices(inner) else []
+        self._positions = OwnPositions(inner, self._name)
         self._source: IndexedSource | StreamedSource
-        if samplers and length_of(samplers[0]) is not None and length_of(samplers[0]) == length_of(inner):
-            self._source = IndexedSource(loader, is_plain=self._is_plain)
+        if split is None and not as_stream and has_order(inner, is_plain=self._is_plain):
+            self._source = IndexedSource(loader, self._replay, is_plain=self._is_plain)
         elif self._is_plain:
             self._source = StreamedSource(loader, self._replay, lambda _: iterate(loader), planned)
         else:
@@ -264,17 +269,62 @@ class Batches(LoaderProxy):
             self._manager.finish_step()
             after = self._ledger.after
             has_trained = after is not None and self._driver.passes.num_begun > 0
-            if self.is_at_end:
-                if after is not None and not has_trained:  # the script has only read the data
-                    self._move_to(after)
-            elif has_trained or self._place.index:
+            has_voted = self._ledger.num_votes > self._votes_before
+            if not (has_trained or has_voted or self._is_exhausted):
+                self.put_back()
+            elif not self.is_at_end and (has_trained or self._place.index):
                 self._restart(loop + 1)
-            else:  # the script has only looked at the first batches
+            elif not self.is_at_end:
                 self._move_to(self._place)
+            elif after is not None and self._has_committed and not (has_trained or self._place.index):
+                self._move_to(after)  # The script has only read the data.
         if loop is not None and self.is_at_end:
             self._next_loop = loop + 1
         self._loop = None
+        self._votes_before = self._ledger.num_votes
+        self._is_exhausted = False
         return Iteration(self.__next__)
+
+    def put_back(self) -> None:
+        """Hand out the batches of the running step again, because the script has only looked at them."""
+        place, source = self._place, self._source
+        if self._ledger.after is None:
+            return
+        has_wrong_weight = len(self._ledger.deals) > 1 and any(kind == "weight" for kind, *_ in self._asked)
+        self.end_loop()
+        self._move_to(place)
+        self._loop, self._next_loop = None, min(self._next_loop, place.loop)
+        if has_wrong_weight:
+            self._driver.give_step_up("the script has read the data without training on it")
+        if self._sets_epoch() or not sharding.epoch_takers(self._loader):
+            return
+        self._open.clear()  # The script may have called `set_epoch` since.
+        if place.within.position or place.lag:
+            return
+        if isinstance(source, IndexedSource):  # After a resume, the random states include the peek.
+            source.reseed(place.epoch, draws=self._has_committed or not self._driver.current_step())
+        elif isinstance(source, StreamedSource):
+            source.reseed(place.epoch)
+
+    def look(self) -> Iterator[Any]:
+        """Yield the wrapped loader's own batches, without a step and without changing any random state."""
+        loader = inner_loader(self._loader)
+        randomness, batches = Randomness([loader, *sharding.samplers_of(loader)]), iterate_whole(loader)
+        states = randomness.get()
+        self._next_unseen = (self._next_unseen or self._first_epoch) + 1
+        while True:
+            with randomness.using(states):
+                found = [*islice(batches, 1)]
+            if not found:
+                return
+            yield found[0]
+
+    def _is_new(self, kind: str, start: Place) -> bool:
+        """Record a collective of the draw at `start`, and return whether this step has yet to run it."""
+        key = kind, start.epoch, start.index
+        is_new = key not in self._asked
+        self._asked.add(key)
+        return is_new
 
     def __next__(self) -> Any:
         """Return this rank's next batch. If no training step is running, begin one first."""
@@ -286,10 +336,11 @@ class Batches(LoaderProxy):
             self._stop_at_end()
             epoch = self._epoch(self._ledger.head)
             start = self._ledger.head
-            if self._deals and not start.within.position:
+            if self._deals and not start.within.position and self._is_new("order", start):
                 epoch = self._agree_on_order(start)
             owners = self._owners()
-            total = epoch.length(start.within.position + len(owners) + 1)
+            with self._positions.watching() if isinstance(epoch, StreamedEpoch) else nullcontext():
+                total = epoch.length(start.within.position + len(owners) + 1)
             if self._loop is None:
                 is_planned = self._manager.settings.planned_epochs and self._source.is_shared
                 self._planned = length_of(self) if is_planned else None
@@ -307,6 +358,7 @@ class Batches(LoaderProxy):
 
     def end_loop(self) -> None:
         """Stop the workers of the script's current loop."""
+        self._is_exhausted = True
         for epoch in self._open.values():
             epoch.close()
 
@@ -317,7 +369,14 @@ class Batches(LoaderProxy):
 
     def _restart(self, loop: int) -> None:
         """Leave out the rest of the epoch, and begin the loop with this number."""
+        self._settle(self._place.epoch, self._place.within.position)
         self._move_to(self._place.restarted(loop))
+
+    def _settle(self, number: int, position: int) -> None:
+        """Tell a lazily read sampler that the epoch `number` ends at `position`."""
+        epoch = self._open.get(number)
+        if isinstance(self._source, IndexedSource) and isinstance(epoch, IndexedEpoch):
+            self._source.settle(number, epoch, position)
 
     def _agree_on_order(self, start: Place) -> IndexedEpoch | StreamedEpoch:
         """Return an epoch in the first rank's order. The ranks may have shuffled with different seeds."""
@@ -365,33 +424,48 @@ class Batches(LoaderProxy):
         replaying = nullcontext if self._source.is_shared else self._driver.state.replaying
         with replaying():
             for _ in range(self._first_epoch if self._next_unseen is None else self._next_unseen, number):
-                self._source.skip_epoch()
+                if isinstance(self._source, IndexedSource):
+                    self._source.skip_epoch(has_state=bool(self._positions.found))
+                else:
+                    self._source.skip_epoch()
                 self._replay(0, first)
         self._next_unseen = number + 1
         begun = self._begun.get(number, {}) if is_committed and self._place.within.position else {}
         world_size = begun.get("world_size") or self._agreed_world_size or self._world_size()
-        with self._announcing(place), replaying() if begun else nullcontext():
+        with self._announcing(place), replaying() if begun else nullcontext(), self._positions.watching():
             self._open[number] = epoch = self._source.open(number, world_size)
             self._begun[number] = {
                 "world_size": world_size,
                 "batch_size": batch_size_of(self._loader),
                 "total": epoch.total,
+                "declared": epoch.declared if isinstance(epoch, IndexedEpoch) else None,
             }
             if begun:
                 self._convert_position(begun, self._begun[number])
                 first = self._place.first_needed
             epoch.seek(first)
             epoch.length(first + 1)  # A stream begins, and skips its earlier batches, only when it is read.
-        self._total = epoch.total or 0
+        self._total = epoch.total or self._begun[number]["declared"] or 0
         return epoch
 
-    def _announcing(self, place: Place) -> AbstractContextManager[None]:
-        """Return a context in which the samplers shuffle for the epoch of `place`."""
-        if not self._sets_epoch():
-            return sharding.lagging(self._loader, place.lag, place.loop)
-        known = self._framework_epoch
-        sharding.set_epoch(self._loader, place.epoch if known is None else max(0, known - place.lag))
-        return nullcontext()
+    @contextmanager
+    def _announcing(self, place: Place) -> Iterator[None]:
+        """Make the samplers shuffle for the epoch of `place` within the context."""
+        with ExitStack() as stack:
+            if self._sets_epoch():
+                # This may be a peek before `manager.epochs`, in which the script sets the epoch itself.
+                for sampler in sharding.samplers_of(self._loader):
+                    if (
+                        self._is_plain
+                        and not self._has_committed
+                        and "epoch" in getattr(sampler, "__dict__", ())
+                    ):
+                        stack.enter_context(patched(sampler, epoch=sampler.epoch))
+                known = self._framework_epoch
+                sharding.set_epoch(self._loader, place.epoch if known is None else max(0, known - place.lag))
+            else:
+                stack.enter_context(sharding.lagging(self._loader, place.lag, place.loop))
+            yield
 
     def _convert_position(self, saved: dict[str, Any], own: dict[str, Any]) -> None:
         """Check a saved mid-epoch position against this replica's loader.
@@ -399,7 +473,8 @@ class Batches(LoaderProxy):
         The position counts batches, so it is rescaled if the batch size has changed. If the batch size is the
         same but the epoch has a different number of batches, `JobMismatch` is raised.
         """
-        old, new, within = saved.get("batch_size"), own["batch_size"], self._place.within
+        old, new = saved.get("batch_size"), own["batch_size"]
+        key = "declared" if None in (own["total"], saved.get("total")) else "total"
         if not self._source.is_shared:
             return
         if old and new and old != new:
@@ -414,10 +489,10 @@ class Batches(LoaderProxy):
             )
             index = self._place.index * old // new
             self._ledger.move_to(replace(self._place, within=StreamPosition(position), index=index))
-        elif within.position and saved.get("total") not in (None, own["total"]):
+        elif saved.get(key) not in (None, own[key]):
             raise JobMismatch(
-                f"the data loader {self._name!r} has {own['total']} batches in the current epoch, "
-                f"but the state from a checkpoint or peer expects {saved['total']}; "
+                f"the data loader {self._name!r} has {own[key]} batches in the current epoch, "
+                f"but the state from a checkpoint or peer expects {saved[key]}; "
                 "give all replicas the same dataset and sampler"
             )
 
@@ -443,8 +518,11 @@ class Batches(LoaderProxy):
             takers = [taker for taker, _ in served]
             self._ledger.draw(after, Deal(start.epoch, takers, lambda i: [(positions[i], positions[i] + 1)]))
             self._own_ranks += [rank for taker, rank in served if taker == me]
-            if after.epoch > start.epoch or self._ranks:
-                self._bind(weighted=len(positions) < count or bool(self._ranks))
+            weighted = len(positions) < count or bool(self._ranks)
+            if (after.epoch > start.epoch or weighted) and self._is_new(
+                "weight" if weighted else "bind", start
+            ):
+                self._bind(weighted=weighted)
         else:
             self._ledger.draw(after, Deal(start.epoch, self._feed.takers(), lambda _: spans, can_move=False))
         self._index = start.index
@@ -455,11 +533,13 @@ class Batches(LoaderProxy):
             batch = epoch.get(positions[slot % len(positions)], count)
         is_stream = isinstance(epoch, StreamedEpoch)
         if positions[0] == 0 and self._source.is_shared and (is_stream or self._is_plain):
-            first = epoch.indices(0) if isinstance(epoch, IndexedEpoch) else epoch.get(0, count)
+            first = epoch.order.indices(0) if isinstance(epoch, IndexedEpoch) else epoch.get(0, count)
             # The text covers strings too. Addresses, devices and the order of keys differ between processes.
             words = re.findall(r"\w+", re.sub(r"0x\w+|cuda:\d+", "", repr(first)))
             self._first_hash = 1 + zlib.crc32(ascii(sorted(words)).encode())
-        left = within.left(total)
+        if within.ended(total):
+            self._settle(start.epoch, within.position)
+        left = within.left(epoch.declared if total is None and isinstance(epoch, IndexedEpoch) else total)
         steps_left = None if left is None else -(-left // count)
         self._follow(max(0, self._planned - start.index - 1) if self._planned else steps_left)
         return batch
@@ -500,10 +580,13 @@ class Batches(LoaderProxy):
 
     def _commit(self) -> None:
         self._num_failed = 0
+        self._has_committed = True
+        self._asked.clear()
         self._move_to(self._place)
 
     def _abort(self) -> None:
         self._num_failed += self._driver.role is not Role.REHEARSING
+        self._asked.clear()
         self._move_to(self._place)
 
     def _move_to(self, place: Place) -> None:
@@ -577,11 +660,14 @@ class Batches(LoaderProxy):
             "framework_epoch": self._framework_epoch,
             "loop": max(self._loop or 0, self._next_loop),
             "begun": dict(self._begun.get(self._place.epoch, {})),
+            "positioned": self._positions.found,
             "order": self._source.state_dict(),
         }
 
     def load_state_dict(self, state: Any) -> None:
         """Continue from the data position in a state that came from a peer or from a checkpoint."""
+        self._positions.load(state.get("positioned"))
+        self._asked.clear()
         if "batches" not in state:
             self._move_to(self._released_place(state))
         else:
@@ -592,7 +678,13 @@ class Batches(LoaderProxy):
             self._move_to(Place(state["epoch"], within, state.get("lag", 0), index, state.get("skipped", 0)))
             self._first_epoch, self._framework_epoch = state["first_epoch"], state["framework_epoch"]
             self._next_loop = state["loop"]
-            self._begun[state["epoch"]] = dict(state["begun"])
+            self._begun[state["epoch"]] = dict(state["begun"] or self._begun.get(state["epoch"], {}))
+            if (
+                self._is_plain
+                and isinstance(self._source, IndexedSource)
+                and state["order"].keys() == {"starts", "now"}
+            ):
+                self._use(self._loader, as_stream=True)  # Older releases read a sampler without a length so.
             theirs, own = state["order"], self._source.state_dict()
             # In a rehearsal, this replica may have shuffled an epoch before its peers did.
             if theirs != own and (

@@ -1,95 +1,72 @@
 """Give random access to the batches of the user's DataLoader over a map-style dataset.
 
-The batches of all planned ranks form one sequence: batch `i` of rank `r` is at position `i * world_size + r`.
-The user's DataLoader still loads the samples. ftkit replaces its sampler with one that yields the batches
-that this rank expects to need. The loader's workers, `collate_fn` and an overridden `__iter__` therefore
-behave as under DDP.
+The loader's samplers determine the `Order` of each epoch, and the `Prefetcher` loads its batches.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
-from functools import cache
-from itertools import chain, zip_longest
+from collections.abc import Iterator
+from itertools import count, islice
 from typing import Any
 
 import torch
 
-from ftkit.algorithms.torch_inside import stop_workers
-from ftkit.data import sharding
-from ftkit.data.prefetch import WorkerInit
-from ftkit.data.proxy import inner_loader, patched
+from ftkit.data import ranks, sharding
+from ftkit.data.order import CHUNK, LazyOrder, Order, limit_of
+from ftkit.data.prefetch import Plan, Prefetcher
+from ftkit.data.proxy import inner_loader, length_of
 from ftkit.data.randomness import GLOBAL, Randomness, States, changed, decode, encode
+from ftkit.data.replay import Replay
 from ftkit.data.stream import Stream, StreamPosition
-from ftkit.data.torch_inside import KEPT_ITERATOR
-from ftkit.errors import ConfigError
 
-_MISSING = object()
-
-
-class _Requests:
-    """A sampler that replaces the user's sampler, so that ftkit can choose which batch is loaded next.
-
-    It yields the batch at `position`, and then every `stride`-th batch. These are the batches that this rank
-    will need if no replica joins or fails.
-    """
-
-    def __init__(self) -> None:
-        self.sampler_of_user: Any = None
-        self.epoch: IndexedEpoch | None = None
-        self.position, self.stride = 0, 1
-        self.in_flight: deque[int] = deque()
-        self.is_exhausted = False
-
-    def __getattr__(self, name: str) -> Any:
-        if name == "sampler_of_user":
-            raise AttributeError(name)
-        return getattr(self.sampler_of_user, name)
-
-    def __len__(self) -> int:
-        return len(self.sampler_of_user)
-
-    def __iter__(self) -> Iterator[Any]:
-        while self.epoch is not None and self.position < self.epoch.total:
-            position = self.position
-            self.position += self.stride
-            self.in_flight.append(position)
-            yield self.epoch.indices(position)
-        self.is_exhausted = True
+_USUAL_BATCH_SIZE = 32
+"""The estimate for a sampler that declares no batch size. It only sets how far the sampler is read ahead."""
 
 
 class IndexedEpoch:
-    """The sample indices of every batch in one epoch, with methods to load a batch by its position."""
+    """The batches of one epoch, which are loaded by their position."""
 
-    def __init__(self, source: IndexedSource, total: int, indices: Callable[[int], Any]) -> None:
-        self._source, self.total, self.indices = source, total, indices
+    def __init__(self, source: IndexedSource, order: Order, declared: int | None) -> None:
+        self._source = source
+        self.order = order
+        self.total = order.total
+        self.declared = declared
+        """The number of batches according to the loader's `len()`."""
+        self.length, self.seek = order.length, order.seek
 
-    def length(self, needed: int) -> int:
-        """Return the number of batches."""
-        return self.total
+    def plan(self, position: int, stride: int) -> Plan:
+        """Yield the batches that a rank needs from `position` on, if no replica joins or fails."""
+        for at in count(position, stride):
+            total = self.length(at + 1)
+            if total is not None and at >= total:
+                return
+            yield at, self.order.indices(at)
 
     def get(self, position: int, stride: int) -> Any:
-        """Load the batch at `position`.
-
-        This rank is expected to need every `stride`-th batch from there on, so the workers prefetch those.
-        """
+        """Load the batch at `position`. The workers prefetch every `stride`-th batch from there on."""
         return self._source.load(self, position, stride)
-
-    def seek(self, position: int) -> bool:
-        """Do nothing and return True. A map-style dataset can load any batch without seeking."""
-        return True
 
     def close(self) -> None:
         """Stop the DataLoader workers that load this epoch. Persistent workers keep running."""
         self._source.finish(self)
 
 
+def has_order(loader: Any, *, is_plain: bool) -> bool:
+    """Return whether a loader yields one batch for each batch of a sampler that ftkit can run itself."""
+    if not sharding.has_indices(loader):
+        return False
+    samplers = sharding.samplers_of(loader)
+    if (length := length_of(samplers[0])) is not None:
+        return length == length_of(loader)
+    is_simple = _is_from_library(loader) and not any(isinstance(one, Iterator) for one in samplers)
+    return is_plain and is_simple and sharding.sharder_of(loader) is None
+
+
 class IndexedSource:
     """Provides the batches of each epoch, in any order, from a DataLoader over a map-style dataset."""
 
-    def __init__(self, loader: Any, *, is_plain: bool = False) -> None:
+    def __init__(self, loader: Any, replay: Replay, *, is_plain: bool = False) -> None:
         """`is_plain` has the same meaning as in `Batches`."""
         self._loader, self._is_plain = inner_loader(loader), is_plain
         self._sharder = sharding.sharder_of(self._loader)
@@ -100,12 +77,10 @@ class IndexedSource:
         replica trains on all batches of its own loader.
         """
         self.world_size = sharding.world_size_of(self._sharder) if self._sharder is not None else 1
-        self._requests = _Requests()
-        self._running: Iterator[Any] | None = None
-        self._persistent: Any = None
-        """The iterator that torch keeps for persistent workers."""
-        self._worker_seeds = torch.Generator()
-        self._seed_state = self._worker_seeds.get_state()
+        self._replay = replay
+        self._prefetcher = Prefetcher(self._loader)
+        self._loading: IndexedEpoch | None = None
+        self._seed_state = torch.Generator().get_state()
         self._starts: dict[int, States] = {}
         """For each epoch in progress, the random states from just before its samples were shuffled.
 
@@ -149,9 +124,21 @@ class IndexedSource:
         before = randomness.get()
         found = self._list_batches(epoch, world_size)
         if self.is_shared:
-            self._used |= changed(before, randomness.get())
+            self._used |= changed(before, randomness.get()) & set(GLOBAL)
             self._starts[epoch] = self._shared_part(before)
         return found
+
+    def settle(self, number: int, epoch: IndexedEpoch, position: int) -> None:
+        """Prepare the generators for the epoch after `number`, unless that one is shuffled already."""
+        if number + 1 not in self._starts:
+            epoch.order.settle(position)
+
+    def reseed(self, epoch: int, *, draws: bool) -> None:
+        """Make the next `open` follow a new call of `set_epoch`. With `draws`, reseed the workers too."""
+        now = self._randomness().get()
+        self._starts[epoch] |= {name: value for name, value in now.items() if name.endswith(".epoch")}
+        if draws:
+            self._draw_worker_seed()
 
     def order_of(self, epoch: int) -> str:
         """Return the random states from which the order of an open epoch was generated."""
@@ -177,110 +164,60 @@ class IndexedSource:
 
     def _list_batches(self, epoch: int, world_size: int) -> IndexedEpoch:
         loader, sharder = self._loader, self._sharder
+        outer = getattr(loader, sharding.index_attribute(loader))
         if self._released is not None:
-            batches = self._released_batches(epoch, self._released)
-        elif sharder is None:
-            batches = [*getattr(loader, sharding.index_attribute(loader))]
+            listed = self._released_batches(epoch, self._released)
+            return IndexedEpoch(self, Order(len(listed), listed.__getitem__), None)
+        if ranks.is_strided(outer, sharder):
+            return IndexedEpoch(self, Order(*ranks.strided(outer, sharder, world_size)), None)
+        randomness, size = self._randomness(), batch_size_of(loader) or _USUAL_BATCH_SIZE
+        declared = length_of(loader) if sharder is None else self.num_steps(world_size) * world_size
+        if sharder is None:
+            batches = iter(outer)
+        elif sharding.is_batch_shard(outer) and _is_from_library(outer):
+            batches = ranks.of_batch_shard(outer, world_size)
         else:
-            of_rank = cache(sharding.record_epoch(loader, sharder, world_size))
-            if sharding.is_regular(loader, sharder):  # other ranks are listed only when they are needed
-                own = getattr(sharder, "rank", 0) % world_size
-                total = len(of_rank(own)) * world_size
-                return IndexedEpoch(self, total, lambda at: of_rank(at % world_size)[at // world_size])
-            randomness, ranks = self._randomness(), []
-            start = randomness.get()
-            for rank in range(world_size):
-                randomness.set(start)
-                ranks.append(of_rank(rank))
-            rows = zip_longest(*ranks, fillvalue=_MISSING)
-            batches = [batch for batch in chain.from_iterable(rows) if batch is not _MISSING]
-        return IndexedEpoch(self, len(batches), batches.__getitem__)
+            limit = limit_of(declared, size) // world_size + CHUNK
+            batches = ranks.of_each_rank(outer, sharder, world_size, randomness, limit)
+        order = LazyOrder(batches, randomness, self._replay, declared=declared, batch_size=size)
+        return IndexedEpoch(self, order, declared)
 
-    def skip_epoch(self) -> None:
+    def skip_epoch(self, *, has_state: bool = False) -> None:
         """Iterate over a custom sampler once, to make up for an epoch that this replica missed.
 
-        The internal state of a custom sampler cannot be copied from a peer.
+        The internal state of a custom sampler cannot be copied from a peer. A sampler with `set_epoch` is
+        taken to have none, unless `has_state` says so.
         """
         samplers = sharding.samplers_of(self._loader)
         custom = next(
             (s for s in samplers if not _is_from_library(s)), None if self.is_shared else samplers[0]
         )
-        if custom is None or hasattr(custom, "set_epoch"):
+        if custom is None or (hasattr(custom, "set_epoch") and not has_state):
             return
         randomness = self._randomness()
         healed = randomness.get() if self.is_shared else {}
         self._draw_worker_seed()
-        deque(custom, maxlen=0)
+        deque(islice(custom, limit_of(length_of(custom), 1) or CHUNK), maxlen=0)
         randomness.set(healed)
 
     # -- loading ---------------------------------------------------------------------------------------
 
-    def _replaced(self) -> AbstractContextManager[None]:
-        loader, name = self._loader, sharding.index_attribute(self._loader)
-        self._requests.sampler_of_user = getattr(loader, name)
-        return patched(
-            loader,
-            **{name: self._requests, KEPT_ITERATOR: self._persistent},
-            generator=self._worker_seeds,
-            worker_init_fn=WorkerInit(loader.worker_init_fn),
-            in_order=True,  # otherwise it would be unknown which samples a batch holds
-        )
-
     def load(self, epoch: IndexedEpoch, position: int, stride: int) -> Any:
-        """Load the batch at `position` through the user's DataLoader.
-
-        The workers may have prefetched other batches, for example because a replica has joined since. Those
-        batches are thrown away.
-        """
-        requests, num_stale = self._requests, 0
-        expected = requests.in_flight[0] if requests.in_flight else requests.position
-        if requests.epoch is not epoch or (expected != position and requests.is_exhausted):
-            self._stop()
-        if self._running is None or expected != position:
-            num_stale = len(requests.in_flight)
-            requests.epoch, requests.position, requests.stride = epoch, position, stride
-        try:
-            with self._replaced():
-                if self._running is None:
-                    self._worker_seeds.set_state(self._seed_state)
-                    self._running = iter(self._loader)
-                for _ in range(num_stale + 1):
-                    batch = next(self._running, _MISSING)
-                    self._persistent = getattr(self._loader, KEPT_ITERATOR)
-                    if batch is _MISSING or not requests.in_flight:
-                        raise ConfigError(
-                            f"{type(self._loader).__name__}.__iter__ does not yield one batch for each batch "
-                            "of its sampler, so its batches cannot be assigned to replicas; filter or repeat "
-                            "batches in the sampler instead"
-                        )
-                    requests.in_flight.popleft()
-        except BaseException:
-            self.close()  # a worker may have died
-            raise
-        return batch
+        """Load the batch at `position` through the user's DataLoader."""
+        if self._loading is not epoch:
+            self._prefetcher.finish()
+            self._loading = epoch
+        return self._prefetcher.get(position, lambda: epoch.plan(position, stride), lambda: self._seed_state)
 
     def finish(self, epoch: IndexedEpoch) -> None:
         """End the loader's iteration over an epoch."""
-        requests = self._requests
-        if requests.epoch is epoch and self._running is not None:
-            if not requests.in_flight:  # run what an overridden `__iter__` does after its last batch
-                requests.epoch = None
-                with self._replaced():
-                    next(self._running, None)
-            self._stop()
-
-    def _stop(self) -> None:
-        if self._running is not self._persistent:
-            stop_workers(self._running)
-        self._running = self._requests.epoch = None
-        self._requests.in_flight.clear()
-        self._requests.is_exhausted = False
+        if self._loading is epoch:
+            self._prefetcher.finish()
+            self._loading = None
 
     def close(self) -> None:
         """Stop all workers, including persistent ones."""
-        self._stop()
-        stop_workers(self._persistent)
-        self._persistent = None
+        self._prefetcher.close()
 
     # -- the replicated state --------------------------------------------------------------------------
 
@@ -352,4 +289,4 @@ def _is_from_library(sampler: object) -> bool:
     state.
     """
     package = type(sampler).__module__.partition(".")[0]
-    return package in ("torch", "accelerate", "lightning", "lightning_fabric", "builtins")
+    return package in ("torch", "torchdata", "accelerate", "lightning", "lightning_fabric", "builtins")

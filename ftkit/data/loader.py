@@ -10,16 +10,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
+from functools import partial
 from types import EllipsisType
-from typing import Any
+from typing import Any, cast
 
+import torch
 from torch.distributed.device_mesh import DeviceMesh
 from torch.utils.data import IterableDataset, default_collate
 
 from ftkit.data.allocator import SampleAllocator
 from ftkit.data.cursor import Cursor
-from ftkit.data.prefetch import MapDataset, Prefetcher
-from ftkit.data.stream import Draw, Part, Stream
+from ftkit.data.prefetch import MapDataset, Plan, Prefetcher
+from ftkit.data.stream import Draw, Part, Stream, mixed
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, driver_of, loops_of
 
@@ -72,6 +74,18 @@ def _check_torch_options(owner: str, options: dict[str, object]) -> None:
         accepted, reason = _TORCH_OPTIONS[name]
         if value != accepted:
             raise ConfigError(f"ftkit.{owner} does not support {name}={value!r:.60}: {reason}")
+
+
+def _plan(stream: Stream, part: Part | None) -> Plan:
+    """Yield `part`, and the micro-batches that follow it if all steps commit with the same replicas."""
+    while part is not None:
+        spans = part.loaded
+        yield spans, stream.indices(spans)
+        part = part.following()
+
+
+def _worker_seeds(stream: Stream, part: Part) -> torch.Tensor:
+    return torch.Generator().manual_seed(mixed(stream.seed, part.loaded[0][0], part.draw.slot)).get_state()
 
 
 class MicroBatches:
@@ -263,17 +277,20 @@ class DataLoader:
         self._sized_for = 0
         """The cursor's `takers_per_group` when the script last read the length, or 0."""
         self._global_batch_size = global_batch_size
-        self._prefetcher = Prefetcher(
-            dataset,
-            self._stream,
+        of_workers: dict[str, Any] = {
+            "num_workers": num_workers,
+            "worker_init_fn": worker_init_fn,
+            "prefetch_factor": prefetch_factor,
+            "timeout": timeout,
+            "multiprocessing_context": multiprocessing_context,
+        }
+        loader = torch.utils.data.DataLoader(
+            cast(Any, dataset),
             collate_fn=collate_fn,
             pin_memory=pin_memory,
-            num_workers=num_workers,
-            worker_init_fn=worker_init_fn,
-            prefetch_factor=prefetch_factor,
-            timeout=timeout,
-            multiprocessing_context=multiprocessing_context,
+            **(of_workers if num_workers else {}),
         )
+        self._prefetcher = Prefetcher(loader)
         self._driver.declare_data(lambda: cursor.finished, self._prefetcher.close)
 
     def __iter__(self) -> Iterator[Any]:
@@ -323,7 +340,9 @@ class DataLoader:
         if isinstance(self._cursor, Cursor):
             self._cursor.hand_out(part)
         try:
-            return self._prefetcher.get(part)
+            return self._prefetcher.get(
+                part.loaded, partial(_plan, self._stream, part), partial(_worker_seeds, self._stream, part)
+            )
         except Exception:
             self.skip()  # the batch would fail again on any replica
             raise

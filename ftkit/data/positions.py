@@ -1,20 +1,25 @@
 """Keep a loader's parts from loading a position of their own, because ftkit restores the position.
 
 A stream with `state_dict` may be part of the script's state. Its position includes the batches that were read
-ahead. If it were loaded, the stream would seek, and ftkit would then pass over as many batches again.
+ahead. If it were loaded, the stream would seek, and ftkit would then pass over as many batches again. A state
+that reading never changes, such as the weights of a mixture, is loaded as usual.
 """
 
 from __future__ import annotations
 
+import copy
 import logging
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
+from itertools import islice
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from ftkit.data.proxy import patched
+from ftkit.data.randomness import Randomness
 
 logger = logging.getLogger(__name__)
 
@@ -39,22 +44,61 @@ def parts_of(loader: Any) -> list[Any]:
     return found
 
 
-@contextmanager
-def not_loading(loader: Any, name: str, has_position: Callable[[object], bool]) -> Iterator[None]:
-    """Within the context, turn off `load_state_dict` of those parts of a loader that have a position."""
+def _state_of(part: Any) -> str:
+    with suppress(Exception):  # The method may need arguments or a running epoch.
+        return repr(part.state_dict())
+    return ""
 
-    def load_unless_positioned(part: object, load: Callable[[Any], object], state: Any) -> None:
-        if has_position(part):
-            _warn_once(type(part).__name__, name)
-        else:
-            load(state)
 
-    with ExitStack() as stack:
-        for part in parts_of(loader):
-            if hasattr(part, "load_state_dict") and hasattr(part, "__dict__"):
-                guarded = partial(load_unless_positioned, part, part.load_state_dict)
-                stack.enter_context(patched(part, load_state_dict=guarded))
+def _moves(stream: Any) -> bool:
+    """Return whether reading a copy of a stream changes its state. If that fails, return True."""
+    with suppress(Exception), Randomness(()).using({}):
+        other = copy.deepcopy(stream)
+        before = _state_of(other)
+        deque(islice(other, 2), maxlen=0)
+        return _state_of(other) != before
+    return True
+
+
+class OwnPositions:
+    """Finds the streams and samplers of a loader whose state changes when they are read."""
+
+    def __init__(self, loader: Any, name: str) -> None:
+        self._name = name
+        parts = (part for part in parts_of(loader) if not isinstance(part, DataLoader))
+        self._parts = [
+            part for part in parts if hasattr(part, "load_state_dict") and hasattr(part, "__dict__")
+        ]
+        self.found: list[int] = []
+        """The numbers of the parts that have a position. This is replicated state."""
+        self._is_known = True
+
+    def load(self, found: list[int] | None) -> None:
+        """Adopt the findings of a peer or a checkpoint. Older releases have stored none."""
+        self._is_known = found is not None
+        self.found = sorted({*self.found, *(found or ())})
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Note the parts whose state changes within the context, in which the loader is read."""
+        before = {at: _state_of(part) for at, part in enumerate(self._parts) if at not in self.found}
         yield
+        self.found = self.found + [at for at, state in before.items() if _state_of(self._parts[at]) != state]
+
+    @contextmanager
+    def not_loading(self) -> Iterator[None]:
+        """Defer each `load_state_dict` to the end of the context, and omit it for a part with a position."""
+        states: dict[int, Any] = {}
+        with ExitStack() as stack:
+            for at, part in enumerate(self._parts):
+                stack.enter_context(patched(part, load_state_dict=partial(states.__setitem__, at)))
+            yield
+        for at, state in states.items():
+            part = self._parts[at]
+            if at in self.found or (not self._is_known and _moves(part)):
+                _warn_once(type(part).__name__, self._name)
+            else:
+                part.load_state_dict(state)
 
 
 @cache

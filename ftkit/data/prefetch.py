@@ -2,8 +2,7 @@
 
 The prefetcher predicts the next batches by assuming that the membership stays the same and that every step
 commits. It returns a prefetched batch only if the batch has exactly the requested samples. After a wrong
-prediction it drops the batches in flight and requests the right ones. This module depends on neither
-`Manager` nor `ftkit.data.cursor`.
+prediction it drops the batches in flight and requests the right ones.
 """
 
 from __future__ import annotations
@@ -16,17 +15,25 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 import torch
 from torch.utils import data as torch_data
 
 from ftkit.algorithms.torch_inside import stop_workers
-from ftkit.data.stream import Part, Stream, mixed
+from ftkit.data.proxy import patched
+from ftkit.data.sharding import index_attribute
+from ftkit.data.torch_inside import KEPT_ITERATOR
+from ftkit.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
 _PR_SET_PDEATHSIG = 1
+_MISSING = object()
+
+Plan = Iterator[tuple[object, Any]]
+"""Yields a key and the sample indices of each batch that a rank expects to need."""
 
 
 class MapDataset(Protocol):
@@ -65,102 +72,120 @@ class WorkerInit:
             self._user_init(worker)
 
 
-class _Orders:
-    """The batch sampler that tells torch's workers which batches to prefetch.
+class _Requests:
+    """Replaces the loader's sampler, and yields the batches of the current plan."""
 
-    It starts at `upcoming`, predicts the following batches, and never ends. `ordered` lists the batches in
-    flight, so that the prefetcher can detect a wrong prediction.
-    """
+    def __init__(self) -> None:
+        self.replaced: Any = None
+        self.plan: Plan = iter(())
+        self.in_flight: deque[object] = deque()
+        """The keys of the batches that the loader has asked for and has not returned yet."""
+        self.is_exhausted = False
 
-    def __init__(self, stream: Stream) -> None:
-        self._stream = stream
-        self.ordered: deque[Part | None] = deque()
-        self.upcoming: Part | None = None
+    def __getattr__(self, name: str) -> Any:
+        if name in ("replaced", "state_dict"):  # torchdata would save the sampler's state with each batch.
+            raise AttributeError(name)
+        return getattr(self.replaced, name)
 
-    def __iter__(self) -> Iterator[list[int]]:
-        return self
+    def __len__(self) -> int:
+        return len(self.replaced)
 
-    def __next__(self) -> list[int]:
-        part = self.upcoming
-        self.ordered.append(part)
-        if part is None:
-            return []  # past the end of the stream; this keeps the workers' queue running
-        self.upcoming = part.following()
-        return self._stream.indices(part.loaded)
+    def __iter__(self) -> Iterator[Any]:
+        while request := next(self.plan, None):
+            self.in_flight.append(request[0])
+            yield request[1]
+        self.is_exhausted = True
 
 
 class Prefetcher:
-    """Load micro-batches on request, and prefetch those that are expected to be requested next.
+    """Loads the requested batches through a torch DataLoader, whose workers prefetch the expected ones.
 
-    With `num_workers=0`, nothing is prefetched, and this process loads each batch when it is requested.
+    The loader's workers, `collate_fn` and an overridden `__iter__` behave as they do without ftkit.
     """
 
-    def __init__(
-        self,
-        dataset: Any,
-        stream: Stream,
-        *,
-        collate_fn: Callable[[list[Any]], object],
-        pin_memory: bool = False,
-        num_workers: int = 0,
-        worker_init_fn: Callable[[int], object] | None = None,
-        **of_workers: Any,
-    ) -> None:
-        """Create the underlying torch DataLoader.
-
-        `of_workers` holds options such as `prefetch_factor`. They are passed on only if `num_workers` is
-        above 0, because torch would otherwise reject them.
-        """
-        self._stream = stream
-        self._orders = _Orders(stream)
-        self._running: Iterator[object] | None = None
-        # torch draws the workers' seeds from this generator; otherwise it would advance the global one.
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
         self._generator = torch.Generator()
-        if num_workers:
-            of_workers |= {"num_workers": num_workers, "worker_init_fn": WorkerInit(worker_init_fn)}
-        self._loader: torch_data.DataLoader[object] = torch_data.DataLoader(
-            dataset,
-            batch_sampler=self._orders,
-            collate_fn=collate_fn,
-            pin_memory=pin_memory,
+        self._requests = _Requests()
+        self._running: Iterator[Any] | None = None
+        self._persistent: Any = None
+        """The iterator that torch keeps for persistent workers."""
+
+    def _redirected(self) -> AbstractContextManager[None]:
+        """Return a context in which the loader takes its indices from the plan."""
+        loader = self._loader
+        if self._running is not None and type(loader) is torch_data.DataLoader:
+            return nullcontext()  # torch's iterator no longer looks at its loader.
+        name = index_attribute(loader)
+        self._requests.replaced = getattr(loader, name)
+        return patched(
+            loader,
+            **{name: self._requests, KEPT_ITERATOR: self._persistent},
             generator=self._generator,
-            **(of_workers if num_workers else {}),
+            worker_init_fn=WorkerInit(loader.worker_init_fn),
+            in_order=True,  # otherwise it would be unknown which samples a batch holds
         )
 
-    def get(self, part: Part) -> object:
-        """Return the collated batch for `part`, or raise the exception that the dataset raised for it."""
-        ordered = self._orders.ordered
-        stale = 0
-        if not ordered or ordered[0] is None or ordered[0].loaded != part.loaded:
-            stale, self._orders.upcoming = len(ordered), part
-        if self._running is None:
-            self._generator.manual_seed(mixed(self._stream.seed, part.loaded[0][0], part.draw.slot))
-            self._running = iter(self._loader)
-        for _ in range(stale):
-            self._drop_one(self._running)
-        # torch requests one more batch in each of these calls, so the right batches are in flight by now.
+    def get(self, key: object, plan: Callable[[], Plan], seeds: Callable[[], torch.Tensor]) -> Any:
+        """Return the batch that `key` names, or raise the exception that the dataset has raised for it.
+
+        If that batch is not the next one in flight, `plan` must return a new plan that begins with it.
+        `seeds` returns the state of the generator from which new workers get their seeds.
+        """
+        requests, num_stale = self._requests, 0
+        if not requests.in_flight or requests.in_flight[0] != key:
+            if requests.is_exhausted:
+                self._stop()
+            requests.plan, num_stale = plan(), len(requests.in_flight)
         try:
-            return self._take(self._running)
+            for _ in range(num_stale):  # Each call makes torch request one batch of the new plan.
+                self._take()
+        except Exception as error:
+            logger.debug("a prefetched batch that is no longer needed failed to load: %s", error)
+            requests.plan = plan()
+        if self._running is None:
+            self._generator.set_state(seeds())
+        return self._take()
+
+    def _take(self) -> Any:
+        loader = self._loader
+        try:
+            with self._redirected():
+                is_new = self._running is None
+                if self._running is None:
+                    self._running = iter(loader)
+                batch = next(self._running, _MISSING)
+                if is_new and loader.persistent_workers:
+                    self._persistent = getattr(loader, KEPT_ITERATOR)
+            if batch is _MISSING or not self._requests.in_flight:
+                raise ConfigError(
+                    f"{type(loader).__name__}.__iter__ does not yield one batch for each batch of its "
+                    "sampler, so its batches cannot be assigned to replicas; filter or repeat batches in the "
+                    "sampler instead"
+                )
         except BaseException:
             self.close()  # a worker may have died, so the next attempt starts new workers
             raise
+        self._requests.in_flight.popleft()
+        return batch
+
+    def finish(self) -> None:
+        """End the loader's iteration, as at the end of an epoch. Persistent workers keep running."""
+        self._requests.plan = iter(())
+        if self._running is not None and not self._requests.in_flight:
+            with self._redirected():  # Run what an overridden `__iter__` does after its last batch.
+                next(self._running, None)
+        self._stop()
+
+    def _stop(self) -> None:
+        if self._running is not self._persistent:
+            stop_workers(self._running)
+        self._running = None
+        self._requests.in_flight.clear()
+        self._requests.is_exhausted = False
 
     def close(self) -> None:
-        """Stop the workers; the next `get` starts new ones."""
-        stop_workers(self._running)
-        self._running = None
-        self._orders.ordered.clear()
-
-    def _drop_one(self, running: Iterator[object]) -> None:
-        try:
-            self._take(running)
-        except Exception as e:
-            # This batch is not needed. If a worker has died, the next batch reports that.
-            logger.debug("a prefetched batch that is no longer needed failed to load: %s", e)
-
-    def _take(self, running: Iterator[object]) -> object:
-        try:
-            return next(running)
-        finally:
-            if self._orders.ordered:
-                self._orders.ordered.popleft()
+        """Stop all workers, including persistent ones. The next `get` starts new workers."""
+        self._stop()
+        stop_workers(self._persistent)
+        self._persistent = None

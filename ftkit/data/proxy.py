@@ -71,5 +71,5 @@ def length_of(items: Any) -> int | None:
     """Return `len(items)`, or None if the object has no length."""
     try:
         return len(items)
-    except (TypeError, NotImplementedError):
+    except (TypeError, NotImplementedError, OverflowError):
         return None

@@ -84,12 +84,12 @@ class Randomness:
 
 
 def changed(before: States, after: States) -> set[str]:
-    """Return the names of the global generators from which numbers were drawn between two snapshots."""
+    """Return the names of the generators and seeds that differ between two snapshots."""
 
     def differs(one: Any, other: Any) -> bool:
         return not torch.equal(one, other) if isinstance(one, torch.Tensor) else bool(one != other)
 
-    return {name for name in GLOBAL if name in before and differs(before[name], after[name])}
+    return {name for name in before if differs(before[name], after[name])}
 
 
 def encode(states: States) -> str:

@@ -1,18 +1,16 @@
-"""Ask a loader's own samplers which batches each rank would get under DDP.
+"""Find the samplers of a loader, and set the rank and the epoch for which they run.
 
-Lightning and Fabric shard with a `DistributedSampler`, and Accelerate with a `BatchSamplerShard`. ftkit runs
-that sampler once for every rank. Sample order, padding and `drop_last` therefore work as they do under DDP.
+Lightning and Fabric shard with a `DistributedSampler`, and Accelerate with a `BatchSamplerShard`.
 """
 
 from __future__ import annotations
 
-import copy
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from ftkit.data.positions import parts_of
 from ftkit.data.proxy import inner_loader, patched
@@ -35,11 +33,11 @@ def samplers_of(loader: Any) -> list[Any]:
     while sampler is not None and not any(sampler is known for known in found):
         found.append(sampler)
         inner = (getattr(sampler, name, None) for name in ("batch_sampler", "sampler"))
-        sampler = next((one for one in inner if one is not None), _wrapped_sampler(sampler))
+        sampler = next((one for one in inner if one is not None), wrapped_sampler(sampler))
     return found
 
 
-def _wrapped_sampler(sampler: Any) -> Any:
+def wrapped_sampler(sampler: Any) -> Any:
     """Return the user's sampler inside Lightning's `DistributedSamplerWrapper`, or None."""
     is_wrapper = any(kind.__name__ == "DistributedSamplerWrapper" for kind in type(sampler).__mro__)
     return getattr(getattr(sampler, "dataset", None), "_sampler", None) if is_wrapper else None
@@ -83,54 +81,6 @@ def as_rank(sharder: Any, rank: int, world_size: int) -> Iterator[None]:
             attributes |= {"num_samples": each, "total_size": each * world_size}
     with patched(sharder, **attributes):
         yield
-
-
-class _Recorded:
-    """The batches from one iteration over a batch sampler, stored so that they can be read repeatedly."""
-
-    def __init__(self, batch_sampler: Any) -> None:
-        self._batches = [*batch_sampler]
-        self.batch_size = getattr(batch_sampler, "batch_size", None)
-
-    def __len__(self) -> int:
-        return len(self._batches)
-
-    def __iter__(self) -> Iterator[Any]:
-        return map(copy.copy, self._batches)  # Accelerate pads batches in place
-
-
-def record_epoch(loader: Any, sharder: Any, world_size: int) -> Callable[[int], list[Any]]:
-    """Return a function that maps a rank to its batches of sample indices for this epoch.
-
-    The user's own sampler may give a new order each time it runs. It is therefore run only once, and its
-    output is reused for all ranks.
-    """
-    index_sampler, target = getattr(loader, index_attribute(loader)), sharder
-    attributes: dict[str, object] = {}
-    if is_batch_shard(sharder):
-        attributes = {"batch_sampler": _Recorded(sharder.batch_sampler)}
-    elif (wrapped := _wrapped_sampler(sharder)) is not None:
-        target, attributes = sharder.dataset, {"_sampler": [*wrapped]}
-    fixed = {name: vars(sharder)[name] for name in ("epoch", "seed") if name in vars(sharder)}
-
-    def batches_of(rank: int) -> list[Any]:
-        with patched(target, **attributes), patched(sharder, **fixed), as_rank(sharder, rank, world_size):
-            return [*index_sampler]
-
-    return batches_of
-
-
-def is_regular(loader: Any, sharder: Any) -> bool:
-    """Return True if the loader uses a standard sampler setup, such as torch's `DistributedSampler`.
-
-    In such a setup, every rank gets the same number of batches. Listing a rank's batches also changes no
-    state. The caller can therefore put off listing another rank's batches until they are needed.
-    """
-    outer = getattr(loader, index_attribute(loader))
-    if is_batch_shard(sharder):
-        return outer is sharder and (sharder.even_batches or sharder.drop_last)
-    is_known = type(sharder) is DistributedSampler or type(sharder).__name__ == "DistributedSamplerWrapper"
-    return is_known and (outer is sharder or (type(outer) is BatchSampler and outer.sampler is sharder))
 
 
 def set_epoch(loader: Any, epoch: int) -> None:

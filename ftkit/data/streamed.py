@@ -15,6 +15,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from ftkit.data import sharding
+from ftkit.data.positions import parts_of
 from ftkit.data.prefetch import WorkerInit
 from ftkit.data.proxy import inner_loader, patched
 from ftkit.data.randomness import GLOBAL, Randomness, States, decode, encode
@@ -148,7 +149,10 @@ class StreamedSource:
         return length // world_size if self._loader.drop_last else -(-length // world_size)
 
     def _owners(self) -> list[Any]:
-        return [self._loader, getattr(self._loader, "dataset", None), *sharding.samplers_of(self._loader)]
+        own = [self._loader, getattr(self._loader, "dataset", None), *sharding.samplers_of(self._loader)]
+        return own + [
+            sampler for inner in parts_of(self._loader)[1:] for sampler in sharding.samplers_of(inner)
+        ]
 
     def _private(self) -> States:
         if self._now is None:
@@ -177,6 +181,12 @@ class StreamedSource:
             torch.empty((), dtype=torch.int64).random_()  # as torch does under DDP for each new iterator
         self._restore(self._starts[epoch])
         return StreamedEpoch(lambda: split(world_size), self._now, self._replay)
+
+    def reseed(self, epoch: int) -> None:
+        """Make the next `open` use the seeds that a new call of `set_epoch` has set."""
+        self._starts[epoch] |= {
+            name: seed for name, seed in self._snapshot().items() if isinstance(seed, int)
+        }
 
     def skip_epoch(self) -> None:
         """Make up for an epoch that this replica has missed, by starting an iteration and dropping it.

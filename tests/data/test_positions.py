@@ -1,8 +1,9 @@
 """A loader whose parts keep their own position resumes at the job's position."""
 
 import pytest
-from torch.utils.data import ChainDataset, DataLoader, IterableDataset
+from torch.utils.data import ChainDataset, DataLoader, IterableDataset, Sampler
 
+from ftkit.data.positions import OwnPositions
 from tests.data.jobs import Script
 
 
@@ -34,4 +35,37 @@ def test_a_stream_in_the_state_does_not_seek_twice(tmp_path, way):
             load = stream.load_state_dict if way == "methods" else lambda s, to=stream: to.load_state_dict(s)
             script.manager.register_state_dict_fn("stream", load, stream.state_dict)
         seen += script.run()
+    assert seen == [*range(12)] * 2
+
+
+class Mixture(Seeking):
+    """Its state is a setting of the script, which reading does not change."""
+
+    def state_dict(self):
+        return {"at": self.start}
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+@pytest.mark.parametrize(("kind", "first"), [(Mixture, 2), (Seeking, 0)])
+def test_only_a_state_that_reading_does_not_change_is_loaded(tmp_path, monkeypatch, kind, first, is_released):
+    if is_released:
+        load = OwnPositions.load
+        monkeypatch.setattr(OwnPositions, "load", lambda self, _: load(self, None))
+    seen = []
+    for stop, start in ((2, first), (None, 0)):
+        stream = kind()
+        stream.start = start
+        seen += Script(DataLoader(stream, 2), stop=stop, state={"a": stream}, checkpoint_dir=tmp_path).run()
+    assert seen == [*range(first, 12)] * 2
+
+
+def test_a_sampler_in_the_state_does_not_seek_twice(tmp_path):
+    class Resumable(Sampler):
+        start = at = 0
+        state_dict, load_state_dict, __iter__ = Seeking.state_dict, Seeking.load_state_dict, Seeking.__iter__
+
+    seen = []
+    for stop in (2, None):
+        loader = DataLoader(range(12), 2, sampler=Resumable())
+        seen += Script(loader, stop=stop, state={"a": loader.sampler}, checkpoint_dir=tmp_path).run()
     assert seen == [*range(12)] * 2
