@@ -159,7 +159,7 @@ class Cursor(Feed):
         """
         self._num_failed = 0
         """How many batches in a row this replica has not trained on."""
-        manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
+        manager.register_state_dict_fn(name, self.load_state_dict, self._state_with_loop)
         super().__init__(manager, name, "samples", self._describe_left)
         self._driver.passes.on_drop(self._hear_drop)
 
@@ -498,6 +498,12 @@ class Cursor(Feed):
 
     def state_dict(self) -> dict[str, object]:
         """Return the position in the data, with the dataset length, `shuffle`, `seed` and `batch_size`."""
+        if self._manager.settings.planned_epochs:
+            return self._state_with_loop()
+        # torch's distributed checkpoints cannot load into a state with more keys than they have stored.
+        return self.stream.state_dict(self.place, self.batch_size)
+
+    def _state_with_loop(self) -> dict[str, object]:
         place = self.ledger.place
         return self.stream.state_dict(self.place, self.batch_size) | {
             "loop": place.loop,

@@ -17,7 +17,7 @@ from torch.utils.data import BatchSampler, DistributedSampler
 
 from ftkit.data.proxy import patched
 from ftkit.data.randomness import Randomness, States
-from ftkit.data.sharding import as_rank, is_batch_shard, wrapped_sampler
+from ftkit.data.sharding import WRAPPED_SAMPLER, as_rank, is_batch_shard, wrapped_sampler
 
 _MISSING = object()
 
@@ -116,7 +116,7 @@ def of_each_rank(
     if is_batch_shard(sharder):
         recorded = {"batch_sampler": _Recorded(sharder.batch_sampler, sharder.batch_size)}
     elif (wrapped := wrapped_sampler(sharder)) is not None:
-        target, recorded = sharder.dataset, {"_sampler": [*wrapped]}
+        target, recorded = sharder.dataset, {WRAPPED_SAMPLER: [*wrapped]}
     counters = {name: vars(sharder)[name] for name in ("epoch", "seed") if name in vars(sharder)}
 
     def read(rank: int, states: States) -> Iterator[Any]:

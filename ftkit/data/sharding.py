@@ -15,6 +15,9 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from ftkit.data.positions import parts_of
 from ftkit.data.proxy import inner_loader, patched
 
+WRAPPED_SAMPLER = "_sampler"
+"""The attribute in which the dataset of Lightning's `DistributedSamplerWrapper` keeps the user's sampler."""
+
 
 def has_indices(loader: Any) -> bool:
     """Return whether this is a torch DataLoader over a map-style dataset."""
@@ -40,7 +43,7 @@ def samplers_of(loader: Any) -> list[Any]:
 def wrapped_sampler(sampler: Any) -> Any:
     """Return the user's sampler inside Lightning's `DistributedSamplerWrapper`, or None."""
     is_wrapper = any(kind.__name__ == "DistributedSamplerWrapper" for kind in type(sampler).__mro__)
-    return getattr(getattr(sampler, "dataset", None), "_sampler", None) if is_wrapper else None
+    return getattr(getattr(sampler, "dataset", None), WRAPPED_SAMPLER, None) if is_wrapper else None
 
 
 def is_batch_shard(sampler: object) -> bool:

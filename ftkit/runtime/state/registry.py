@@ -10,6 +10,7 @@ import logging
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from types import MethodType
 from typing import Any
 
 import torch
@@ -142,7 +143,7 @@ class StateRegistry:
             raise FtkitError(f"the state part {name!r} is registered already; choose another name")
         owner: Any = getattr(load, "__self__", None)
         is_method = load == getattr(owner, "load_state_dict", None)  # `around_load` may replace it.
-        self._parts[name] = ((lambda state: owner.load_state_dict(state)) if is_method else load, save)
+        self._parts[name] = (MethodType(_load_into, owner) if is_method else load, save)
 
     @property
     def names(self) -> list[str]:
@@ -513,6 +514,10 @@ def refuse_step_in_backward(*_: object) -> None:
     """Raise an error if an optimizer steps within a backward pass; usable as a step pre-hook."""
     if backward_id() != OUTSIDE:
         raise ConfigError(_IN_BACKWARD)
+
+
+def _load_into(owner: Stateful, state: object) -> None:
+    owner.load_state_dict(state)
 
 
 def _structure_of(state: object) -> object:
