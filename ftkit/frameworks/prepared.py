@@ -266,6 +266,8 @@ class Prepared:
 
         If the previous step failed, its effects on the schedulers and optimizers are undone first.
         """
+        if batches.is_at_end:
+            driver_of(self.manager).end_data()
         self.is_dealing, begins = True, not driver_of(self.manager).in_step
         begins &= self._loops.iterations.current is None  # Such an iteration is undone as a whole.
         if begins:

@@ -432,6 +432,7 @@ class Engine:
             FtkitError: only this replica has broken out of `epochs` or `steps`, so it must be restarted.
         """
         try:
+            self.driver.refuse_failed_end()
             if self.driver.role is Role.REHEARSING:
                 self.step.started = False
                 self.driver.join(may_rehearse=False)
@@ -471,6 +472,7 @@ class Engine:
         """
         if self.driver.closed:
             return
+        ended = ended and not self.driver.keeps_failing
         # A replica that was lost since the last step may have been responsible for recording the end.
         tells = self.driver.saves or (
             self.driver.committed
@@ -530,7 +532,7 @@ def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None
         if engine.checkpoints is not None and not engine.step.rank.leaving:
             engine.checkpoints.contents.is_exit_unknown = True
     try:
-        if ended and engine.loops.has_left_alone:
+        if ended and (engine.loops.has_left_alone or engine.driver.keeps_failing):
             with suppress(AlreadyFinished, Left):
                 engine.confirm_end()
     except FtkitError as error:

@@ -94,3 +94,42 @@ def test_a_job_that_gives_up_saves_its_last_step(replicas: Replicas, tmp_path: P
 
     replicas(num, run, min_replicas=1, expected_replicas=num, max_retries=2, checkpoint_dir=str(tmp_path))
     assert {one.step for one in CheckpointStore(str(tmp_path)).checkpoints() if not one.problem} == {3}
+
+
+@pytest.mark.parametrize(("num_batches", "reports"), [(40, True), (4, True), (40, False)])
+def test_a_replica_that_drops_every_batch_exits(replicas: Replicas, caplog, num_batches, reports) -> None:
+    """Its script never reaches a vote, so it could run through all epochs and pass for finished."""
+
+    def run(manager: ftkit.Manager, i: int) -> object:
+        model, optimizer = trained(manager)
+        loader = ftkit.prepare(manager, torch.utils.data.DataLoader(torch.ones(num_batches, 2)))
+        try:
+            for _ in manager.epochs(2):
+                for x in loader:
+                    loss = model(x).sum()
+                    if i == 1 or not manager.current_step():
+                        loss.backward()
+                        optimizer.step()
+                    elif reports:
+                        manager.report_error(torch.OutOfMemoryError("out of memory"))
+        except StepFailed as error:
+            assert not manager.is_checkpoint_writer()
+            return str(error)
+        return manager.current_step()
+
+    error, steps = replicas(2, run, min_replicas=1, expected_replicas=2, max_retries=2)
+    assert ("out of memory" if reports else "no backward pass") in error
+    assert ("reports OutOfMemoryError: out of memory" in caplog.text) == reports
+    assert steps == 2 * num_batches - 1
+
+
+def test_a_short_loop_of_errors_does_not_finish_the_job(replicas: Replicas) -> None:
+    def run(manager: ftkit.Manager, i: int) -> None:
+        model, optimizer = trained(manager)
+        update(model, optimizer)
+        for _ in range(3):
+            optimizer.zero_grad()
+            manager.report_error(RuntimeError("a bug"))
+
+    with pytest.raises(StepFailed, match="dropped 3 batches in a row: RuntimeError: a bug"):
+        replicas(1, run)

@@ -14,6 +14,7 @@ from typing import TypeVar
 import torch
 
 from ftkit.core.model import Version
+from ftkit.core.rank import Fault
 from ftkit.core.role import Role, RoleEvent
 from ftkit.errors import ConfigError, FtkitError, GroupError
 from ftkit.groups.ballots import BallotBox
@@ -165,7 +166,33 @@ class StepDriver:
             self._timer.close_gap()
         if self._step.start():
             self._features.call("on_quorum")
+        if self._step.drops.count or self._step.rank.error:
+            self._limit_drops(self._quorums.settings.max_retries, at_end=False)
         return self.current_step()
+
+    def _limit_drops(self, limit: int, *, at_end: bool) -> None:
+        """Raise `StepFailed` if the script has dropped more than `limit` batches in the failed step."""
+        if why := self._step.drops.excess(limit, at_end=at_end):
+            self._step.rank.give_up(Fault.FAILS, why)
+            self.give_step_up(why)
+            self.join(may_rehearse=False)  # It saves the state, and raises the error.
+
+    def end_data(self) -> None:
+        """Cancel a step that the script has abandoned at the end of its data, so that its batches return."""
+        if self.in_step and self._step.drops.count:
+            self.give_step_up(self._step.drops.error)
+        elif self.in_step and self.errored() is not None:
+            self._limit_drops(self._quorums.settings.max_retries, at_end=True)
+
+    @property
+    def keeps_failing(self) -> bool:
+        """Whether the script has reported errors in several batches, and no vote has followed."""
+        return self.in_step and self._step.drops.count > 1 and not (self.closed or self.is_local)
+
+    def refuse_failed_end(self) -> None:
+        """Raise `StepFailed` if the script has come to its end although it keeps failing."""
+        if self.keeps_failing:
+            self._limit_drops(1, at_end=True)
 
     def need_step(self) -> None:
         """Begin a step unless one is running."""

@@ -90,6 +90,8 @@ class Passes:
     def begin(self) -> None:
         """Reset the record for a new step."""
         self.step += 1
+        self.num_batches = 0
+        """The number of batches that ftkit's loaders have yielded in this step."""
         self.num_forwards = 0
         """The number of training forward passes in this step.
 
@@ -206,6 +208,7 @@ class Passes:
 
         `stands_in` marks a filler batch whose samples do not count.
         """
+        self.num_batches += 1
         self.more_follow, self.stands_in = not is_last, stands_in
 
     def begin_forward(self, *, accumulates: bool) -> None:

@@ -26,6 +26,7 @@ from ftkit.runtime.quorum.quorums import LAST_WORD_S, Quorums
 from ftkit.runtime.state.digest import WRAP
 from ftkit.runtime.step.ballot import FeatureBallot
 from ftkit.runtime.step.collectives import Collective, Collectives
+from ftkit.runtime.step.drops import Drops
 from ftkit.runtime.step.passes import Passes
 from ftkit.runtime.step.salvager import Salvager
 from ftkit.runtime.step.size_check import Clash, SizeCheck
@@ -59,6 +60,7 @@ class TrainingStep:
         """Whether the replica groups in the current step use different sharding layouts."""
         self._timer = quorums.timer
         self.passes = Passes(self._timer)
+        self.drops = Drops(self.passes)
         self.averages: dict[str, float] = {}
         """The latest results of `Channel.average`, by name. A joining replica receives them."""
         self.lacks_averages = False
@@ -189,6 +191,7 @@ class TrainingStep:
 
         Peers learn of the failure immediately if `at_once` is set, and otherwise from the commit vote.
         """
+        self.drops.report(error)
         self._salvager.wait_idle()
         if self.started and self.collectives.failed:  # The step is lost, and a new quorum is in place.
             return
@@ -260,10 +263,12 @@ class TrainingStep:
         """
         if self.started:
             self.collectives.end_backward()
+            self.drops.go_on()
             return False
         self.collectives.begin()
         assert self.quorums.quorum is not None, "it has been joined"
         self.passes.begin()
+        self.drops = Drops(self.passes)
         self.begun_by = self.quorums.members()
         begun_in = (self.quorums.quorum.id, len(self.begun_by))
         self.shardings_differ = self._connections.shard_table is not None
