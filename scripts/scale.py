@@ -215,6 +215,7 @@ def measure(num: int, args: argparse.Namespace) -> Row:
             workers.start(names[first : first + WAVE])
             workers.wait_held(min(num, first + WAVE), 600.0)
         held = time.monotonic()
+        workers.order(watch=True)
         _, known = workers.wait_together(600.0)
         say(f"{num} members: {held - began:.1f} s to start, in one quorum after {known - began:.1f} s")
         row: Row = {"members": num}

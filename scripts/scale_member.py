@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -71,6 +72,11 @@ class Crowd:
         self._own: dict[int, int] = {}
         """For each quorum, the number of its members in this process."""
         self._held = 0
+        self.postponed: list[Callable[[], None]] | None = []
+        """The calls that start the first members' watches, or None once they have been made.
+
+        These members list each other's keys. One event per pair would take this host many minutes.
+        """
 
     def tell(self, **message: Any) -> None:
         """Send a message to the measuring process."""
@@ -142,6 +148,9 @@ class Simulated:
 
     def start(self) -> None:
         """Start up like a keeper whose ranks have all connected."""
+        if self.crowd.postponed is not None:
+            self.crowd.postponed.append(self._core._watcher.start)
+            self._core._watcher.start = lambda: None  # type: ignore[method-assign]
         self._core.start()
         admission = Admission(self._etcd, self.crowd.keys, self.name, self.crowd.config())
         self._core.join(ev.Ready(record=self._record()), admission)
@@ -241,6 +250,10 @@ def obey(pipe: Connection, setup: dict[str, Any]) -> None:
             os._exit(0)
         if "start" in order:
             crowd.start(order["start"])
+        elif "watch" in order:
+            for start in crowd.postponed or ():
+                crowd.loop.call_soon_threadsafe(start)
+            crowd.postponed = None
         elif "kill" in order:
             crowd.tell(killed=order["kill"], at=time.monotonic())
             crowd.members.pop(order["kill"]).die()
