@@ -30,6 +30,7 @@ from ftkit.errors import (
     FtkitError,
     KeeperError,
     Left,
+    Overtaken,
 )
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.gloo import ProcessGroupGloo
@@ -75,6 +76,7 @@ from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.reporting import start_reporting
 from ftkit.runtime.sigterm import install_sigterm
 from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.untrained import mark_untrained
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.watchdog import Watchdog
 from ftkit.runtime.telemetry import Timeline, TimelineEvent
@@ -344,7 +346,13 @@ class Engine:
             self.trainer = threading.current_thread()
             self._choose_group()
         self.connections.pool.start(warm_up, "ftkit-warm-up").wait()
-        welcome = self.bootstrap.join(lambda: bool(self.step.signalled))
+        try:
+            welcome = self.bootstrap.join(lambda: bool(self.step.signalled))
+        except Overtaken:
+            if self.checkpoints is None or not self.checkpoints.load_result():
+                for model in self.state.models():
+                    mark_untrained(model)
+            raise
         quorums.progress.open(welcome.progress_file, self.settings.group_rank)
         self._compilations.mark(quorums.progress, quorums.timer, self.opened)
         self._connect_group()

@@ -81,6 +81,7 @@ USED = {
         "lightning/pytorch/utilities/combined_loader.py": "_mode",
         "lightning/pytorch/utilities/exceptions.py": "_TunerExitException",
     },
+    "frameworks/metrics.py": {"torchmetrics/metric.py": "_computed _defaults _reductions _update_count"},
     "lightning/metrics.py": {
         "torchmetrics/metric.py": (
             "_computed _defaults _update_count __setattr__(name,value) "

@@ -1,0 +1,189 @@
+"""Ordinary idioms of a training loop give plain torch's result through failed steps and resumes."""
+
+import copy
+from contextlib import nullcontext, suppress
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import prune
+from torch.utils.data import DataLoader
+
+import ftkit
+from ftkit.errors import ConfigError, JobMismatch, Overtaken
+from ftkit.runtime.bootstrap import Bootstrap
+from ftkit.runtime.drivers import repeats
+from tests.algorithms.conftest import replicas
+from tests.frameworks.test_loops import DATA, Crash, fail, once, run, script
+
+__all__ = ["replicas", "script"]
+
+
+def sgd(model):
+    return torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+
+
+def weights(*models):
+    return [sorted((name, p.tolist()) for name, p in model.state_dict().items()) for model in models]
+
+
+def save_and_crash(manager):
+    assert manager.save_checkpoint()
+    raise Crash
+
+
+def replace_head(net, optimizer):
+    net[1] = nn.Linear(4, 1)
+    optimizer.add_param_group({"params": net[1].parameters()})
+
+
+HEADS = {
+    "group": lambda net, optimizer: optimizer.add_param_group({"params": net[1].parameters(), "lr": 0.01}),
+    "shrink": lambda net, _: net[0].weight.data.mul_(0.5),
+    "momentum": lambda _, optimizer: optimizer.state.clear(),
+    "prune": lambda net, _: prune.l1_unstructured(net[0], "weight", 1),
+    "layer": replace_head,
+}
+
+
+def train_with_head(head, hook=None, **settings):
+    torch.manual_seed(0)
+    model = net = nn.Sequential(nn.Linear(1, 4), nn.Linear(4, 1))
+    optimizer, loader = sgd(net[0]), DataLoader(DATA, 2)
+    with ftkit.Manager(alone=True, **settings) if hook else nullcontext() as manager:
+        if manager:
+            model, optimizer, loader = ftkit.prepare(manager, net, optimizer, loader)
+        for epoch in manager.epochs(3) if manager else range(3):
+            if epoch == 1:
+                torch.manual_seed(1)
+                HEADS[head](net, optimizer)
+            for x in loader:
+                run(model, optimizer, [x])
+                if manager:
+                    hook(manager, manager.current_step())
+    return weights(net)
+
+
+@pytest.mark.parametrize("head", HEADS)
+def test_the_head_of_an_epoch_has_its_effect_once(head, tmp_path):
+    with pytest.raises(Crash):
+        train_with_head(head, once(6, do=save_and_crash), checkpoint_dir=tmp_path)
+    assert train_with_head(head, once(do=fail), checkpoint_dir=tmp_path) == train_with_head(head)
+
+
+@pytest.mark.parametrize("head", ["group", "shrink"])
+def test_a_repeated_change_of_a_large_state_gets_a_warning(head, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(repeats, "MOST_BYTES", 0)
+    for _ in range(2):
+        with suppress(Crash):
+            found = train_with_head(head, once(6, do=save_and_crash), checkpoint_dir=tmp_path)
+    assert ("too large to undo" in caplog.text) == (found != train_with_head(head)) == (head == "shrink")
+
+
+def train_in_turns(hook=None, count="iterations", skipped=(2, 3, 7), **settings):
+    """Update two models in turn, each on a batch of its own."""
+    torch.manual_seed(0)
+    models = nets = [nn.Linear(1, 1), nn.Linear(1, 1)]
+    optimizers, stats, loader = [*map(sgd, nets)], {"seen": []}, DataLoader(DATA.repeat(8, 1))
+    at = hook or (lambda *_: None)
+    with ftkit.Manager(alone=True, state={"s": stats}, **settings) if hook else nullcontext() as manager:
+        if manager:
+            models = ftkit.prepare(manager, *nets)
+            loader, *optimizers = ftkit.prepare(manager, loader, *optimizers)
+        batches = iter(loader)
+        for step in manager.steps(8, count=count) if manager else range(8):
+            stats["seen"].append(step)
+            at(manager, f"top {step}")
+            for turn in () if step in skipped else (0, 1):
+                optimizers[turn].zero_grad()
+                x = next(batches)
+                (models[turn](x) - nets[1 - turn].weight.detach() * step).square().mean().backward()
+                at(manager, f"turn {step}.{turn}")
+                optimizers[turn].step()
+            at(manager, f"end {step}")
+    return weights(*nets), stats
+
+
+@pytest.mark.parametrize("point", ["never", "turn 1.0", "turn 1.1", "top 3", "turn 4.1", "top 7"])
+def test_a_loop_over_iterations_may_make_two_updates_or_none(point):
+    assert train_in_turns(once(point, do=fail)) == train_in_turns()
+
+
+def test_a_loop_over_iterations_resumes_at_its_iteration(tmp_path):
+    with pytest.raises(Crash):
+        train_in_turns(once("end 4", do=save_and_crash), checkpoint_dir=tmp_path)
+    for done in ("top 4", "top 7"):
+        assert train_in_turns(once(done, do=pytest.fail), checkpoint_dir=tmp_path) == train_in_turns()
+
+
+def test_a_loop_over_updates_keeps_its_count_and_names_the_other_one(caplog):
+    assert train_in_turns(once(do=fail), "updates", ())[1]["seen"] == [0, 2, 4, 6]
+    assert caplog.text.count('count="iterations"') == 1
+    with pytest.raises(ConfigError, match="not 'batches'"):
+        train_in_turns(once(do=fail), "batches")
+
+
+@pytest.mark.parametrize("used", ["prepared", "original", "new"])
+def test_an_optimizer_that_is_not_prepared_is_named(script, caplog, used):
+    model, prepared, loader = ftkit.prepare(*script, DataLoader(DATA, 2))
+    optimizer = {"prepared": prepared, "original": script[2], "new": torch.optim.Adam(model.parameters())}
+    run(model, optimizer[used], loader)
+    sgd(nn.Linear(1, 1)).step()
+    assert caplog.text.count("is not prepared itself") == (used != "prepared")
+    assert ("Adam" in caplog.text) == (used == "new")
+
+
+def train_teacher(**settings):
+    net = nn.Linear(1, 1)
+    with ftkit.Manager(alone=True, **settings) as manager:
+        model, optimizer = ftkit.prepare(manager, net, sgd(net))
+        run(model, optimizer, (DATA for _ in manager.steps(3)))
+    return net
+
+
+def test_a_skipped_training_gives_its_result_or_a_model_that_refuses_to_run(tmp_path, monkeypatch):
+    def overtake(*_):
+        raise Overtaken("the peers are in the next training")
+
+    trained = train_teacher(checkpoint_dir=tmp_path)
+    monkeypatch.setattr(Bootstrap, "join", overtake)
+    assert train_teacher(checkpoint_dir=tmp_path)(DATA).equal(trained(DATA))
+    skipped = train_teacher()
+    copied = copy.deepcopy(skipped)
+    skipped.load_state_dict(trained.state_dict())
+    skipped(DATA)
+    with pytest.raises(JobMismatch, match="untrained"):
+        copied(DATA)
+    monkeypatch.undo()
+    with ftkit.Manager(alone=True, state={"teacher": copied}) as manager:
+        manager.join()
+        copied(DATA)
+
+
+@pytest.mark.slow
+def test_an_epochs_metrics_cover_a_failed_step_and_a_replica_that_has_gone(replicas, caplog):
+    library = pytest.importorskip("torchmetrics")
+
+    def train(manager, rank):
+        net, sums = nn.Linear(1, 1), {"total": 0.0}
+        kinds = library.MeanMetric, library.MinMetric, library.CatMetric
+        metrics = library.MetricCollection([kind() for kind in kinds], compute_groups=False)
+        manager.register_state({"sums": sums, "forgotten": library.SumMetric()})
+        model, optimizer, _ = ftkit.prepare(manager, net, sgd(net), metrics)
+        hook = once((1, 1), do=fail)
+        for step in manager.steps(4):
+            if (rank, step) == (0, 2):
+                return manager._engine.leave(ended=False)
+            model(DATA).mean().backward()
+            metrics(float(10 * rank + step))
+            sums["total"] += manager.average_metrics({"value": 10 * rank + step})["value"]
+            hook(manager, (rank, step))
+            optimizer.step()
+        return {name: value.tolist() for name, value in metrics.compute().items()} | sums
+
+    found = replicas(2, train, min_replicas=1, expected_replicas=2)[1]
+    assert found.pop("CatMetric") == [0, 10, 1, 11, 12, 13]
+    assert found == pytest.approx({"MeanMetric": 47 / 6, "MinMetric": 0, "total": 5 + 6 + 12 + 13})
+    assert "torchmetrics object SumMetric" in caplog.text
+    with ftkit.Manager(alone=True) as manager, pytest.raises(ConfigError, match="all_gather"):
+        ftkit.prepare(manager, library.PearsonCorrCoef())
