@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from ftkit.algorithms.gradients import average_gradients
     from ftkit.algorithms.hsdp import fully_shard, replicate
     from ftkit.algorithms.optimizer import Optimizer
+    from ftkit.data.counting import enumerate
     from ftkit.data.loader import DataLoader, DistributedSampler
     from ftkit.errors import FtkitError, Left
     from ftkit.frameworks.plain import prepare
@@ -44,6 +45,7 @@ _HOMES = {
     "all_gather": "ftkit.algorithms.gather",
     "average_gradients": "ftkit.algorithms.gradients",
     "clip_grad_norm_": "ftkit.algorithms.clip",
+    "enumerate": "ftkit.data.counting",
     "fully_shard": "ftkit.algorithms.hsdp",
     "prepare": "ftkit.frameworks.plain",
     "replicate": "ftkit.algorithms.hsdp",
@@ -65,6 +67,7 @@ __all__ = [
     "all_gather",
     "average_gradients",
     "clip_grad_norm_",
+    "enumerate",
     "fully_shard",
     "prepare",
     "replicate",
