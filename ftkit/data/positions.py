@@ -23,6 +23,9 @@ from ftkit.data.randomness import Randomness
 
 logger = logging.getLogger(__name__)
 
+PENDING_STATE = "next_iter_state"
+"""The attribute in which torchdata's loader keeps a loaded state. `stateful.py` handles that loader."""
+
 _NOT_LOADED = (
     "the saved state of %s is not loaded, because ftkit restores the position of the stream or sampler in "
     "the loader %r itself. Remove that object from the state, and keep any other values of it in a dict"
@@ -65,7 +68,7 @@ class OwnPositions:
 
     def __init__(self, loader: Any, name: str) -> None:
         self._name = name
-        parts = (part for part in parts_of(loader) if not isinstance(part, DataLoader))
+        parts = (part for part in parts_of(loader) if not hasattr(part, PENDING_STATE))
         self._parts = [
             part for part in parts if hasattr(part, "load_state_dict") and hasattr(part, "__dict__")
         ]

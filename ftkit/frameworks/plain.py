@@ -16,6 +16,7 @@ from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.ddp import DistributedDataParallel
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.data.loader import DataLoader
+from ftkit.data.positions import parts_of
 from ftkit.data.proxy import length_of
 from ftkit.data.sharding import sharder_of
 from ftkit.errors import ConfigError
@@ -117,6 +118,7 @@ def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any]) -> 
         size, ranks = getattr(sharder_of(item), "num_replicas", 0), manager.settings.group_world_size
         if dist.is_initialized() and size % (ranks // prepared.tensor_parallel):
             driver_of(manager).on_quorum(lambda: _check_sampler(manager, size))
+        _check_wrapped(item)
         return prepared.loader(item, _Loader)
     raise ConfigError(
         "ftkit.prepare takes models, optimizers, schedulers, gradient scalers and loaders, but got "
@@ -139,6 +141,18 @@ def _check_metrics(manager: Manager) -> None:
     for item in driver_of(manager).state.objects.by_name.values():
         if any(metric.update.__module__ != SharedMetric.__module__ for metric in metrics_in(item)):
             loops_of(manager).warn(_OWN_METRIC, type(item).__name__)
+
+
+def _check_wrapped(wrapper: Any) -> None:
+    """Refuse a wrapper whose loader is divided already, because the wrapper's batches are divided too."""
+    for inner in parts_of(wrapper)[1:]:
+        if isinstance(inner, _Loader):
+            raise ConfigError(f"{type(wrapper).__name__} wraps a prepared loader; prepare only the wrapper")
+        if getattr(sharder_of(inner), "num_replicas", 1) > 1:
+            raise ConfigError(
+                f"ftkit divides the batches of {type(wrapper).__name__} among the ranks, so its loader must "
+                "read all data; pass num_replicas=1 and rank=0 to the DistributedSampler"
+            )
 
 
 def _register(prepared: Prepared, kind: str, item: Any) -> None:

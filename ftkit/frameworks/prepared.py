@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
+from itertools import takewhile
 from typing import Any, cast
 
 import torch
@@ -23,15 +24,21 @@ from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
 from ftkit.data.batches import Batches, planned_world_size, real_loader
 from ftkit.data.proxy import LoaderProxy, inner_loader
+from ftkit.data.read_ahead import ReadAhead
 from ftkit.data.sharding import unsharded
+from ftkit.data.stateful import redirect_state
 from ftkit.data.streamed import iterate_whole
-from ftkit.errors import JobMismatch, Overtaken
+from ftkit.errors import ConfigError, JobMismatch, Overtaken
 from ftkit.frameworks.rounds import Round, part_of
 from ftkit.frameworks.torch_inside import device_of
 from ftkit.frameworks.unprepared import OptimizerCheck
 from ftkit.manager import Manager, driver_of, loops_of
 from ftkit.runtime.state.optimizer_state import is_zero
 
+_NESTED = (
+    "the script has begun another iteration over a prepared loader inside its training loop, which has ended "
+    "the epoch. To look at a batch there, call next(iter(loader)) under torch.no_grad()"
+)
 _WHOLE_LENGTH = (
     "len(loader) was %d while the loader served for evaluation, but training on it takes %d steps per epoch. "
     "If the schedule depends on that length, read it right after preparing the loader"
@@ -153,6 +160,8 @@ class Prepared:
         self._has_failed = self.needs_equal_ranks = False
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
         self.manager.on_abort(self._note_failure)
+        self.read_ahead = ReadAhead(driver_of(self.manager).passes)
+        driver_of(self.manager).add_feature(self.read_ahead)
         # A peer may be healed before the next batch, for example while the script reduces its loss.
         driver_of(self.manager).state.before_save.append(self._take_back)
 
@@ -286,6 +295,7 @@ class Prepared:
             raise
         if begins:
             self._round.begin()
+        self.read_ahead.note_draw()
         return batch
 
     # -- a checkpoint ------------------------------------------------------------------------------------
@@ -329,6 +339,11 @@ class PreparedLoader(LoaderProxy):
             sets_epoch=lambda: not (self._is_plain and loops.is_in_epoch),
         )
         self._loader = real_loader(self._batches)
+        redirect_state(loader, self._batches, driver_of(prepared.manager).in_state_callback)
+        self._num_iterations = self._cut_iteration = 0
+        """How many training iterations have begun, and the latest one whose epoch another one has ended."""
+        self._looked_in: int | None = None
+        """The attempt at a step in which an iteration outside of ftkit's loops has drawn its first batch."""
         self._is_open = self._was_left = False
         """Whether a training loop over this loader is running, and whether the script has left it early."""
         self._has_trained = False
@@ -344,6 +359,11 @@ class PreparedLoader(LoaderProxy):
     def batches(self) -> Batches:
         """The `Batches` object that yields this rank's training batches."""
         return self._batches
+
+    @property
+    def num_skipped(self) -> int:
+        """How many batches the job has skipped for good."""
+        return self._batches.num_skipped
 
     def _note_commit(self) -> None:
         if self._is_open and not self._has_trained:
@@ -397,16 +417,47 @@ class PreparedLoader(LoaderProxy):
             yield from self._evaluate()
             return
         self._has_evaluated = False
-        iter(self._batches)
-        self._is_open, self._was_left = True, False
-        try:
-            while True:
-                yield self._prepared.draw(self._name, self._batches)
-        except StopIteration:
+        loops, name = loops_of(self._prepared.manager), self._name
+        if not self._prepared.read_ahead.admits_thread() and loops.is_running:
+            yield from self._batches.look()  # An error here would leave the training thread waiting.
             return
+        number = self._begin_iteration()
+        try:
+            batch = self._prepared.draw(name, self._batches)
+            self._looked_in = None if loops.is_running else driver_of(self._prepared.manager).passes.step
+            while True:
+                yield batch
+                if number == self._cut_iteration:
+                    raise ConfigError(_NESTED)
+                self._is_open, self._was_left = True, False
+                self._prepared.read_ahead.admits_thread()
+                batch = self._prepared.draw(name, self._batches)
+        except StopIteration:
+            if loops.has_yet_to_pass(name):
+                yield from takewhile(lambda _: loops.has_yet_to_pass(name), self._batches.look())
         except GeneratorExit:
-            self._was_left = True
-            loops_of(self._prepared.manager).leave_data()
+            if number == self._num_iterations:  # A script may keep the iterator of a peek for a long time.
+                self._was_left = True
+                loops.leave_data()
             raise
         finally:
-            self._is_open = False
+            self._is_open &= number != self._num_iterations
+
+    def _begin_iteration(self) -> int:
+        """Put back the batches that the script has only looked at, and return the new iteration's number."""
+        driver, loops = driver_of(self._prepared.manager), loops_of(self._prepared.manager)
+        if loops.is_running and driver.in_step and self._looked_in == driver.passes.step:
+            self._batches.put_back()
+            loops.take_back()
+            loops.keep()  # A failure of this step must not undo the code since the peek.
+        self._looked_in = None
+        self._prepared.manager.finish_step()
+        epoch = None if self._batches.has_committed_end else self._batches.data_epoch
+        iter(self._batches)
+        if self._batches.data_epoch != epoch:
+            self._cut_iteration = self._num_iterations
+        if self._num_iterations:
+            self._prepared.read_ahead.note_peek()
+        self._is_open, self._was_left = True, False
+        self._num_iterations += 1
+        return self._num_iterations

@@ -340,6 +340,10 @@ class Loops(Feature):
         self.take_back()
         self._held = None
 
+    def has_yet_to_pass(self, name: str) -> bool:
+        """Return whether the data loop `name` has ended in an epoch that the script has not entered yet."""
+        return name in self._skips and not self._running
+
     def note_last_batch(self, name: str) -> None:
         """Record that the last step of the data loop `name` is committed."""
         if "epochs" in self._running:
@@ -354,7 +358,8 @@ class Loops(Feature):
             self._dismissed.add(name)
             self._begin_repeat()
             return
-        self._skips.discard(name)
+        if self._running:  # Otherwise the script only looks at a batch before its loop.
+            self._skips.discard(name)
         self._begun = None  # A step that spans two epochs must not undo the code between them.
         if not self._skips and (self._stage is Stage.END or not self._ended):
             self._undo = None
@@ -403,6 +408,8 @@ class Loops(Feature):
     def on_commit(self) -> None:
         """Keep the small state, and warn if the script counts steps from an outdated number."""
         self.pace.commit()
+        if not self._running:
+            self._skips.clear()
         self.keep()
         self._rewind, self._num_commits = None, self._num_commits + 1
         self._has_left_data = self._saved_after_break = False

@@ -1,0 +1,90 @@
+"""Notice a wrapper that reads ahead of a prepared loader.
+
+A step commits the batches that were drawn during it. A prefetching wrapper draws a batch one step before the
+script trains on it, so every fault would lose or repeat that batch. If the wrapper is prepared instead of its
+loader, it reads ahead on the other side of the ledger.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+
+from ftkit.errors import ConfigError
+from ftkit.runtime.feature import Feature
+from ftkit.runtime.step.passes import Passes
+
+logger = logging.getLogger(__name__)
+
+_FIX = (
+    "a fault would lose or repeat samples. Wrap the unprepared loader and prepare the wrapper, as in "
+    "ftkit.prepare(manager, Prefetcher(loader)), or fetch each batch in the step that trains on it"
+)
+_READS_AHEAD = f"the script or a wrapper reads ahead of a prepared loader, so {_FIX}"
+_MAY_READ_AHEAD = (
+    f"the first step has drawn more batches than it trained on. If a wrapper reads ahead, {_FIX}"
+)
+
+
+class ReadAhead(Feature):
+    """Compares the batches that the steps draw with the passes that they run.
+
+    A wrapper fills its queue in the first step. A script that discards its first batch looks the same, so
+    that gets only a warning. The error follows when a step trains before it has drawn anything.
+    """
+
+    def __init__(self, passes: Passes) -> None:
+        self._passes = passes
+        self._trainer = 0
+        self._threads: set[int] = set()
+        """The threads that have asked for batches since the last vote."""
+        self._num_drawn = 0
+        self._has_drawn_first = False
+        """Whether the running step drew a batch before its first pass."""
+        self._first_steps: list[tuple[int, int]] = []
+        """The numbers of batches and of passes in the first two committed steps."""
+        self._has_queue = False
+
+    @property
+    def _num_passes(self) -> int:
+        return max(self._passes.num_forwards, self._passes.num_ended)
+
+    def admits_thread(self) -> bool:
+        """Note that the calling thread asks for a batch, and return whether it may begin a step."""
+        self._threads.add(threading.get_ident())
+        return self._trainer in (0, threading.get_ident())
+
+    def note_draw(self) -> None:
+        """Count a batch that a loader has yielded."""
+        self._num_drawn += 1
+        self._has_drawn_first |= not self._num_passes
+
+    def note_peek(self) -> None:
+        """Forget the batches that the script has only looked at."""
+        self._num_drawn = 0
+
+    def before_step(self) -> None:
+        """Note which thread trains."""
+        self._trainer = threading.get_ident()
+
+    def on_vote(self) -> None:
+        """Raise `ConfigError` if the step has trained on a batch that it has not drawn."""
+        is_from_queue = self._has_queue and self._passes.num_ended and not self._has_drawn_first
+        if (is_from_queue and not self._passes.turns.has_top) or self._threads - {threading.get_ident()}:
+            raise ConfigError(_READS_AHEAD)
+        self._threads.clear()
+
+    def on_commit(self) -> None:
+        """Warn if the first step has drawn batches in reserve."""
+        if len(self._first_steps) < 2 and self._num_drawn:
+            self._first_steps.append((self._num_drawn, self._num_passes))
+            drawn, passes = self._first_steps[0]
+            self._has_queue = drawn > self._num_drawn and drawn > passes == self._num_passes > 0
+            if self._has_queue:
+                logger.warning(_MAY_READ_AHEAD)
+        self.on_abort()
+
+    def on_abort(self) -> None:
+        """Start counting for the next step."""
+        self._num_drawn = 0
+        self._has_drawn_first = False
