@@ -19,6 +19,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.utils.data import IterableDataset, default_collate
 
 from ftkit.data.allocator import SampleAllocator
+from ftkit.data.counting import announce
 from ftkit.data.cursor import Cursor
 from ftkit.data.prefetch import MapDataset, Plan, Prefetcher
 from ftkit.data.stream import Draw, Part, Stream, mixed
@@ -313,10 +314,13 @@ class DataLoader:
         the step.
         """
         cursor, loop = self._cursor, None
+        loops = loops_of(self._manager)
+        if loops.pace.waits:
+            loops.end_batch()
         if not self._driver.passes.has_loop:
             if cursor.place.position >= self._stream.length:
                 self._warn(_ENDLESS)
-        elif (loops := loops_of(self._manager)).is_in_epoch and isinstance(cursor, Cursor):
+        elif loops.is_in_epoch and isinstance(cursor, Cursor):
             if not loops.begin_step(self._name, lambda: cursor.has_ended(loops.epoch)):
                 raise StopIteration
             loop = loops.epoch
@@ -326,6 +330,10 @@ class DataLoader:
             raise StopIteration
         if isinstance(cursor, Cursor) and self._sized_for not in (0, cursor.takers_per_group):
             raise ConfigError(_SIZED_EARLY)
+        if isinstance(cursor, Cursor):
+            announce(self.index or 0)
+            if batch := cursor.place_in_plan(loops.later_epochs):
+                loops.note_batch(batch)
         if isinstance(cursor, Cursor) and cursor.whole:
             return MicroBatches(draw, self._load, lambda: cursor.lost)
         return self._load(Part(draw, 0))

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import TypeVar
 
 import torch
@@ -19,6 +20,7 @@ from ftkit.errors import GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.quantized import Codec, QuantizedWork
 from ftkit.groups.store import RendezvousStore
+from ftkit.runtime.drivers.pace import Pace
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.collectives import Collective, Collectives
 from ftkit.runtime.step.passes import Passes
@@ -49,6 +51,7 @@ class GlooManager:
         self.in_step = False
         self.has_peers = True
         self._driver = self
+        self._loops = SimpleNamespace(pace=Pace(), later_epochs=None, note_batch=lambda _: None)
         self.form("first", rank, size)
 
     def form(self, prefix: str, rank: int, size: int) -> None:

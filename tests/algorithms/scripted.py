@@ -10,10 +10,12 @@ import copy
 import itertools
 from collections.abc import Callable
 from contextlib import nullcontext
+from types import SimpleNamespace
 
 from ftkit.config import Settings
 from ftkit.core.role import Role
 from ftkit.errors import FtkitError
+from ftkit.runtime.drivers.pace import Pace
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.passes import Passes
@@ -40,6 +42,7 @@ class ScriptedManager:
         self.passes = Passes()
         self.state = StateRegistry()
         self._driver = self
+        self._loops = SimpleNamespace(pace=Pace(), later_epochs=None, note_batch=lambda _: None)
         self.role = Role.MEMBER
         self.weight: float | None = None
         self.no_weight = False
