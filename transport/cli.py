@@ -76,7 +76,6 @@ def build_parser() -> argparse.ArgumentParser:
     fetch.add_argument(
         "-o",
         "--output",
-        type=Path,
         required=True,
         metavar="PATH",
         help="the output file, or a new or empty folder",
@@ -108,8 +107,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     except (TransportError, OSError) as error:
         sys.stderr.write(f"transport: {error}\n")
         return 1
-    except KeyboardInterrupt:
-        return 130
+    except KeyboardInterrupt as error:
+        return 143 if signal.SIGTERM in error.args else 130
 
 
 class _Usage(Exception):
@@ -147,7 +146,7 @@ def _serve(args: argparse.Namespace) -> int:
     version = args.version or _name(args.file)
     ended = threading.Event()
     with (
-        _on_signals(ended.set),
+        _on_signals(lambda _: ended.set()),
         HTTPTransport(token=token, bind=host, port=int(port), advertise=advertise) as transport,
     ):
         if args.file.is_dir():
@@ -173,14 +172,20 @@ def _name(path: Path) -> str:
 
 
 @contextmanager
-def _on_signals(act: Callable[[], None]) -> Iterator[None]:
-    """Call `act` on SIGINT and SIGTERM, and restore the previous handlers afterwards."""
-    before = {number: signal.signal(number, lambda *_: act()) for number in (signal.SIGINT, signal.SIGTERM)}
+def _on_signals(act: Callable[[int], None]) -> Iterator[None]:
+    """Call `act` with the number of SIGINT or SIGTERM, and restore the previous handlers afterwards."""
+    numbers = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
+    before = {number: signal.signal(number, lambda number, _: act(number)) for number in numbers}
     try:
         yield
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
+
+
+def _interrupt(number: int) -> None:
+    """End a download with an exception, so that it deletes its partial files."""
+    raise KeyboardInterrupt(number)
 
 
 def _invitation(args: argparse.Namespace, url: str, version: str, size: int, made: str) -> str:
@@ -219,7 +224,7 @@ def _fetch(args: argparse.Namespace) -> int:
     if not token:
         raise _Usage(f"fetching requires the source's token; set {VARIABLE} or pass --token-file")
     shown: AbstractContextManager[Bar | None] = nullcontext() if args.json else Bar(sys.stderr)
-    with shown as bar:
+    with _on_signals(_interrupt), shown as bar:
         done = download(
             [address for address, _ in found],
             args.output,

@@ -1,18 +1,24 @@
 """A download checks that its sources agree, copies whole folders, and writes files that others can load."""
 
+import os
+import signal
 import socket
+import subprocess
+import sys
 import urllib.request
 from contextlib import closing
 
 import msgspec
+import psutil
 import pytest
 import torch
-from safetensors.torch import load, load_file, save_file
+from safetensors.torch import load, load_file, save_file, save_model
 
+from transport import StateMismatch
 from transport.cli import main
 from transport.errors import MalformedState
 from transport.state.encoded import Encoded, decode, encode
-from transport.state.folders import SMALL, open_folder
+from transport.state.folders import SMALL, FolderSink, open_folder
 
 
 @pytest.fixture(autouse=True)
@@ -173,3 +179,75 @@ def test_a_file_with_the_memory_layout_of_earlier_releases_still_decodes():
     )
     file = b"".join([len(header).to_bytes(8, "little"), header, *encoded.views(0, encoded.size)])
     torch.testing.assert_close(decode(file), state, rtol=0, atol=0)
+
+
+_INTERRUPTED = """
+import os, sys, time
+from transport import cli
+from transport.state import files, folders
+files.FileSink.commit = folders.FolderSink.commit = lambda _: (os.kill(os.getpid(), {}), time.sleep(60))
+sys.exit(cli.main(sys.argv[1:]))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize(("what", "out"), [("", ""), ("", "new"), ("model-00002.safetensors", "file")])
+def test_an_interrupted_fetch_can_be_run_again(number, what, out, folder, serve, tmp_path):
+    volume, script = tmp_path / "volume", tmp_path / "script.py"
+    (volume / "lost+found").mkdir(parents=True)
+    script.write_text(_INTERRUPTED.format(int(number)))
+    words = ["fetch", serve(folder / what), "-o", str(volume / out)]
+    code = subprocess.run([sys.executable, str(script), *words], check=False).returncode
+    assert (code, len(os.listdir(volume))) == ((143, 1) if number == signal.SIGTERM else (-9, 2))
+    assert main(words) == 0
+    assert not list(volume.rglob("*.part"))
+
+
+def test_a_fetch_leaves_the_files_of_a_running_fetch_alone(tmp_path):
+    with FolderSink(tmp_path):
+        before = os.listdir(tmp_path)
+        with pytest.raises(FileExistsError, match=before[0]):
+            FolderSink(tmp_path)
+        assert os.listdir(tmp_path) == before
+
+
+def test_ordinary_names_arrive(folder, serve, tmp_path):
+    names = ["loss at 9.41\u202fAM.png", "学習\u3000メモ.txt", "a\u200db"]
+    for name in names:
+        (folder / name).write_bytes(b"text")
+    assert main(["fetch", serve(folder), "-o", f"{tmp_path}/out/"]) == 0
+    assert contents(tmp_path / "out").items() >= dict.fromkeys(names, b"text").items()
+
+
+def test_a_file_is_not_saved_under_the_name_of_a_folder(folder, serve, tmp_path, capsys):
+    url = serve(folder / "model-00002.safetensors")
+    assert main(["fetch", url, "-o", f"{tmp_path}/new/"]) == 1
+    assert "add a file name" in capsys.readouterr().err
+    assert main(["fetch", url, "-o", f"{tmp_path}/new/file"]) == 1
+    assert capsys.readouterr().err.endswith(f"No such file or directory: '{tmp_path}/new'\n")
+
+
+def test_the_files_of_a_folder_hold_no_descriptors(folder, tmp_path):
+    """A checkpoint of a thousand ranks would exceed the usual limit."""
+    for number in range(20):
+        (folder / str(number)).write_bytes(bytes(SMALL))
+    before = psutil.Process().num_fds()
+    served = open_folder(folder, version="m")
+    with FolderSink(tmp_path / "out") as sink, closing(sink.destination(served.manifest)):
+        assert psutil.Process().num_fds() < before + 10
+
+
+def test_a_stock_file_with_tied_weights_loads_into_its_model(make_transport, serve, tmp_path):
+    saved, tied, untied = (
+        torch.nn.Sequential(torch.nn.Embedding(5, 3), torch.nn.Linear(3, 5)) for _ in "123"
+    )
+    for model in (saved, tied):
+        model[1].weight = model[0].weight
+    save_model(saved, str(tmp_path / "file"))
+    urls, joiner = [serve(tmp_path / "file")], make_transport()
+    tied.load_state_dict(joiner.fetch(urls, "m", tied.state_dict(), deadline_s=60))
+    torch.testing.assert_close(tied.state_dict(), saved.state_dict())
+    with pytest.raises(StateMismatch, match="not at the source"):
+        joiner.fetch(urls, "m", untied.state_dict(), deadline_s=60)

@@ -97,6 +97,8 @@ def download(
         fetch = Fetch(sources, version, None, settings)
         try:
             manifest = fetch.open()
+            if not manifest.is_folder and str(path).endswith("/"):
+                raise IsADirectoryError(f"the source serves one file, so add a file name to {path}")
             sink = FolderSink(path) if manifest.is_folder else FileSink(path)
             stack.enter_context(sink)
             fetch.receive(sink.destination(manifest))
@@ -106,11 +108,12 @@ def download(
             if source.dead is not None:
                 logger.warning("source %s was dropped: %s", source.address, source.dead)
         sink.commit()
-    files = Path(path).rglob("*") if Path(path).is_dir() else [Path(path)]
     return Download(
         path=Path(path),
         version=fetch.version,
-        size=sum(file.stat().st_size for file in files if file.is_file()),
+        size=sum(block.nbytes for block in manifest.blocks)
+        if manifest.is_folder
+        else Path(path).stat().st_size,
         seconds=time.monotonic() - begun,
         sources={source.address: source.bytes_received for source in fetch.sources},
     )

@@ -13,7 +13,7 @@ in one of three ways:
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -81,6 +81,10 @@ class Destination:
         self.manifest = manifest
         self._device_spare = device_spare
         self._lock = threading.Lock()
+        self._tied: dict[str, torch.Tensor] = {}
+        if manifest.file_header is not None and isinstance(into, Mapping):
+            self._tied = _tied_to({entry.name for entry in manifest.tensors}, into)
+            into = {key: value for key, value in into.items() if key not in self._tied}
         self._targets = match(manifest, into)
         self._results: list[object] = [target.result for target in self._targets]
         _refuse_shared(manifest, self._targets)
@@ -190,7 +194,8 @@ class Destination:
 
     def result(self) -> object:
         """Return the whole state, once all bytes have been accepted."""
-        return unflatten(self.manifest.tree, self._results)
+        state = unflatten(self.manifest.tree, self._results)
+        return state | self._tied if self._tied and isinstance(state, dict) else state
 
     def close(self) -> None:
         """Wait until nothing writes to the tensors any more; call this when the fetch has ended."""
@@ -268,6 +273,14 @@ def device_for(entry: TensorEntry, used: torch.device | None) -> torch.device:
 
 def _view(memory: torch.Tensor, entry: TensorEntry) -> torch.Tensor:
     return view_of_bytes(memory, DTYPES[entry.dtype], entry.offset, entry.shape, entry.strides)
+
+
+def _tied_to(names: set[str], into: Mapping[str, object]) -> dict[str, torch.Tensor]:
+    """Return the other entries of `into` that are tied to a named one. A safetensors file omits those."""
+    dense = {key: t for key, t in into.items() if isinstance(t, torch.Tensor) and t.layout is torch.strided}
+    places = {key: (t.data_ptr(), t.dtype, t.shape, t.stride()) for key, t in dense.items() if t.data_ptr()}
+    filled = {place for key, place in places.items() if key in names}
+    return {key: dense[key] for key, place in places.items() if key not in names and place in filled}
 
 
 def _refuse_shared(manifest: Manifest, targets: list[Target]) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import mmap
 import os
-import secrets
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
@@ -36,8 +36,10 @@ from transport.state.manifest import (
     describe,
     dump,
 )
+from transport.state.partial import partial_folder
 
 _NORESERVE: Final = getattr(mmap, "MAP_NORESERVE", 0)
+_LARGE: Final = 1 << 30
 
 
 def open_file(path: str | Path, *, version: str, chunk_bytes: int = DEFAULT_CHUNK) -> Encoded:
@@ -62,6 +64,9 @@ def open_file(path: str | Path, *, version: str, chunk_bytes: int = DEFAULT_CHUN
 
 def map_file(path: Path) -> torch.Tensor:
     """Memory-map a file, and return it as a uint8 tensor. The file must not be empty."""
+    if (size := path.stat().st_size) < _LARGE:  # Unlike Python's mappings, torch's hold no file descriptor.
+        path.open("rb").close()  # torch would not raise an OSError.
+        return torch.from_file(str(path), shared=False, size=size, dtype=torch.uint8)
     # The mapping is private and writable because torch requires that. It is not reserved, so the file may be
     # larger than the available memory.
     flags, access = mmap.MAP_PRIVATE | _NORESERVE, mmap.PROT_READ | mmap.PROT_WRITE
@@ -107,9 +112,11 @@ class FileSink(Closing):
             raise IsADirectoryError(
                 f"cannot save the download as {self.path}, which is a directory; choose a file name"
             )
-        self._part = self.path.with_name(f".{self.path.name[:200]}.{secrets.token_hex(4)}.part")
         # Create the file now, so that an unwritable directory is detected before anything is fetched.
-        self._fd = os.open(self._part, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
+        with ExitStack() as opened:
+            self._part = opened.enter_context(partial_folder(self.path.parent, self.path.name)) / "file"
+            self._fd = opened.enter_context(self._part.open("x+b")).fileno()
+            self._opened = opened.pop_all()
         self._to_convert: Encoded | None = None
 
     def destination(self, manifest: Manifest) -> Destination:
@@ -138,5 +145,4 @@ class FileSink(Closing):
 
     def close(self) -> None:
         """Delete the temporary data, unless `commit` has moved it into place."""
-        os.close(self._fd)
-        self._part.unlink(missing_ok=True)
+        self._opened.close()

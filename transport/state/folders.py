@@ -9,11 +9,10 @@ no sockets.
 
 from __future__ import annotations
 
-import mmap
 import os
-import secrets
-import shutil
+import re
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -32,17 +31,20 @@ from transport.state.manifest import (
     dump,
     parse,
 )
+from transport.state.partial import partial_folder
 from transport.state.tensors import memory_view
 
-SKIPPED: Final = (".git", ".cache")
+_LOST: Final = "lost+found"
+"""The folder that even a new ext4 volume has, and that only root can read."""
+SKIPPED: Final = (".git", ".cache", _LOST)
 """The names of the subfolders that are never published.
 
-Git and huggingface_hub keep duplicates of the files, and credentials, in these subfolders.
+Git and huggingface_hub keep duplicates of the files, and credentials, in the first two.
 """
 SMALL: Final = 1 << 20
 """The size in bytes below which a file is read into memory instead of being memory-mapped.
 
-Each memory-mapped file occupies a file descriptor.
+The kernel limits the number of a process's mappings.
 """
 
 
@@ -83,7 +85,8 @@ def _read(file: Path) -> torch.Tensor:
 
 def _check_name(name: str) -> None:
     """Check that a file name is a relative path that stays inside the folder, or raise `MalformedState`."""
-    if not name.isprintable() or "\\" in name or any(part in ("", ".", "..") for part in name.split("/")):
+    is_odd = re.search(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff\\]", name)  # Surrogates stand for invalid UTF-8.
+    if is_odd or any(part in ("", ".", "..") for part in name.split("/")):
         raise MalformedState(f"the file name {name[:200]!r} is not a plain path inside the folder")
 
 
@@ -98,11 +101,16 @@ class FolderSink(Closing):
     def __init__(self, path: str | Path) -> None:
         self.path = Path(path)
         self._exists = self.path.exists()
-        if self._exists and (not self.path.is_dir() or any(self.path.iterdir())):
-            raise FileExistsError(f"the source serves a folder, so {self.path} must be a new or empty folder")
+        problem = f"the source serves a folder, so {self.path} must be a new or empty folder"
+        if self._exists and not self.path.is_dir():
+            raise FileExistsError(problem)
         # An existing folder may be a mount point, which cannot be replaced by a rename.
-        self._part = (self.path if self._exists else self.path.parent) / f".fetch.{secrets.token_hex(4)}.part"
-        self._part.mkdir()
+        place = (self.path, "") if self._exists else (self.path.parent, self.path.name)
+        self._opened = ExitStack()
+        self._part = self._opened.enter_context(partial_folder(*place))
+        if self._exists and (others := set(os.listdir(self.path)) - {self._part.name, _LOST}):
+            self.close()
+            raise FileExistsError(f"{problem}, but it contains {min(others)!r}")
         self._small: list[tuple[Path, torch.Tensor]] = []
 
     def destination(self, manifest: Manifest) -> Destination:
@@ -125,7 +133,7 @@ class FolderSink(Closing):
                 self._small.append((path, torch.empty(size, dtype=torch.uint8)))
                 return self._small[-1][1]
             os.posix_fallocate(file.fileno(), 0, size)  # A full disk raises here instead of causing SIGBUS.
-            return torch.frombuffer(mmap.mmap(file.fileno(), size), dtype=torch.uint8)
+        return torch.from_file(str(path), shared=True, size=size, dtype=torch.uint8)
 
     def commit(self) -> None:
         """Give the files their final names."""
@@ -134,9 +142,11 @@ class FolderSink(Closing):
         if not self._exists:
             self._part.rename(self.path)
             return
-        for path in list(self._part.iterdir()):
-            path.rename(self.path / path.name)
+        with ExitStack() as undo:  # After an interruption, the folder must be empty for the next attempt.
+            for path in list(self._part.iterdir()):
+                undo.callback(path.rename(self.path / path.name).rename, path)
+            undo.pop_all()
 
     def close(self) -> None:
         """Delete the temporary data, unless `commit` has moved it into place."""
-        shutil.rmtree(self._part, ignore_errors=True)
+        self._opened.close()

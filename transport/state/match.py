@@ -107,9 +107,9 @@ def match(manifest: Manifest, into: object, *, boxes: bool = False) -> list[Targ
     """
     matcher = _Matcher(manifest, boxes=boxes)
     if isinstance(into, Examples):
-        for tensor in into.tensors:
-            matcher.learn(tensor)
         matcher.instances = dict(_tensors_by_path(into.state, ""))
+        for tensor in (*matcher.instances.values(), *into.tensors):
+            matcher.learn(tensor)
         matcher.creates_any = True
         into = None
     try:
