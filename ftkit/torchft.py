@@ -11,20 +11,23 @@ does not implement can be imported, but calling it raises an error.
 from __future__ import annotations
 
 import enum
+import functools
 import logging
 import sys
-from typing import Any, NoReturn
+import threading
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, NoReturn, TypeVar, cast
 
 import torch
 import torch.distributed as dist
+from torch.futures import Future
 from torch.utils.data.distributed import DistributedSampler as TorchSampler
 
 from ftkit import manager as ours
 from ftkit.algorithms import ddp, optimizer
 from ftkit.errors import ConfigError
-from ftkit.groups.base import ProcessGroup
-from ftkit.groups.gloo import ProcessGroupGloo
-from ftkit.groups.nccl import ProcessGroupNCCL
+from ftkit.groups import base, gloo, nccl
 from ftkit.groups.parameter_server import ParameterServer
 from ftkit.groups.quantized import Quantize
 from ftkit.local.diloco import DiLoCo
@@ -38,6 +41,7 @@ __all__ = [
     "DistributedSampler",
     "HTTPTransport",
     "LocalSGD",
+    "ManagedProcessGroup",
     "Manager",
     "Optimizer",
     "OptimizerWrapper",
@@ -53,9 +57,7 @@ __all__ = [
 ]
 
 logger = logging.getLogger(__name__)
-
-ProcessGroupBabyGloo = ProcessGroupGloo  # ftkit can abort a group without a subprocess.
-ProcessGroupBabyNCCL = ProcessGroupNCCL
+T = TypeVar("T")
 
 _MODULES = (
     "checkpointing",
@@ -74,6 +76,8 @@ _MODULES = (
     "otel",
     "parameter_server",
     "process_group",
+    "quantization",
+    "torchcomms",
     "torchx",
     "utils",
     "work",
@@ -106,6 +110,8 @@ _MESH = "replicas are not a mesh dimension; shard over the ranks of a group, the
 _LIGHTHOUSE = "there is no lighthouse: replicas find each other through etcd (FTKIT_ETCD)"
 
 _WRAPPERS = "`Manager` accepts a plain process group and catches its errors"
+_CONFIGURED = "the manager configures its group, so use `Manager.allreduce`; without one, call `configure`"
+_TRANSPORT = "the manager sends the state itself; to send weights without one, use `transport.HTTPTransport`"
 
 _MISSING = {
     "CheckpointTransport": "derive a transport of your own from `transport.Transport`",
@@ -115,7 +121,6 @@ _MISSING = {
     "LighthouseClient": _LIGHTHOUSE,
     "LighthouseServer": _LIGHTHOUSE,
     "ManagedDeviceMesh": _MESH,
-    "ManagedProcessGroup": _MESH,
     "ManagedWork": "`Manager.allreduce` returns an object with `wait()` and `get_future()`",
     "ManagerClient": _LIGHTHOUSE,
     "ManagerServer": _LIGHTHOUSE,
@@ -127,6 +132,25 @@ _MISSING = {
     "Quorum": _LIGHTHOUSE,
     "QuorumMember": _LIGHTHOUSE,
     "ft_init_device_mesh": _MESH,
+    "ProcessGroupTorchComms": "use `ProcessGroupNCCL` or `ProcessGroupGloo`",
+    "hsdp": "start the replicas with `ftkit launch` or `ftkit run`",
+    "extract_local_tensor": "use `DTensor.to_local`",
+    "trigger_nccl_fr_trace_through_pipe": "`ftkit stack` shows where the replicas wait",
+    **dict.fromkeys(("ReconfigureOptions", "create_store_client", "reconfigure_with_store"), _CONFIGURED),
+    **dict.fromkeys(("get_timeout", "extract_trailing_digits"), "read `Manager.settings`"),
+    **dict.fromkeys(("get_stream_context", "record_event", "synchronize"), "use `torch.accelerator`"),
+    **dict.fromkeys(("TeeLogExporter", "setup_logger", "shutdown"), "docs/monitoring.md describes the logs"),
+    **dict.fromkeys(
+        ("future_timeout", "future_wait", "stream_timeout", "context_timeout"),
+        "use `Manager.wrap_future`, or `Manager.section` with a timeout",
+    ),
+    **dict.fromkeys(
+        (
+            *("allreduce_quantized", "reduce_scatter_quantized", "allocate_reduce_scatter_output"),
+            *("get_padded_sizes", "fused_quantize_into_fp8", "fused_dequantize_from_fp8", "fused_reduce_fp8"),
+        ),
+        "pass `should_quantize` to `Manager.allreduce`",
+    ),
 }
 """The torchft names that ftkit does not implement, each with the advice for its error message."""
 
@@ -134,11 +158,87 @@ _MISSING = {
 def __getattr__(name: str) -> Any:
     if name not in _MISSING:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return _refusal(name, _MISSING[name])
 
+
+def _refusal(name: str, advice: str) -> Callable[..., NoReturn]:
     def refuse(*_: object, **__: object) -> NoReturn:
-        raise ConfigError(f"{name} is not in ftkit: {_MISSING[name]} (docs/torchft.md)")
+        raise ConfigError(f"{name} is not in ftkit: {advice} (docs/torchft.md)")
 
     return refuse
+
+
+def _refuses(advice: str, names: str) -> Callable[[type[T]], type[T]]:
+    """Return a class decorator that adds torchft's methods `names`, each of which raises an error."""
+
+    def decorate(kind: type[T]) -> type[T]:
+        for name in names.split():
+            setattr(kind, name, _refusal(f"{kind.__name__.lstrip('_')}.{name}", advice))
+        return kind
+
+    return decorate
+
+
+def _keywords(function: T, **names: str) -> T:
+    """Return a function that also accepts torchft's keywords. `names` maps each of them to ftkit's."""
+    original: Any = function
+
+    @functools.wraps(original)
+    def call(*first: object, **given: object) -> object:
+        return original(*first, **{names.get(name, name): value for name, value in given.items()})
+
+    return cast(T, call)
+
+
+_GROUP_METHODS = (
+    "reconfigure get_reconfigure_handle supports_reconfigure set_rank_info set_timeout register unregister "
+    "group_name getBackendName parent num_active_work broadcast_one alltoall_base allreduce_coalesced "
+    "allgather_into_tensor_coalesced reduce_scatter_tensor_coalesced"
+)
+
+
+@_refuses(_CONFIGURED, _GROUP_METHODS)
+class ProcessGroup(base.ProcessGroup):
+    """ftkit's process group, for passing to a `Manager`."""
+
+    def shutdown(self) -> None:
+        """Close the group."""
+        self.close()
+
+
+class ProcessGroupGloo(gloo.ProcessGroupGloo, ProcessGroup):
+    """ftkit's process group for gloo."""
+
+
+class ProcessGroupNCCL(nccl.ProcessGroupNCCL, ProcessGroup):
+    """ftkit's process group for NCCL."""
+
+
+ProcessGroupBabyGloo = ProcessGroupGloo  # ftkit can abort a group without a subprocess.
+ProcessGroupBabyNCCL = ProcessGroupNCCL
+
+
+@_refuses(_MESH, f"{_GROUP_METHODS} allgather barrier broadcast recv send reduce_scatter abort shutdown")
+class ManagedProcessGroup:
+    """A `group` for `torch.distributed.all_reduce` that reduces over the replicas of the current step."""
+
+    def __init__(self, manager: Manager) -> None:
+        if not isinstance(manager, Manager):
+            raise ConfigError(f"ManagedProcessGroup needs a Manager from ftkit.torchft. Note that {_MESH}")
+        self._manager = manager
+
+    def allreduce(self, tensors: list[torch.Tensor], opts: object) -> Collective:
+        """Average or sum one tensor in place. `opts` is a `ReduceOp`, or options that contain one."""
+        (tensor,) = tensors
+        return self._manager.allreduce(tensor, reduce_op=getattr(opts, "reduceOp", opts))
+
+    def size(self) -> int:
+        """Return the number of replicas in the current step."""
+        return self._manager.num_participants()
+
+    def errored(self) -> Exception | None:
+        """Return the first error of this step, if any."""
+        return self._manager.errored()
 
 
 class WorldSizeMode(enum.Enum):
@@ -182,9 +282,45 @@ class Manager(ours.Manager):
         average: bool = True,
     ) -> Collective:
         """Average or sum a tensor over the replicas, in place."""
+        reduce_op = getattr(reduce_op, "op", reduce_op)  # torch's options wrap the constant.
         if reduce_op not in (dist.ReduceOp.AVG, dist.ReduceOp.SUM):
             raise ConfigError(f"allreduce supports only AVG and SUM, but got {reduce_op}")
         return super().allreduce(tensor, should_quantize, average=average and reduce_op == dist.ReduceOp.AVG)
+
+    load_state_dict = _keywords(ours.Manager.load_state_dict, state_dict="state")
+    register_state_dict_fn = _keywords(
+        ours.Manager.register_state_dict_fn, key="name", load_state_dict="load", state_dict="save"
+    )
+
+    def allow_state_dict_read(self) -> None:
+        """Do nothing, because ftkit calls `state_dict` only on the training thread, between two steps."""
+
+    disallow_state_dict_read = allow_state_dict_read
+
+    def wrap_future(self, fut: Future[T], default: T, timeout: timedelta | None = None) -> Future[T]:
+        """Return a future of `fut`'s result. An error or a timeout fails the step, and gives `default`."""
+        result: Future[T] = Future()
+        first = threading.Lock()
+        seconds = self.settings.timeout if timeout is None else timeout.total_seconds()
+
+        def finish(*_: object) -> None:
+            if not first.acquire(blocking=False):
+                return
+            timer.cancel()
+            value = default
+            try:
+                if not fut.done():
+                    raise TimeoutError(f"a future has not completed within {seconds:g} s")
+                value = fut.wait()
+            except Exception as error:
+                self.report_error(error)
+            result.set_result(value)
+
+        timer = threading.Timer(seconds, finish)
+        timer.daemon = True
+        timer.start()
+        fut.add_done_callback(finish)
+        return result
 
     def start_quorum(self, *_: object, **__: object) -> int:
         """Begin a training step.
@@ -222,7 +358,14 @@ class Manager(ours.Manager):
 
 
 class Optimizer(optimizer.Optimizer):
-    """A version of ftkit's optimizer wrapper that also has torchft's attribute `optim`."""
+    """A version of ftkit's optimizer wrapper that also has torchft's attributes `optim` and `manager`."""
+
+    __init__ = _keywords(optimizer.Optimizer.__init__, optim="optimizer")
+
+    @property
+    def manager(self) -> ours.Manager:
+        """The manager that decides whether a step is applied."""
+        return self._manager
 
     @property
     def optim(self) -> torch.optim.Optimizer:
@@ -239,6 +382,12 @@ class DistributedDataParallel(ddp.DistributedDataParallel):
     def __init__(self, manager: ours.Manager, module: torch.nn.Module, **options: Any) -> None:
         """Wrap a module."""
         super().__init__(manager, module, **{"find_unused_parameters": True} | options)
+        if isinstance(manager, Manager):
+            self.process_group = ManagedProcessGroup(manager)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the group, because a copy does not take part in training."""
+        return {name: value for name, value in super().__getstate__().items() if name != "process_group"}
 
 
 PureDistributedDataParallel = DistributedDataParallel
@@ -278,18 +427,26 @@ class DistributedSampler(TorchSampler[Any]):
         )
 
 
+@_refuses(_TRANSPORT, "address metadata send_checkpoint recv_checkpoint allow_checkpoint disallow_checkpoint")
+class _Transport(str):
+    """The value of the setting `transport`."""
+
+    def shutdown(self, wait: bool = True) -> None:
+        """Do nothing, because the manager closes its transport."""
+
+
 def HTTPTransport(timeout: object = None, num_chunks: int = 0) -> str:  # noqa: N802  # It is a class in torchft.
     """Return the `transport` setting with which a joining replica receives its state over HTTP.
 
     The state arrives in chunks from all peers, and must arrive within `heal_timeout`.
     """
-    return "http"
+    return _Transport("http")
 
 
-def PGTransport(pg: ProcessGroup, *_: object, **__: object) -> str:  # noqa: N802  # It is a class in torchft.
+def PGTransport(pg: base.ProcessGroup, *_: object, **__: object) -> str:  # noqa: N802  # It is a class in torchft.
     """Return the `transport` setting that sends state to a joining replica over the process group.
 
     This is the process group that carries the gradients. Any state that it fails to deliver is fetched over
     HTTP.
     """
-    return "pg"
+    return _Transport("pg")

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import ast
+import copy
 import importlib
+import inspect
 import os
 import re
+import subprocess
+import sys
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -12,6 +18,7 @@ import torch
 
 import ftkit
 from ftkit import torchft
+from ftkit.config.arguments import SettingArguments
 from ftkit.errors import ConfigError
 from tests.cli.conftest import Running
 
@@ -146,3 +153,86 @@ def test_torchft_submodules_can_be_imported() -> None:
 def test_a_fixed_size_with_spares_needs_the_size() -> None:
     with pytest.raises(ConfigError, match="needs min_replica_size"):
         torchft.Manager(world_size_mode=torchft.WorldSizeMode.FIXED_WITH_SPARES, alone=True)
+
+
+def test_torchft_keywords_and_the_managed_group_work() -> None:
+    model = torch.nn.Linear(1, 1)
+    with torchft.Manager(
+        checkpoint_transport=torchft.HTTPTransport(), alone=True, handle_sigterm=False
+    ) as manager:
+        assert type(manager.settings.transport) is str  # The keeper receives it as JSON.
+        manager.register_state_dict_fn(
+            key="m", load_state_dict=model.load_state_dict, state_dict=model.state_dict
+        )
+        manager.load_state_dict(state_dict={"step": 7, "batches_committed": 7})
+        assert torchft.Optimizer(manager, optim=torch.optim.SGD(model.parameters())).manager is manager
+        wrapped = torchft.DistributedDataParallel(manager, model)
+        copy.deepcopy(wrapped)
+        assert manager.start_quorum() == 7
+        torch.distributed.all_reduce(tensor := torch.ones(2), group=wrapped.process_group)
+        assert tensor.tolist() == [wrapped.process_group.size()] * 2
+        with pytest.raises(ConfigError, match="only AVG and SUM"):
+            torch.distributed.all_reduce(tensor, torch.distributed.ReduceOp.MAX, wrapped.process_group)
+    with torchft.ProcessGroupGloo() as group, pytest.raises(ConfigError, match="call `configure`"):
+        group.reconfigure(None)
+
+
+@pytest.mark.parametrize("outcome", ["result", "error", "timeout"])
+def test_a_wrapped_future_that_fails_gives_the_default_and_fails_the_step(outcome: str) -> None:
+    with torchft.Manager(alone=True, handle_sigterm=False) as manager:
+        manager.start_quorum()
+        future = torch.futures.Future()
+        wrapped = manager.wrap_future(future, False, timedelta(0) if outcome == "timeout" else None)
+        if outcome != "timeout":
+            future.set_result(True) if outcome == "result" else future.set_exception(OSError("lost"))
+        assert wrapped.wait() == manager.should_commit() == (outcome == "result")
+
+
+def _public(body: list[ast.stmt]) -> list:
+    return [node for node in body if re.fullmatch(r"__init__|(?!main$)[^_].*", getattr(node, "name", ""))]
+
+
+def _unknown_keywords(node: ast.FunctionDef, function) -> set[str]:
+    """Return the parameters of torchft's function that ftkit's does not accept by name."""
+    theirs = {argument.arg for argument in node.args.args + node.args.kwonlyargs} - {"self", "cls"}
+    own = inspect.signature(function).parameters
+    if function is torchft.Manager.__init__:
+        known = {*inspect.signature(ftkit.Manager).parameters, *SettingArguments.__annotations__}
+        return theirs - {*known, *torchft._NAMES, *torchft._NOT_NEEDED, "lighthouse_addr", "world_size_mode"}
+    if any(one.kind is one.VAR_KEYWORD for one in own.values()):
+        return set()
+    return theirs - {*own, *inspect.getclosurevars(function).nonlocals.get("names", ())}
+
+
+@pytest.mark.extended
+def test_the_names_and_keywords_of_the_published_package_work_or_give_advice(tmp_path: Path) -> None:
+    command = [sys.executable, "-I", "-m", "pip", "install", "-q", "--no-deps", "--no-compile", "--target"]
+    subprocess.run([*command, str(tmp_path), "torchft-nightly==2026.10.26"], check=True)
+    root, nodes, missing = tmp_path / "torchft", {}, []
+    for path in (*root.glob("[!_]*.py"), *root.glob("checkpointing/[!_]*.py")):
+        found = _public(ast.parse(path.read_text(encoding="utf-8")).body)
+        if found and not path.stem.endswith(("_test", "_bench", "_dummy_context")):
+            importlib.import_module(".".join(["ftkit", *path.relative_to(tmp_path).with_suffix("").parts]))
+            nodes |= {node.name: node for node in found}
+
+    def methods(node) -> dict:
+        bases = (nodes[base.id] for base in node.bases if getattr(base, "id", "") in nodes)
+        inherited = {name: one for base in bases for name, one in methods(base).items()}
+        return inherited | {one.name: one for one in _public(node.body)}
+
+    assert {"Manager", "PGTransport"} <= nodes.keys()
+    for name, node in nodes.items():
+        own = getattr(torchft, name)
+        if name not in torchft.__all__:
+            with pytest.raises(ConfigError, match=f"{name} is not in ftkit: ."):
+                own()
+            continue
+        own = type(own(None)) if name.endswith("Transport") else own
+        for method, theirs in methods(node).items():
+            function = getattr(own, method, None)
+            has_own_arguments = name.startswith("ProcessGroup") and method != "__init__"  # as documented
+            if function is None:
+                missing.append(f"{name}.{method}")
+            elif inspect.isfunction(function) and not has_own_arguments:
+                missing += [f"{name}.{method}({word}=)" for word in _unknown_keywords(theirs, function)]
+    assert missing == ["ProcessGroupGloo.__init__(pg=)"]  # torchft's class inherits that from its wrapper.
