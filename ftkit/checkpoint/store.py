@@ -156,6 +156,17 @@ class CheckpointStore:
                     "that contains it"
                 )
 
+    def refuse_dcp(self) -> None:
+        """Raise `NoUsableCheckpoint` if this directory, or a folder in it, holds a checkpoint of DCP."""
+        folders = sorted(name for name, size in self._storage.list().items() if size is None)
+        if any(name.endswith(".distcp") for one in ("", *folders[-20:]) for name in self._storage.list(one)):
+            raise NoUsableCheckpoint(
+                f"{self.url} holds a checkpoint of torch.distributed.checkpoint, but resume_from reads only "
+                "ftkit's. Remove resume_from, call dcp.load in the script before the first step, and pass "
+                "the position as in manager.steps(1000, start=step); see "
+                "docs/checkpoints.md#checkpoints-of-your-own"
+            )
+
     def has_been_used(self) -> bool:
         """Return whether the directory has a checkpoint, or a folder that was once a checkpoint."""
         catalog = Catalog(self._storage, self._only)

@@ -19,7 +19,8 @@ from typing import Any
 from ftkit.local.handover import Handover
 from ftkit.runtime.checkpoints.edits import report_overrides
 from ftkit.runtime.drivers.peers import Peers, hand_over
-from ftkit.runtime.state.tree import map_tensors
+from ftkit.runtime.state.registry import can_be_sent
+from ftkit.runtime.state.tree import deep_copy, map_tensors
 from transport.state.subclasses import clone
 
 logger = logging.getLogger(__name__)
@@ -40,6 +41,8 @@ class InnerState:
         self.unlock = unlock
         self.counter: tuple[Callable[[int], None], Callable[[], int]] = (lambda _: None, lambda: 0)
         """The functions that set and return the number of inner steps."""
+        self.schedulers: list[Any] = []
+        """The schedulers whose state a data-parallel script needs if it continues from a checkpoint."""
         self._answer: SimpleQueue[dict[str, object]] | None = None
         """The queue through which the training thread sends a copy of the state to the background thread.
 
@@ -99,6 +102,8 @@ class InnerState:
 
     def _copy(self) -> dict[str, object]:
         found: dict[str, object] = {"local_step": self.counter[1]()}
+        if can_be_sent(states := [scheduler.state_dict() for scheduler in self.schedulers]):
+            found["schedulers"] = deep_copy(states)
         if self._peers.inner is not None:
             found["state"] = map_tensors(self._peers.inner[1](), lambda tensor: clone(tensor, "cpu"))
         return found

@@ -33,6 +33,7 @@ from ftkit.local.round_thread import RoundThread
 from ftkit.local.rounds import FragmentRound, Place
 from ftkit.manager import Manager, driver_of, train_locally
 from ftkit.runtime.activity.timer import Use
+from ftkit.runtime.checkpoints.switch import LOCAL
 from ftkit.runtime.state.registry import can_be_sent, reshard
 
 logger = logging.getLogger(__name__)
@@ -139,10 +140,11 @@ class DiLoCo:
         """The modules that get a forward pre-hook to measure data loading, which ends at the forward pass."""
         self._round_thread = RoundThread(self._peers, self._round, num_fragments=len(fragments))
         self._round_thread.inner.counter = (self._resume_at, lambda: self.local_step)
+        self._round_thread.inner.schedulers = self._schedulers
         self._rounds: Handover[Place] = self._round_thread.handover
         self.last_round = self._round.place(manager.version)
         """The last round that was merged into the model, with its `number`, `version` and `members`."""
-        manager.register_state_dict_fn("local training", self._round_thread.load, self._round.save)
+        manager.register_state_dict_fn(LOCAL, self._round_thread.load, self._round.save)
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self.local_step = 0
         """The number of inner steps that this replica has taken."""
@@ -198,7 +200,7 @@ class DiLoCo:
             self._round_thread.close(finished=False)
             raise
         self._adopt()
-        self._global.take_rest()
+        self._global.take_rest(self._whole_model())
         self._driver.start_timer()
         self._hooks = [optimizer.register_step_pre_hook(self._before_step) for optimizer in self._inner]
         self._hooks.append(self._inner[-1].register_step_post_hook(self._after_step))

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from torch import nn
 
+from ftkit.algorithms.optimizer import Scheduler
 from ftkit.local.diloco import DiLoCo, InnerOptimizers
 from ftkit.manager import Manager
 
@@ -16,11 +19,18 @@ class LocalSGD(DiLoCo):
         model: the model to train.
         optimizer: the ordinary torch optimizer that trains the model, or a list of optimizers.
         sync_every: the number of steps between two synchronizations.
+        schedulers: learning rate schedulers that ftkit steps after each step, as in `DiLoCo`.
     """
 
     _averages = True
 
     def __init__(
-        self, manager: Manager, model: nn.Module, optimizer: InnerOptimizers, sync_every: int
+        self,
+        manager: Manager,
+        model: nn.Module,
+        optimizer: InnerOptimizers,
+        sync_every: int,
+        *,
+        schedulers: Iterable[Scheduler] = (),
     ) -> None:
-        super().__init__(manager, model, optimizer, None, sync_every)
+        super().__init__(manager, model, optimizer, None, sync_every, schedulers=schedulers)

@@ -29,6 +29,7 @@ from torch import nn
 from ftkit.algorithms.gradients import local
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.local.fragments import Fragment
+from ftkit.runtime.state.layers import loading_all_entries, scales_in
 from ftkit.runtime.state.optimizer_state import (
     load_optimizer_state,
     materialize_optimizer_state,
@@ -120,6 +121,10 @@ class GlobalParameters:
         It also holds the tensors that are never averaged, which are frozen parameters and buffers such as
         masks.
         """
+        self._scales: dict[str, torch.Tensor] = {}
+        """The scales of quantized weights, which are in the state dict but are no parameters or buffers."""
+        self._names: list[str] = []
+        """The name of each trained parameter, in the order of the fragments."""
         self._unnamed: list[torch.Tensor] = []
         """The model's tensors that are not in its state dict, such as non-persistent buffers."""
         self._buffers: list[tuple[torch.Tensor, torch.Tensor]] = []
@@ -185,18 +190,23 @@ class GlobalParameters:
         listed = model.state_dict(keep_vars=True).items()
         named = {key: value for key, value in listed if isinstance(value, torch.Tensor) and value in shared}
         self._named = OrderedDict((key, shared[value]) for key, value in named.items())
-        self._named._metadata = {}  # type: ignore[attr-defined]  # `ftkit checkpoint export` looks for this.
+        self._scales = scales_in({key: value for key, value in listed if key not in named})
+        names: dict[torch.Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
+        self._names = [names[parameter] for fragment in self.fragments for parameter in fragment.parameters]
         has_name = set(named.values())
         self._unnamed = [value for tensor, value in shared.items() if tensor not in has_name]
 
     @torch.no_grad()
-    def take_rest(self) -> None:
+    def take_rest(self, model: nn.Module) -> None:
         """After joining a quorum, load the peers' values for the buffers that are never averaged.
 
         Frozen parameters need no copy, because they are received directly into the model.
         """
         for buffer, copy in self._buffers:
             buffer.copy_(copy)
+        if self._scales:
+            with loading_all_entries([model]):
+                model.load_state_dict(self._scales, strict=False)
 
     @torch.no_grad()
     def copy_from_model(self) -> None:
@@ -361,11 +371,16 @@ class GlobalParameters:
         averaged. Each tensor carries its sharding, so a group with another number of ranks can load it.
         """
         optimizer = None if self.optimizer is None else self.optimizer.live_state()
-        return {"model": self._named, "others": self._unnamed, "optimizer": optimizer}
+        model = self._named | self._scales
+        model._metadata = {}  # type: ignore[attr-defined]  # `ftkit checkpoint export` looks for this.
+        return {"model": model, "others": self._unnamed, "optimizer": optimizer, "names": self._names}
 
     def load_live_state(self, state: Any) -> None:
         """Load the result of `live_state`. Raises `FtkitError` if it belongs to another model."""
-        given = [*state["model"].values(), *state["others"]]
+        model = dict(state["model"])
+        self._scales = {key: model.pop(key, own) for key, own in self._scales.items()}
+        keys = self._named if model.keys() == self._named.keys() else model
+        given = [*(model[key] for key in keys), *state["others"]]
         _copy_all([*self._named.values(), *self._unnamed], given, "weights")
         if self.optimizer is not None:
             self.optimizer.load_live_state(state["optimizer"])

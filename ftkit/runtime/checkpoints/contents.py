@@ -22,17 +22,13 @@ from ftkit.core.model import BROKEN, Version
 from ftkit.errors import CheckpointDirInUse, CheckpointMismatch
 from ftkit.runtime.checkpoints.edits import Edits, comparable, destination, report_overrides
 from ftkit.runtime.checkpoints.loop import LoopWatch
+from ftkit.runtime.checkpoints.switch import INNER, Switch, is_local
 from ftkit.runtime.state.registry import STRUCTURE, StateRegistry
 
 DIRECTORY = "directory"
 """The key under which a manifest's `info` names the directory that the checkpoint was written to."""
 PROVISIONAL = "provisional"
 """The key under which a manifest's `info` says that an older checkpoint may be the better one."""
-INNER = "ftkit inner state"
-"""The key under which a checkpoint of LocalSGD or DiLoCo stores the script's own state.
-
-That state differs between the replicas. An example is the inner optimizer.
-"""
 
 
 class Reason(enum.Enum):
@@ -170,12 +166,11 @@ class Contents:
         """Return whether loading `state` changes the structure of the models or optimizers."""
         return self._registry.is_rebuild(state)
 
-    def destination(self, checkpoint: Checkpoint, live: object, rank: int) -> object:
-        """Return the part of the script's state `live` that the state of a saved rank can be read into."""
-        if self.edits is None or checkpoint.manifest is None:
-            return live
-        stored = checkpoint.manifest.ranks[rank]
-        return destination(live, stored.tree, stored.tensors)
+    def destination(self, checkpoint: Checkpoint, switch: Switch) -> object:
+        """Return the script's tensors that a stored state can be read into, or raise `JobMismatch`."""
+        if self.layout != tuple(checkpoint.info.get("layout", self.layout)):
+            switch.check_names()
+        return destination(switch.destination(), switch.stored.tree, switch.stored.tensors)
 
     def load(self, state: object, live: object, *, is_rebuild: bool) -> None:
         """Load a checkpoint's state into the script's objects, whose own state is `live`."""
@@ -226,8 +221,9 @@ class Contents:
     def difference(self, checkpoint: Checkpoint) -> str | None:
         """Return how this rank's model differs from that of rank 0 in a checkpoint, or None."""
         own, saved = self.layout or (), tuple(checkpoint.info.get("layout", ()))
-        if self.edits is not None:
-            own, saved = comparable(own, saved), comparable(saved, own)
+        own, saved = comparable(own, saved), comparable(saved, own)
+        if (self.local is not None or is_local(checkpoint)) and _shapes(own) == _shapes(saved):
+            return None  # Each fragment counts as a model. `Switch` compares the names in the whole model.
         return first_difference(own, saved, "the checkpoint") if own and saved and own != saved else None
 
     @staticmethod
@@ -239,6 +235,10 @@ class Contents:
         """
         is_early = reason.replaces(checkpoint.info.get("reason"))
         return version_of(checkpoint) > version or (version_of(checkpoint) == version and not is_early)
+
+
+def _shapes(layout: tuple[str, ...]) -> list[str]:
+    return sorted(line.partition(" ")[2] for line in layout)
 
 
 def version_of(checkpoint: Checkpoint) -> Version:

@@ -19,12 +19,21 @@ from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.config import is_set
 from ftkit.core.checkpoints import has_no_state, is_newer
 from ftkit.core.model import BROKEN, Version
-from ftkit.errors import Aborted, ConfigError, FtkitError, GroupError, NoUsableCheckpoint, StorageError
+from ftkit.errors import (
+    Aborted,
+    ConfigError,
+    FtkitError,
+    GroupError,
+    JobMismatch,
+    NoUsableCheckpoint,
+    StorageError,
+)
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.contents import Contents, mismatch, version_of
 from ftkit.runtime.checkpoints.probe import probe
 from ftkit.runtime.checkpoints.saver import Saver
 from ftkit.runtime.checkpoints.source import choose, open_source
+from ftkit.runtime.checkpoints.switch import Switch
 from ftkit.runtime.quorum.quorums import Quorums
 from transport import StateMismatch, UnsupportedState
 from transport.state.match import Examples
@@ -201,6 +210,7 @@ class Resumer:
         start = choose(self._source)
         if start is None and not self._source.has_been_used():
             self._source.refuse_renamed()
+            self._source.refuse_dcp()
             raise NoUsableCheckpoint(
                 f"resume_from={redact(self._settings.resume_from or '')} has no checkpoint"
             )
@@ -211,7 +221,7 @@ class Resumer:
         if store is self._source:  # Another job may be writing there, and all ranks must read the same step.
             newest_us = max((math.ceil(one.time * 1e6) for one in store.checkpoints()), default=0)
             until = (1 - self._quorums.connections.agree([-newest_us])[0]) / 1e6
-        with self._contents.collect() as live:
+        with self._contents.collect(with_inner=True) as live:
             try:
                 flatten(live)
             except UnsupportedState as error:
@@ -222,7 +232,8 @@ class Resumer:
                 raise Aborted("the checkpoint that had to replace this spare's partial copy has disappeared")
             if found is None:
                 return None
-            checkpoint, state = found
+            checkpoint, (switch, stored) = found
+            state = switch.convert(stored)
             is_rebuild = self._agree(self._contents.is_rebuild(state))
             self.may_overshoot = self._agree(self._contents.may_overshoot(checkpoint))
             try:
@@ -234,22 +245,22 @@ class Resumer:
                 self._own, is_new_rank=self._contents.place(self._settings)[0] >= checkpoint.ranks
             )
         self.loaded, self._saver.saved = checkpoint, version_of(checkpoint)
-        rank.resume(version_of(checkpoint))
+        rank.resume(version_of(checkpoint)._replace(step=switch.step))
         seconds = time.monotonic() - began
         self._quorums.progress.healed(0, rank.version)
         self._quorums.record("resumed", bytes=checkpoint.nbytes, seconds=seconds)
         text = "resumed at step %d from the checkpoint %s in %s (%.1f MB in %.2f s)"
         text += ", not from resume_from" if self._source not in (None, store) else ""
         text += _ADVICE if self._contents.local is None and self._contents.loop.is_own() else ""
-        logger.warning(text, checkpoint.step, checkpoint.name, store.url, checkpoint.nbytes / 1e6, seconds)
+        logger.warning(text, switch.step, checkpoint.name, store.url, checkpoint.nbytes / 1e6, seconds)
         edits, is_first = self._contents.edits, rank.plan is None or rank.plan.replica_rank == 0
         may_differ = self._agree(edits is not None and edits.adds_tensors)
         if may_differ and self._settings.init_sync and not is_first:
             rank.begin_heal()  # As at the start of a job, the first replica's initial values count.
         return checkpoint
 
-    def _read(self, store: CheckpointStore, checkpoint: Checkpoint, live: object) -> object:
-        """Read a checkpoint and return its state.
+    def _read(self, store: CheckpointStore, checkpoint: Checkpoint, live: object) -> tuple[Switch, object]:
+        """Read a checkpoint and return its state, together with the conversion that it needs.
 
         `live` is the script's current state. If the checkpoint has the same structure, the data is read
         directly into the tensors of `live`. Otherwise new tensors are allocated.
@@ -259,9 +270,12 @@ class Resumer:
             raise mismatch(checkpoint, store.url, difference)
         self._quorums.rank.begin_heal()
         self._own = store.reader(checkpoint).own(rank % checkpoint.ranks)
-        into = self._contents.destination(checkpoint, live, rank if checkpoint.ranks == ranks else 0)
+        switch = Switch.of(checkpoint, rank if checkpoint.ranks == ranks else 0, live)
         try:
-            return store.read(checkpoint, into, rank=rank, ranks=ranks)
+            into = self._contents.destination(checkpoint, switch)
+            return switch, store.read(checkpoint, into, rank=rank, ranks=ranks)
+        except JobMismatch as error:
+            raise mismatch(checkpoint, store.url, error) from None
         except StateMismatch as error:
             if checkpoint.ranks != ranks:  # Only live tensors tell which slices this rank needs.
                 raise
@@ -270,7 +284,9 @@ class Resumer:
                 "and passed to `load_state_dict`: %s",
                 error,
             )
-            return store.read(checkpoint, Examples(self._contents.trained(), into), rank=rank, ranks=ranks)
+            return switch, store.read(
+                checkpoint, Examples(self._contents.trained(), into), rank=rank, ranks=ranks
+            )
 
     def _agree(self, flag: bool) -> bool:
         """Return whether `flag` is true on any rank of this group."""

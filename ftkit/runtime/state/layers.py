@@ -7,6 +7,7 @@ entries over, so that they also load through a script's own `load_state_dict` fu
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -27,6 +28,12 @@ def loading_all_entries(owners: Iterable[object]) -> Iterator[None]:
             handles.enter_context(layer.register_load_state_dict_pre_hook(hooks.before))  # type: ignore[no-untyped-call]
             handles.enter_context(layer.register_load_state_dict_post_hook(hooks.after))  # type: ignore[no-untyped-call]
         yield
+
+
+def scales_in(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
+    """Return the entries that the layers of bitsandbytes add to a state dict."""
+    pattern = r"(^|\.)(SCB|weight_format|weight\.((nested_)?(absmax|quant_map)|quant_state\.\w+))$"
+    return {key: value for key, value in state.items() if re.search(pattern, key)}
 
 
 class _Hooks:
