@@ -16,6 +16,7 @@ from ftkit.frameworks.torch_inside import host_copy, remember_members
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import progress
 from ftkit.lightning.attributes import ChangedAttributes
+from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
 
 logger = logging.getLogger(__name__)
@@ -229,7 +230,7 @@ class SharedState:
         have run and this state will not be loaded again.
         """
         strategy = self._strategy
-        strategy.lightning_module.load_state_dict(state["model"])
+        load_object(strategy.lightning_module, state["model"])
         ours = [type(optimizer.optimizer).__name__ for optimizer in strategy.states]
         theirs = [kind for kind, _ in state["optimizers"]]
         if ours == theirs:

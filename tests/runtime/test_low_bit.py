@@ -22,17 +22,21 @@ INPUT = torch.linspace(-1, 1, 4 * 64).view(4, 64)
 KINDS = ["4-bit", "8-bit", "torchao 8-bit", "torchao 4-bit"]
 
 
+def uncompiled(function=None, **_):
+    return function or uncompiled
+
+
 @pytest.fixture(autouse=True)
 def libraries(monkeypatch):
     """Ignore the libraries' warnings, and spare torchao's optimizers a compilation of many seconds."""
-    monkeypatch.setattr(torch, "compile", lambda function=None, **_: function or (lambda later: later))
+    monkeypatch.setattr(torch, "compile", uncompiled)
     warnings.simplefilter("ignore")
 
 
 def build(kind, seed):
     """Return a model with a frozen, quantized layer, and a low-bit optimizer for its other layer."""
     torch.manual_seed(seed)
-    head = nn.Linear(64, 64)
+    head = nn.Linear(64, 128)  # The optimizers do not quantize the state of smaller shards.
     if kind.startswith("torchao"):
         from torchao import optim, quantization
 
@@ -89,12 +93,18 @@ def test_a_healed_replica_trains_like_its_source(kind, steps, in_place):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_local", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_resumed_run_equals_plain_torch_and_exports_all_tensors(kind, tmp_path):
+def test_a_resumed_run_equals_plain_torch_and_exports_all_tensors(kind, is_local, tmp_path):
     for seed, steps in enumerate((3, 5)):
         model, optimizer = build(kind, seed)
-        with ftkit.Manager(checkpoint_dir=str(tmp_path / "saved")) as manager:
-            found = train(*ftkit.prepare(manager, model, optimizer), manager.steps(steps))
+        with ftkit.Manager(alone=True, checkpoint_dir=str(tmp_path / "saved")) as manager:
+            if is_local:
+                manager.register_state({"optimizer": optimizer})
+                with ftkit.LocalSGD(manager, model, optimizer, sync_every=1) as local:
+                    found = train(model, optimizer, range(local.local_step, steps))
+            else:
+                found = train(*ftkit.prepare(manager, model, optimizer), manager.steps(steps))
     assert torch.equal(found, train(*build(kind, 0), range(5)))
     assert main(["checkpoint", "export", str(tmp_path / "saved"), str(tmp_path / "out")]) == 0
     expected = dict(model.state_dict())
@@ -140,7 +150,7 @@ def train_with_state(folder, value, steps, *, is_lazy=True):
         optimizer.state[model.bias].setdefault("kept", value)
 
     optimizer.register_step_post_hook(keep) if is_lazy else keep()
-    with ftkit.Manager(checkpoint_dir=str(folder)) as manager:
+    with ftkit.Manager(alone=True, checkpoint_dir=str(folder)) as manager:
         train(*ftkit.prepare(manager, model, optimizer), manager.steps(steps))
     return optimizer.state[model.bias]["kept"]
 
@@ -160,3 +170,16 @@ def test_a_subclass_of_the_script_resumes(tmp_path, kind, is_lazy):
 def test_a_state_that_could_not_be_restored_is_refused_in_the_first_steps(tmp_path, value):
     with pytest.raises(ConfigError, match=f"could not restore.*{type(value).__name__}"):
         train_with_state(tmp_path, value, 3)
+
+
+@pytest.mark.slow
+def test_the_state_is_checked_again_after_a_resume(tmp_path):
+    def run(steps, value):
+        model, kept = nn.Linear(64, 2), {}
+        with ftkit.Manager(alone=True, checkpoint_dir=str(tmp_path), state={"kept": kept}) as manager:
+            manager.on_commit(lambda: kept.update(value=value))
+            train(*ftkit.prepare(manager, model, torch.optim.SGD(model.parameters())), manager.steps(steps))
+
+    run(5, "text")
+    with pytest.raises(ConfigError, match="kept/value"):
+        run(9, tmp_path)

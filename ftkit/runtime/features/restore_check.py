@@ -24,11 +24,11 @@ from transport.state.tree import flatten
 logger = logging.getLogger(__name__)
 
 _STEPS = (2, 32)
-"""The steps before which the check runs. It runs twice, because a loss scaler skips the first updates."""
+"""After how many steps of this process the check is due. A loss scaler may skip the first updates."""
 
 
 class RestoreCheck(Feature):
-    """Collects the state after the job's first updates, and looks for values that cannot be restored."""
+    """Collects the state after this process's first updates, and looks for what cannot be restored."""
 
     in_local_training = False
 
@@ -36,12 +36,13 @@ class RestoreCheck(Feature):
         self._state, self._rank = state, rank
         self._is_lazy: bool | None = None
         """Whether the optimizers began without tensors that only they can create."""
-        self._due = set(_STEPS)
+        self._due: set[int] = set()
 
     def before_step(self) -> None:
         """Raise a `ConfigError` if the check is due and fails. All ranks of a group check together (H5)."""
         if self._is_lazy is None:
             self._is_lazy = not self._without_recipe()
+            self._due = {self._rank.version.step + steps for steps in _STEPS}
         if self._rank.version.step not in self._due or self._rank.role is not Role.MEMBER:
             return
         self._due.remove(self._rank.version.step)
