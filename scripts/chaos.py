@@ -30,7 +30,18 @@ from ftkit.errors import ConfigError
 from ftkit.lab.chaos.job import ChaosJob, trainer
 from ftkit.lab.chaos.report import as_bars, as_text
 from ftkit.lab.chaos.run import play
-from ftkit.lab.faults.kinds import ALL, ASKED_FOR, DEFAULT, HANGS, LOCAL, NOT_LOCAL, PARTITIONS, STAGES, TABLE
+from ftkit.lab.faults.kinds import (
+    ALL,
+    ASKED_FOR,
+    DEFAULT,
+    HANGS,
+    LOCAL,
+    NOT_LOCAL,
+    PARTITIONS,
+    SICK,
+    STAGES,
+    TABLE,
+)
 from ftkit.lab.faults.netns import missing
 from ftkit.lab.faults.plan import plan
 from ftkit.lab.faults.servers import impossible
@@ -154,7 +165,11 @@ def main(argv: list[str] | None = None) -> int:
         min_replicas=args.min_replicas,
         lease_ttl=args.lease_ttl,
         timeout=args.timeout,
-        settings={**(saves if "kill-in-save" in kinds else {}), "catch_up": args.catch_up or None},
+        settings={
+            **(saves if "kill-in-save" in kinds else {}),
+            "catch_up": args.catch_up or None,
+            "check_gradients": any(kind in SICK for kind in kinds) or None,
+        },
         etcd_servers=args.etcd_servers,
         etcd_auth=args.etcd_auth,
         # glibc otherwise raises this threshold and keeps freed tensors, which would look like a leak.

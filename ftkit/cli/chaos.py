@@ -5,6 +5,7 @@ checked against /proc. A supervisor such as `ftkit launch` must restart the kill
 
 Hangs in forward, backward and the data loader, and kills during a save, need the fault injector in the
 trainer. Start the unmodified script with `ftkit launch -- -m ftkit.lab.faults.inside train.py` to load it.
+So do nan-gradients and huge-gradients, which you must name: they ruin a job that lacks check_gradients.
 etcd faults, network faults and the other faults within a step need a job that scripts/chaos.py has started.
 """
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from ftkit.config import as_variables, child_environment
-from ftkit.errors import ConfigError, FtkitError
+from ftkit.errors import SICK_EXIT, ConfigError, FtkitError
 from ftkit.lab.faults.kinds import AT_REJOIN, TABLE, TAKES_TWO
 from ftkit.lab.faults.orders import Orders, order_for
 from ftkit.lab.faults.plan import Fault
@@ -264,10 +264,10 @@ class LocalJob(Closing):
         self.lasting.take_back()
         for name, launch in [] if self._ending else [*self.launches.items()]:
             code = launch.exit_code
-            if code:
-                self.trouble = self.trouble or f"{name} exited with code {code}: {launch.last_words()}"
-            elif code == 0:
+            if code in (0, SICK_EXIT):  # An injected sickness ends with its process, as on a new device.
                 self.start_again(name)
+            elif code:
+                self.trouble = self.trouble or f"{name} exited with code {code}: {launch.last_words()}"
         return lines
 
     def start_again(self, name: str) -> None:

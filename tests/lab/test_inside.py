@@ -99,6 +99,15 @@ def model(tmp_path: Path) -> Model:
     return Model(tmp_path)
 
 
+@pytest.mark.parametrize(("act", "value"), [("nan-gradients", float("nan")), ("huge-gradients", 1e6)])
+def test_a_sick_process_stays_sick(model: Model, act: str, value: float) -> None:
+    """A fault that passes would look like a bad batch, and exclude nobody."""
+    model.step(act, "backward")
+    model.module.zero_grad()
+    model.module(torch.ones(1, 2)).sum().backward()
+    torch.testing.assert_close(model.module.weight.grad, torch.full([1, 2], value), equal_nan=True)
+
+
 def test_gradients_and_weights_are_corrupted_as_ordered(model: Model, tmp_path: Path) -> None:
     assert model.step("nan", "backward").isnan().tolist() == [[True, False]]
     assert model.step("flip-bit", "backward", chance=1.0).tolist() == [[1.5, 1.0]]

@@ -20,7 +20,7 @@ from ftkit.dashboard.job import read
 from ftkit.errors import ConfigError, EtcdError
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.keys import JobKeys
-from ftkit.lab.faults.kinds import FROM_OUTSIDE, HANGS, ON_REQUEST, TABLE
+from ftkit.lab.faults.kinds import FROM_OUTSIDE, HANGS, ON_REQUEST, SICK, TABLE
 from ftkit.lab.faults.orders import Orders, order_for
 from ftkit.lab.faults.plan import Fault, may_strike
 from ftkit.lab.faults.servers import revoke
@@ -114,10 +114,12 @@ def why_impossible(kind: str, roster: Roster) -> str:
     """Return why a kind of fault cannot be injected into a running job, or "" if it can."""
     if kind in FROM_OUTSIDE:
         return ""
-    if kind not in ON_REQUEST:
+    if kind not in (*ON_REQUEST, *SICK):
         return f"{kind} cannot be injected into a running job; run scripts/chaos.py --faults {kind}"
     if kind in HANGS and roster.trains_locally:
         return f"{kind} does not apply to DiLoCo and LocalSGD, where no step waits for a peer"
+    if kind in SICK and roster.trains_locally:
+        return f"{kind} does not apply to DiLoCo and LocalSGD, which exchange no gradients"
     plain = [target.replica_id for target in roster.targets if Orders.of_process(target.pid) is None]
     if plain:
         return (
@@ -240,7 +242,7 @@ class Live:
         if reason := why_impossible(kind, Roster(trains_locally=self.roster.trains_locally)):
             raise ConfigError(reason)
         chosen = targets if fault.victim < 0 else [targets[fault.victim % len(targets)]]
-        if kind in ON_REQUEST:
+        if kind in (*ON_REQUEST, *SICK):
             return self._request(fault, chosen[0])
         if TABLE[kind].act:
             target = chosen[0]

@@ -30,6 +30,7 @@ from ftkit.checkpoint.storage import Storage
 from ftkit.config import Settings
 from ftkit.keeper.messages import Source
 from ftkit.keeper.progress import StepPhase
+from ftkit.lab.faults.kinds import SICK
 from ftkit.lab.faults.orders import PHASES, Order, Orders, usual_folder
 from ftkit.lab.journal import write
 from ftkit.local.handover import Handover
@@ -67,6 +68,8 @@ class Saboteur:
         self._replica = replica
         self._journal = journal
         self._hooked: set[int] = set()
+        self._factor: float | None = None
+        """The number by which this process multiplies its gradients, once it is sick."""
         self._source = ""
         """The replica from which this one has last fetched state."""
         # Clear any order that the previous process took before something else killed it.
@@ -147,6 +150,10 @@ class Saboteur:
         gradients are accumulated and averaged.
         """
         order = self.enter("backward")
+        if order is not None:
+            self._factor = SICK.get(order.act, self._factor)
+        if self._factor is not None:
+            return gradient * self._factor
         if order is None or order.act not in ("nan", "flip-bit"):
             return None
         spoilt = gradient.clone(memory_format=torch.contiguous_format)

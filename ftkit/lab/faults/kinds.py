@@ -85,6 +85,8 @@ TABLE: dict[str, Kind] = {
     "hold-gil": _work("hold-gil", "forward", "a call holds the GIL for longer than the lease TTL", LONG),
     "flip-bit": _work("flip-bit", "backward", "flip a gradient bit before averaging: replicas stay equal"),
     "nan": _work("nan", "backward", "a NaN in one gradient: training is ruined, but no replica diverges"),
+    "nan-gradients": Kind("trainer", "nan-gradients", "backward", "a bad GPU: NaN gradients from now on"),
+    "huge-gradients": Kind("trainer", "huge-gradients", "backward", "a bad GPU: huge gradients from now on"),
     "corrupt": _work("corrupt", "updated", "flip a bit in one member's weights: verification must fail"),
     # -- the stages of a join before the heal --
     "kill-joiner-in-copy": _kill("copy", "SIGKILL to a joining replica while it copies a member's state"),
@@ -145,12 +147,17 @@ HANGS = tuple(name for name in TABLE if name.startswith("hang-"))
 
 These faults are off by default, because each one stalls the job until the `timeout` setting expires.
 """
-NOT_LOCAL = ("nan", "corrupt", *HANGS, *STAGES)
+SICK = {"nan-gradients": float("nan"), "huge-gradients": 1e6}
+"""The faults that multiply every later gradient of one process, with their factors.
+
+They ruin the training unless the job has `check_gradients`, which excludes that replica.
+"""
+NOT_LOCAL = ("nan", "corrupt", *SICK, *HANGS, *STAGES)
 """The faults that do not apply to a job that trains with LocalSGD or DiLoCo."""
-ASKED_FOR = ("nan", "corrupt", "net-flip")
+ASKED_FOR = ("nan", "corrupt", "net-flip", *SICK)
 """The faults that silently corrupt data.
 
-No protocol can repair that damage. These faults are therefore injected only if the user asks for them.
+A job with the default settings cannot repair that damage, so they are injected only if the user names them.
 """
 OF_THREE = tuple(name for name in TABLE if name.startswith("etcd-lose-"))
 """The faults that need an etcd cluster of three servers."""

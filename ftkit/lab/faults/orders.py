@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from ftkit.errors import ConfigError
-from ftkit.lab.faults.kinds import TABLE
+from ftkit.lab.faults.kinds import SICK, TABLE
 from ftkit.lab.faults.plan import Fault
 
 PHASES = {
@@ -52,7 +52,7 @@ The durations are for a small model. The phases whose names are not obvious are:
   sums it over the replicas, and has applied the result to the model.
 """
 
-ACTS = ("kill", "kill-peer", "stop", "raise", "hang", "hold-gil", "nan", "flip-bit", "corrupt")
+ACTS = ("kill", "kill-peer", "stop", "raise", "hang", "hold-gil", "nan", "flip-bit", "corrupt", *SICK)
 """What a trainer can be asked to do. With `kill-peer`, a joiner passes a `kill` on to its source."""
 _MARKER = "ftkit-orders"
 """The name of a file that lets other processes find the folder in which a trainer reads fault requests.

@@ -12,11 +12,12 @@ from collections.abc import Sequence
 
 import msgspec
 
+from ftkit.lab.faults.kinds import SICK
 from ftkit.lab.history import History, Life
 from ftkit.lab.journal import Line
 from ftkit.lab.oracle.outcome import Check, Outcome
 
-DEADLY = frozenset({"SIGKILL", "raise", "hang"})
+DEADLY = frozenset({"SIGKILL", "raise", "hang", *SICK})
 """The injected faults that prevent a process from exiting cleanly.
 
 After one of these faults, the process is expected to log an error or to log no exit at all.
