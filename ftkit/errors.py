@@ -127,6 +127,10 @@ class AlreadyFinished(SystemExit):
     """The peers have already finished training, so this replica exits (a SystemExit with code 0)."""
 
 
+class FailedAfterTraining(FtkitError):
+    """Training has ended, but this replica's previous start has failed in the code that saves the result."""
+
+
 class GroupOver(SystemExit):
     """All ranks of this replica group must exit, because one rank has exited or the group was evicted.
 
@@ -173,6 +177,7 @@ FINAL_ERRORS = (
     NoUsableCheckpoint,
     ConfigError,
     EtcdAuthError,
+    FailedAfterTraining,
     JobMismatch,
     NameInUse,
     Overtaken,

@@ -413,23 +413,28 @@ class Manager(DeprecatedManagerNames):
         Before the loop, the first call waits for the planned replicas, for at most `join_timeout`. A replica
         that starts into a running job gets False there, although it may become the writer later.
         """
+        self._engine.lone_exit.check()
         if self.settings.group_rank == 0 and self._writes_before_loop():
             return True
         self._driver.finish_update()
-        is_chosen = self.settings.group_rank == 0 and (self._driver.saves or self._engine.succeeds_writer())
+        is_chosen = self.settings.group_rank == 0 and (
+            self._driver.saves or self._engine.succession.includes_rank()
+        )
         return is_chosen and not self._driver.is_left_out()
 
     def is_checkpoint_group(self) -> bool:
         """Return whether this replica group is the one that should write checkpoints.
 
         Use this when all ranks of a group write a checkpoint together. The result is the same on all ranks of
-        the group. It is valid after a committed step, until the next `zero_grad`.
+        the group. It is valid after a committed step, until the next `zero_grad`. If the writer dies, another
+        group takes over, provided that all its ranks make the same calls of this method.
         """
         if self.settings.group_world_size == 1:
             return self.is_checkpoint_writer()
         self._driver.finish_update()
-        # Ranks learn of an exclusion or of the writer's death at different times, but must all agree.
-        return self._driver.saves or self._writes_before_loop()
+        self._engine.lone_exit.check()
+        # Ranks learn of an exclusion at different times, but must all agree.
+        return self._driver.saves or self._writes_before_loop() or self._engine.succession.includes_group()
 
     def seed(self, base: int) -> int:
         """Seed torch, `random` and numpy (if imported) differently on each rank, and return the seed.

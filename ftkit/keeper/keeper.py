@@ -19,6 +19,7 @@ import msgspec
 
 from ftkit import errors
 from ftkit.core import events as ev
+from ftkit.core.failures import failure_after_training
 from ftkit.core.goodput import Totals
 from ftkit.core.hang import Verdict
 from ftkit.core.model import FRESH
@@ -267,6 +268,9 @@ class Keeper:
             self._waiting = effect.reason
             self._launcher.waiting(effect.reason)
         elif isinstance(effect, ev.Leave):
+            if effect.what == "finished" and (why := failure_after_training(self._core.seen, self._name)):
+                self._refuse(errors.FailedAfterTraining(why))
+                return
             self._told_to_leave = effect.what
             if effect.what == "evict":
                 self._loop.call_later(self._settings.lease_ttl, self._evict)

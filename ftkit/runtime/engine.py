@@ -12,7 +12,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from types import FrameType
@@ -21,8 +21,6 @@ import torch
 
 from ftkit.config import Settings
 from ftkit.config.addresses import Address
-from ftkit.core.judge import is_graceful_exit
-from ftkit.core.model import FRESH
 from ftkit.core.role import Role
 from ftkit.errors import (
     AlreadyFinished,
@@ -67,6 +65,7 @@ from ftkit.runtime.features.unused_gradients import UnusedGradients
 from ftkit.runtime.joining.catch_up import CatchUp
 from ftkit.runtime.joining.copy_ahead import CopyAhead
 from ftkit.runtime.joining.copy_source import CopySource
+from ftkit.runtime.joining.lone_exit import LoneExit
 from ftkit.runtime.joining.rehearsal import Rehearsal
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.quorum.copies import Copies
@@ -82,6 +81,7 @@ from ftkit.runtime.step.watchdog import Watchdog
 from ftkit.runtime.telemetry import Timeline, TimelineEvent
 from ftkit.runtime.validation import ValidationSave
 from ftkit.runtime.warm_up import warm_up
+from ftkit.runtime.writer import Succession
 from transport import DistributedTransport, HTTPTransport, Transport
 
 logger = logging.getLogger(__name__)
@@ -170,7 +170,7 @@ class Engine:
         """The checkpoints in `checkpoint_dir`, or None if that setting is not given."""
         if self.checkpoints is not None:
             opened.callback(self.checkpoints.close)
-        self._membership = Membership(quorums) if self.checkpoints is None else self.checkpoints.membership
+        membership = Membership(quorums) if self.checkpoints is None else self.checkpoints.membership
         self.step = TrainingStep(quorums)
         loop = LoopWatch() if self.checkpoints is None else self.checkpoints.contents.loop
         self._copies = Copies(settings, self.state, self.connections, self._connect_group)
@@ -180,7 +180,12 @@ class Engine:
         self.driver = StepDriver(
             self.step, self.rehearsal, self.state, self._copies, loop, self._enter_job, opened
         )
-        self.loops = Loops(self.driver, loop, self.save_final_checkpoint)
+        self.lone_exit = LoneExit(self.state, self.copy_ahead, self.confirm_end)
+        opened.callback(self.lone_exit.close)
+        self.loops = Loops(self.driver, loop, self.save_final_checkpoint, self.lone_exit)
+        self.succession = Succession(
+            self.driver, quorums, self.loops, membership, lambda: self.bootstrap.group_store
+        )
         self._add_features()
         opened.callback(Watchdog(self.step).close)
         opened.callback(self.step.stop)  # It runs first, while the watchdog can still unblock it.
@@ -219,7 +224,15 @@ class Engine:
         self.catch_up = CatchUp(step, self.state, self.copy_ahead, lambda: source.step_s() if source else 0.0)
         if (live := self._healer.live) is not None:
             members, quorum_id = step.quorums.members, self.catch_up.shown_id
-            source = CopySource(live, self.state, step.rank, members, quorum_id, num_ranks=num_ranks)
+            source = CopySource(
+                live,
+                self.state,
+                step.rank,
+                members,
+                quorum_id,
+                lambda: self.lone_exit.num_loops_left,
+                num_ranks=num_ranks,
+            )
             driver.add_feature(source)
         if self.checkpoints is not None:
             self.checkpoints.contents.own = self._streams
@@ -312,22 +325,6 @@ class Engine:
                 return self.checkpoints.save(Reason.REQUESTED)
         self.checkpoints.schedule.requested = True
         return False
-
-    def succeeds_writer(self) -> bool:
-        """Return whether the writer has died since it was chosen, and this replica is the next in line.
-
-        No collective may follow before the script saves, for example after a validation.
-        """
-        driver, step, quorum = self.driver, self.step, self.step.quorums.quorum
-        is_current = (driver.committed or self.loops.is_running) and driver.version >= FRESH
-        if quorum is None or not is_current or not driver.role.may_save or driver.is_local or driver.closed:
-            return False
-        chosen = step.begun_by if step.started else driver.members()
-        names: Sequence[str] = driver.members()  # The survivors may have regrouped within the step.
-        # A writer that has left gracefully has saved before.
-        if (error := driver.errored()) is not None and not is_graceful_exit(str(error)):
-            names = [entry.replica_id for entry in self._membership.remaining(quorum, quorum.members)]
-        return next((name for name in chosen if name in names), "") == self.settings.replica_id != chosen[0]
 
     def save_final_checkpoint(self) -> None:
         """Write the final checkpoint now instead of at shutdown. Do nothing without `checkpoint_dir`."""
@@ -488,6 +485,7 @@ class Engine:
         )
         tells = tells or (self.driver.committed and self.step.rank.outlasts_writer)
         finished = ended and tells and not self.driver.is_left_out()
+        reached_end = self._forbids_new_start(ended=ended)
         where = " while rehearsing its first step" if self.driver.role is Role.REHEARSING else ""
         self.rehearsal.end()
         self.driver.close(ended=ended)
@@ -500,12 +498,21 @@ class Engine:
                 if ended or not has_crashed():
                     self._before_exit(ended=ended)
                 how = "left" if ended else describe_exit()
-                self.step.quorums.say_goodbye(how=how if how == "left" else how + where, finished=finished)
+                self.step.quorums.say_goodbye(
+                    how=how if how == "left" else how + where, finished=finished, reached_end=reached_end
+                )
         finally:
             self._batch_check.stop()
             for replica in self.step.passes.replicas:  # The script may keep training without this manager.
                 replica.remove()
             self.opened.close()
+
+    def _forbids_new_start(self, *, ended: bool) -> bool:
+        """Return whether a replica that restarts without a state must exit, should the writer fail."""
+        is_complete = self.loops.is_complete or self.driver.data_has_ended()
+        if self.checkpoints is not None:  # The writer resumes at the end, unless it needs its peers.
+            return ended and is_complete and self.settings.min_replicas > 1
+        return self.driver.committed and (ended or (is_complete and has_crashed()))
 
     def _before_exit(self, *, ended: bool) -> None:
         """Let the features act before an orderly exit, for example to write a checkpoint."""

@@ -23,6 +23,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.utils.hooks import RemovableHandle
 
+from ftkit.config import Settings
 from ftkit.core.model import BROKEN
 from ftkit.errors import GroupError
 from ftkit.groups.link import StoreLink
@@ -179,12 +180,17 @@ class ValidationSave(Feature):
         if (gpu := self._driver.state.gpu()) is not None:  # This rank may be a batch ahead of its GPU.
             torch.cuda.current_stream(gpu).synchronize()
         name = f"validation/{self._driver.version}"
-        with closing(StoreLink(self._store())) as link, suppress(GroupError):
-            link.join(name, settings.group_rank, self._num_ranks, time.monotonic() + settings.timeout)
-            if link.wait_all(time.monotonic() + MEET_S):
-                link.set(str(settings.group_rank), b"")  # Another rank may just have given up.
-                for rank in range(self._num_ranks):
-                    link.get(str(rank))
-                link.finish()
-                return True
-        return False
+        return all_ranks_meet(self._store(), name, settings, wait_s=MEET_S)
+
+
+def all_ranks_meet(store: str, name: str, settings: Settings, *, wait_s: float) -> bool:
+    """Return whether all ranks of the group come to `name` within `wait_s`. All get the same result."""
+    with closing(StoreLink(store)) as link, suppress(GroupError):
+        link.join(name, settings.group_rank, settings.group_world_size, time.monotonic() + settings.timeout)
+        if link.wait_all(time.monotonic() + wait_s):
+            link.set(str(settings.group_rank), b"")  # Another rank may just have given up.
+            for rank in range(settings.group_world_size):
+                link.get(str(rank))
+            link.finish()
+            return True
+    return False

@@ -70,6 +70,8 @@ def main() -> None:
         if epoch == args.outlive_in_validation:
             while manager.settings.group_rank == 0 and not manager.is_checkpoint_writer():
                 time.sleep(0.01)
+            while manager.errored() is None:  # The validation lasts until each rank knows of the death.
+                time.sleep(0.01)
             say(event="survived", writes=manager.is_checkpoint_writer(), group=manager.is_checkpoint_group())
         metrics = manager.average_metrics({"loss": torch.rand(()), "stop": args.until.exists()})
         stats["ended"].append(epoch)

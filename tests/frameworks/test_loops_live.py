@@ -53,7 +53,7 @@ def test_a_replica_dies_in_a_validation_and_rejoins(cluster, etcd_url: str, data
     second = start("trainer-1", "--outlive-in-validation", 1)
     job.wait(lambda: len(epochs_of(second[0], 1)) > 0, "the survivor to continue", second, 120)
     assert [rank.events("survived")[0]["writes"] for rank in second] == [True, False][:ranks]
-    assert {rank.events("survived")[0]["group"] for rank in second} == {ranks == 1}
+    assert {rank.events("survived")[0]["group"] for rank in second} == {True}
     first = start("trainer-0")
     job.wait(lambda: len(epochs_of(first[0], 2)) > 2, "the replica to rejoin", first + second, 120)
     num_epochs = finish(job, first + second)

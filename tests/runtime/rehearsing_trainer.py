@@ -143,9 +143,27 @@ def impatient(watch: Watch) -> None:
         if means["loss"] >= best["loss"] or means["ends"]:
             break
         best["loss"] = means["loss"]
+    if watch.args.then:
+        uses = {"evaluate": lambda: model(torch.rand(BATCH, 3)), "save": model.state_dict}
+        uses.get(watch.args.then, manager.is_checkpoint_writer)()
     if watch.args.shuts_down:
         manager.shutdown()
     say(done=True)
+
+
+def phases(watch: Watch) -> None:
+    """Break out of a first loop, save the model, and train on in a second loop."""
+    model, manager = create_model(), ftkit.Manager()
+    net, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), 0.01))
+    watch.follow(manager, model)
+    for last in (1, FOREVER):
+        for step in manager.steps(FOREVER):
+            optimizer.zero_grad()
+            watch.loss(net, torch.rand(BATCH, 3)).backward()
+            optimizer.step()
+            if step >= last:
+                break
+        model.state_dict()
 
 
 def gan(watch: Watch) -> None:
@@ -299,6 +317,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--until")
     parser.add_argument("--loop", default="plain")
+    parser.add_argument("--then", help="what the impatient script does after its loop")
     for flag in ("--waits", "--raises", "--breaks", "--shuts-down"):
         parser.add_argument(flag, action="store_true")
     args = parser.parse_args()
@@ -306,7 +325,9 @@ def main() -> None:
     torch.manual_seed(0)
     logging.basicConfig(format="%(levelname)s of %(name)s: %(message)s")
     loops = {"manual": lightning, "fabric": own_loop, "accelerate": own_loop}
-    loops |= {loop.__name__: loop for loop in (prepared, impatient, gan, compiled, lightning, hugging_face)}
+    loops |= {
+        loop.__name__: loop for loop in (prepared, impatient, phases, gan, compiled, lightning, hugging_face)
+    }
     loops.get(args.loop, plain)(Watch(args))
 
 

@@ -171,6 +171,25 @@ def test_a_replica_that_stops_early_in_its_rehearsal_fails(
         train_on(c, old, 5)
 
 
+@pytest.mark.parametrize(
+    "then", ["save", *(pytest.param(then, marks=pytest.mark.extended) for then in ("evaluate", "ask"))]
+)
+def test_the_code_after_the_loop_never_gets_the_model_of_a_rehearsal(c: Cluster, then: str) -> None:
+    (old,), (new,) = start(c, "--loop", "impatient", "--then", then)
+    (c.folder / "go").touch()
+    assert new.process.wait(60) == 1
+    assert "break only if optimizer.committed" in new.stderr()
+    assert not rows(new, "done")
+    train_on(c, old, 5)
+
+
+def test_a_joiner_may_break_out_of_a_loop_that_its_peers_have_left(c: Cluster) -> None:
+    """It could otherwise never reach the loop in which the job trains."""
+    old, new = start(c, "--loop", "phases")
+    (c.folder / "go").touch()
+    c.wait_together(old + new)
+
+
 def test_the_log_names_a_replica_that_compiles_within_the_quorum(c: Cluster) -> None:
     old = c.start("trainer-0", "--loop", "compiled")
     c.wait(lambda: old.commits(), "the job to train", [old])

@@ -322,6 +322,10 @@ class StepDriver:
         """Let the first member save, even if no step was committed since a resume."""
         self.saves = self.role.may_save and self.participating_rank() == 0
 
+    def succeed_writer(self) -> None:
+        """Let this group save until the next step, because all its ranks know that the writer has died."""
+        self.saves = True
+
     def begin_stale_epoch(self) -> None:
         """Record that the job has left the script's epoch, so that a `break` does not end the training."""
         self._step.rank.change_role(RoleEvent.STALE_EPOCH_BEGAN)

@@ -24,6 +24,7 @@ from ftkit.runtime.drivers.iterations import Iterations
 from ftkit.runtime.drivers.pace import Batch, Pace, steps_left
 from ftkit.runtime.drivers.repeats import undone, without_new_groups
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.joining.lone_exit import LoneExit
 from ftkit.runtime.state.loop_state import LoopState
 
 logger = logging.getLogger(__name__)
@@ -81,7 +82,10 @@ class Stage(enum.IntEnum):
 class Loops(Feature):
     """The position of a script in its loops over epochs and steps."""
 
-    def __init__(self, driver: StepDriver, watch: LoopWatch, save_final: Callable[[], None]) -> None:
+    def __init__(
+        self, driver: StepDriver, watch: LoopWatch, save_final: Callable[[], None], lone_exit: LoneExit
+    ) -> None:
+        self._lone_exit = lone_exit
         self._driver, self._watch, self._save_final = driver, watch, save_final
         self.small = LoopState(driver.state.objects, driver.passes.updates)
         self.on_epoch: list[Callable[[], None]] = []
@@ -258,6 +262,7 @@ class Loops(Feature):
         self._watch.is_managed = True
         if is_outermost:
             self._completed_at = self._left_alone_at = None
+            self._lone_exit.close()
             if self._limit and self._stage is Stage.END:  # The script has broken out of an earlier loop.
                 self._end_epoch()
             self._join(driver.join)
@@ -278,6 +283,7 @@ class Loops(Feature):
         finally:
             self._running.pop()
             if is_outermost:
+                self._lone_exit.note_exit(is_alone=self.has_left_alone and not driver.closed)
                 driver.end_stale_epoch()
         if is_outermost:
             if driver.role is Role.REHEARSING:  # The rest of the script must not run on a copy.

@@ -64,6 +64,8 @@ class Copy(NamedTuple):
     """The id that the peer's script saw. It is below that of `version` while another joiner catches up."""
     members: tuple[str, ...]
     """The ids of the replicas that were training."""
+    num_loops_left: int
+    """How many loops over epochs or steps the peer's script had left."""
     nbytes: int
     """The size of the largest rank's state."""
     changing_bytes: int
@@ -236,14 +238,17 @@ class CopyAhead(Feature):
             [nbytes, max(changing, 0), int(seconds * 1e6), is_torn]
         )
         told = msgspec.msgpack.encode(
-            answer and (answer.version, answer.quorum_id, answer.members, answer.step_s)
+            answer
+            and (answer.version, answer.quorum_id, answer.members, answer.num_loops_left, answer.step_s)
         )
         if (group := self._connections.group_votes) is not None:
             told = group.all_gather(told)[0]
-        version, quorum_id, members, step_s = msgspec.msgpack.decode(
-            told, type=tuple[Version, int, tuple[str, ...], float]
+        version, quorum_id, members, num_loops_left, step_s = msgspec.msgpack.decode(
+            told, type=tuple[Version, int, tuple[str, ...], int, float]
         )
-        self.result = Copy(version, quorum_id, members, nbytes, changing, micros / 1e6, step_s, not is_torn)
+        self.result = Copy(
+            version, quorum_id, members, num_loops_left, nbytes, changing, micros / 1e6, step_s, not is_torn
+        )
         if not is_torn:  # As after loading a checkpoint, the replica still heals from any that has trained.
             self._rank.version = version
 

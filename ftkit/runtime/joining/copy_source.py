@@ -48,6 +48,7 @@ class Answer(msgspec.Struct, frozen=True):
     version: Version
     quorum_id: int
     members: tuple[str, ...]
+    num_loops_left: int
     step_s: float
     frozen_bytes: int
     outline: Outline
@@ -65,11 +66,13 @@ class CopySource(Feature):
         rank: Rank,
         members: Callable[[], tuple[str, ...]],
         quorum_id: Callable[[], int],
+        num_loops_left: Callable[[], int],
         *,
         num_ranks: int,
     ) -> None:
         self._live, self._state, self._rank, self._members = live, state, rank, members
         self._quorum_id, self._has_one_rank = quorum_id, num_ranks == 1
+        self._num_loops_left = num_loops_left
         self._changed = threading.Condition()
         self._is_asked = self._is_due = False
         self._answer, self._step, self._answered_at = b"", -1, -math.inf
@@ -145,6 +148,12 @@ class CopySource(Feature):
         offered = {region.address: region.nbytes for region in self._live.regions.values()}
         frozen_bytes = sum(offered.pop(tensor.data_ptr(), 0) for tensor in frozen)
         answer = Answer(
-            self._rank.version, self._quorum_id(), self._members(), self.step_s(), frozen_bytes, outline
+            self._rank.version,
+            self._quorum_id(),
+            self._members(),
+            self._num_loops_left(),
+            self.step_s(),
+            frozen_bytes,
+            outline,
         )
         return msgspec.msgpack.encode(answer)

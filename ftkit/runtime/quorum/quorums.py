@@ -634,17 +634,27 @@ class Quorums:
         logger.info("left the job at step %d: %s", self.rank.version.step, why)
         raise Left(f"left the job gracefully ({why})")
 
-    def say_goodbye(self, *, planned: bool = False, how: str = "left", finished: bool = False) -> None:
+    def say_goodbye(
+        self, *, planned: bool = False, how: str = "left", finished: bool = False, reached_end: bool = False
+    ) -> None:
         """Tell the sidecar process that this replica exits on purpose. Wait until etcd has recorded that.
 
         `finished` means that training is complete. A replica that restarts later then has nothing left to do.
+        `reached_end` only keeps such a replica from training again from step 0.
         """
         self.progress.mark(StepPhase.LEAVING)
         self.record("left")
         self.features.call("before_goodbye")
         version, since = self.rank.held, self.rank.trains_since or 0
         self._keeper.send(
-            ev.Goodbye(how=how, version=version, planned=planned, finished=finished, trains_since=since)
+            ev.Goodbye(
+                how=how,
+                version=version,
+                planned=planned,
+                finished=finished,
+                reached_end=reached_end,
+                trains_since=since,
+            )
         )
         self.mailbox.wait(lambda: self.mailbox.gone or self.mailbox.fatal, self.settings.lease_ttl)
 

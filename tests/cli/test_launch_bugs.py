@@ -1,0 +1,106 @@
+"""The launchers tell a bug in the script from a fault, and never train a finished job again."""
+
+from __future__ import annotations
+
+import uuid
+from pathlib import Path
+
+import pytest
+
+from ftkit.errors import FINAL_EXIT, SICK_EXIT
+from tests.cli.conftest import Start
+from tests.cli.test_launch import FAST, NO_ETCD, write
+
+ALWAYS_HEALTHY = ("--healthy-after", "0.001")
+TRAINS = """
+import ftkit
+manager = ftkit.Manager()
+def train(steps):
+    for step in steps:
+        manager.start_step()
+        if manager.should_commit():
+            manager.finish_step()
+            print('trained', step)
+"""
+TYPO = TRAINS + "train(range(2))\n{}['accuracy']"
+SAVE = "if manager.is_checkpoint_writer():\n    open('missing/final.pt', 'w')"
+ENDS = {
+    "counted": "train(manager.steps(3))\n" + SAVE,
+    "own loop": "train(range(3))\n" + SAVE,
+    "shut down": "train(range(3))\nmanager.shutdown()\n" + SAVE,
+    "all fail": "train(manager.steps(3))\nopen('missing/final.pt', 'w')",
+}
+
+
+@pytest.fixture
+def script(tmp_path: Path) -> Path:
+    return tmp_path / "train.py"
+
+
+@pytest.fixture
+def job(etcd_url: str, fork_server: None) -> tuple[str, ...]:
+    return "--etcd", etcd_url, "--job", uuid.uuid4().hex
+
+
+@pytest.mark.parametrize(
+    ("end", "groups", "saves"),
+    [
+        pytest.param("counted", 2, False, marks=pytest.mark.slow),
+        *(pytest.param(end, 2, False, marks=pytest.mark.extended) for end in list(ENDS)[1:]),
+        pytest.param("counted", 1, False, marks=pytest.mark.extended),
+        pytest.param("counted", 2, True, marks=pytest.mark.extended),
+    ],
+)
+def test_a_failed_final_save_fails_the_launch_and_trains_nothing_again(
+    start: Start, script: Path, job: tuple[str, ...], end: str, groups: int, saves: bool
+) -> None:
+    """The restarted writer must not wait for a peer that has ended well, either."""
+    write(script, TRAINS + ENDS[end])
+    more = ("--checkpoint-dir", script.with_name("saved")) * saves
+    run = start("launch", "--groups", groups, "--min-replicas", groups, *job, *more, *FAST, "--", script)
+    assert run.wait(100), run.text
+    assert run.out.count("[trainer-0] trained 0") == 1
+    assert "the rest of the script has failed on trainer-0" in run.text
+
+
+@pytest.mark.slow
+def test_launch_gives_up_on_an_exception_that_returns_at_the_same_step(
+    start: Start, script: Path, job: tuple[str, ...]
+) -> None:
+    run = start("launch", "--groups", 1, *job, *ALWAYS_HEALTHY, *FAST, "--", write(script, TYPO))
+    assert run.wait(100) == 1
+    assert run.out.count("[trainer-0] trained 0") == 4
+    assert "KeyError: 'accuracy'" in run.err[-2]
+
+
+@pytest.mark.extended
+def test_run_tells_its_scheduler_to_give_up_on_such_an_exception(
+    start: Start, script: Path, job: tuple[str, ...]
+) -> None:
+    """Each start is a new command, so only etcd can count them."""
+    write(script, TYPO)
+    codes = [start("run", *job, "--replica-id", "a", "--", script).wait(100) for _ in range(4)]
+    assert codes == [1, 1, 1, FINAL_EXIT]
+
+
+@pytest.mark.slow
+def test_launch_gives_up_on_a_slow_setup_that_always_raises(start: Start, script: Path) -> None:
+    write(script, "print('starts'); raise OSError(os.getpid())")
+    run = start("launch", "--groups", 1, *NO_ETCD, *ALWAYS_HEALTHY, *FAST, "--", script)
+    assert run.wait() == 1
+    assert "with the same exception" in run.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "command", [("launch", "--groups", 2), ("run", "--replicas-per-node", 2, "--nproc-per-node", 2)]
+)
+def test_an_excluded_replica_stays_out_while_the_other_one_finishes(
+    start: Start, script: Path, command: tuple[object, ...]
+) -> None:
+    write(
+        script, f"print('starts')\nif me.endswith('0'): sys.exit({SICK_EXIT})\ntime.sleep(0.5); print('ends')"
+    )
+    run = start(*command, *NO_ETCD, "--", script)
+    assert run.wait() == SICK_EXIT
+    assert sorted(line.split()[-1] for line in run.out) == ["ends", "starts", "starts"]
