@@ -113,7 +113,13 @@ def run_oracle(situation: Situation, folder: Path) -> list[dict]:
 
 
 def run_ftkit(
-    situation: Situation, folder: Path, etcd: str, *, killed: bool, followed: bool = False
+    situation: Situation,
+    folder: Path,
+    etcd: str,
+    *,
+    killed: bool,
+    followed: bool = False,
+    planned_epochs: bool = False,
 ) -> list[dict]:
     """Return the result of each rank, or nothing if ftkit refuses the situation as it should.
 
@@ -126,6 +132,7 @@ def run_ftkit(
     minimum = size if situation.rejoins and not late else 1
     settings |= {"MIN_REPLICAS": minimum, "EXPECTED_REPLICAS": size, "DIGEST_EVERY": 2}
     settings |= {"CATCH_UP": 1, "REHEARSE": 0} if followed else {}
+    settings |= {"PLANNED_EPOCHS": 1} if planned_epochs else {}
 
     with Job(situation, folder) as job:
 

@@ -99,3 +99,8 @@ class EpochSampler(torch.utils.data.Sampler):
 
 def seeded(seed: int = 3) -> torch.Generator:
     return torch.Generator().manual_seed(seed)
+
+
+def decay(optimizer: torch.optim.Optimizer, total: int) -> torch.optim.lr_scheduler.LambdaLR:
+    """Return a schedule whose rate is a complex number after more than `total` steps."""
+    return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: (1 - step / total) ** 0.9)

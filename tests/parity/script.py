@@ -16,6 +16,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 _GROUPS: list[dist.ProcessGroup] = []
 
@@ -47,6 +48,12 @@ class Run:
             print(step, file=file)
         if self.kill == {"victim": self.index, "moment": moment, "step": step}:
             os.kill(os.getpid(), signal.SIGKILL)
+
+    def record_rate(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Record the learning rate of an update."""
+        if type(optimizer).__module__.startswith("torch.optim") and not torch.compiler.is_compiling():
+            with Path(f"{self.name}.rates").open("a") as file:
+                print(float(optimizer.param_groups[0]["lr"]), file=file)
 
     def watch_backward(self, model: torch.nn.Module, step: int) -> None:
         """Reach the moment `in_backward` when the first trained parameter gets its gradient."""
@@ -99,6 +106,7 @@ def main(order: dict) -> None:
     if run.ftkit and os.environ.get("FTKIT_CATCH_UP"):
         keep_joiner_behind(is_joiner=run.follows)
     function = getattr(importlib.import_module(order["module"]), order["function"])
+    register_optimizer_step_post_hook(run.record_rate)
     torch.set_default_dtype(torch.float64)
     torch.manual_seed(0)
     result = Path(f"{run.name}.partial")

@@ -10,7 +10,7 @@ from torch.optim import lr_scheduler, swa_utils
 import ftkit
 from tests.parity.catalog import situation
 from tests.parity.loop import Loop, Notes
-from tests.parity.parts import BATCH, STEPS, Formula, X, Y, mlp, mse, sgd, tensors_of, tokens
+from tests.parity.parts import BATCH, STEPS, Formula, X, Y, decay, mlp, mse, sgd, tensors_of, tokens
 
 
 def muon_and_adamw(model):
@@ -317,3 +317,28 @@ def evaluation_between_steps_drives_a_plateau_schedule(run):
             loop.model.train()
             plateau.step(loop.mean(error))
     return loop.finish()
+
+
+def decay_over_the_prepared_length(run):
+    """Accumulate by the batch's index; see test_absent.py."""
+    model, rows = mlp(), range(64)
+    optimizer, sampler = (
+        sgd(model.parameters()),
+        torch.utils.data.DistributedSampler(rows, run.size, run.index),
+    )
+    loader = torch.utils.data.DataLoader(rows, BATCH // run.size, sampler=sampler)
+    if run.ftkit:
+        manager = ftkit.Manager()
+        model, optimizer, loader = ftkit.prepare(manager, model, optimizer, loader)
+        schedule = ftkit.prepare(manager, decay(optimizer, 3 * len(loader) // 2))
+    else:
+        model, schedule = nn.parallel.DistributedDataParallel(model), decay(optimizer, 3 * len(loader) // 2)
+    for _ in manager.epochs(3) if run.ftkit else range(3):
+        for index, batch in (ftkit.enumerate if run.ftkit else enumerate)(loader):
+            run.reached("before_forward", schedule.last_epoch)
+            mse(model(X[batch]), Y[batch]).backward()
+            if index % 2:
+                optimizer.step()
+                optimizer.zero_grad()
+                schedule.step()
+    return {}

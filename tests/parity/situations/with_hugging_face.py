@@ -20,7 +20,7 @@ from ftkit.transformers import FtkitCallback
 from tests.frameworks.layouts_script import use_fsdp2
 from tests.parity.adversarial import Adversaries
 from tests.parity.catalog import situation
-from tests.parity.parts import BATCH, Stream, Tally, X, Y, mlp, mse, seeded, sgd, tensors_of
+from tests.parity.parts import BATCH, Stream, Tally, X, Y, decay, mlp, mse, seeded, sgd, tensors_of
 
 WORDS = ["<pad>", "<eos>", *"abcdefghij"]
 
@@ -483,3 +483,22 @@ def accelerate_stops_on_a_trigger_after_a_damaged_checkpoint(run):
         accelerator.wait_for_everyone()
         assert Path("saved/optimizer.bin").exists()
     return tensors_of(net) | {"epoch": epoch}
+
+
+def decay_for_a_pretrained_model(run):
+    """Create a folder on one rank, and plan the epochs with the model in eval mode; see test_absent.py."""
+    accelerator, net = accelerator_of(run), mlp().eval()
+    with accelerator.main_process_first():
+        assert Path("cache").exists() != accelerator.is_main_process
+        Path("cache").touch()
+    optimizer, loader = sgd(net.parameters()), DataLoader(range(32), BATCH // run.size)
+    model, optimizer, loader, schedule = accelerator.prepare(net, optimizer, loader, decay(optimizer, 24))
+    for _ in (accelerator.epochs if run.ftkit else range)(12 // len(loader)):
+        model.train()
+        for batch in loader:
+            run.reached("before_forward", accelerator.manager.current_step() if run.ftkit else 0)
+            accelerator.backward(mse(model(X[batch]), Y[batch]))
+            optimizer.step()
+            schedule.step()
+            optimizer.zero_grad()
+    return {}

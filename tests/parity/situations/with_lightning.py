@@ -15,7 +15,20 @@ from ftkit.lightning import FtkitStrategy, ModelParallelStrategy
 from ftkit.lightning import fabric as for_fabric
 from tests.parity.adversarial import Adversaries
 from tests.parity.catalog import LAYOUTS, situation
-from tests.parity.parts import BATCH, EpochSampler, Stream, Tally, X, Y, mlp, mse, seeded, sgd, tensors_of
+from tests.parity.parts import (
+    BATCH,
+    EpochSampler,
+    Stream,
+    Tally,
+    X,
+    Y,
+    decay,
+    mlp,
+    mse,
+    seeded,
+    sgd,
+    tensors_of,
+)
 
 ROWS = range(32)
 
@@ -635,3 +648,29 @@ class ShuffledShard(torch.utils.data.IterableDataset):
 @situation(kind="loaders", step=6, moment="in_backward", victim=0)
 def shuffled_stream_that_the_script_has_split(run):
     return fit(run, Module(), loader_of(run, ShuffledShard(run)))
+
+
+class Decaying(Module):
+    """A module for test_absent.py."""
+
+    def configure_optimizers(self):
+        optimizer = sgd(self.parameters())
+        schedule = decay(optimizer, self.trainer.estimated_stepping_batches)
+        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+
+def decay_over_the_estimated_steps(run):
+    return fit(run, Decaying())
+
+
+def decay_with_manual_optimization(run):
+    class Manual(Decaying):
+        automatic_optimization = False
+
+        def training_step(self, rows):
+            self.optimizers().zero_grad()
+            self.manual_backward(super().training_step(rows))
+            self.optimizers().step()
+            self.lr_schedulers().step()
+
+    return fit(run, Manual())
