@@ -160,9 +160,12 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
 
         If the script calls `scheduler.step()` after a training step that failed, ftkit undoes that call.
         """
-        if not is_prepared(scheduler):
-            self._prepared.schedule(scheduler)
-        return super().prepare_scheduler(scheduler)
+        if is_prepared(scheduler):
+            return super().prepare_scheduler(scheduler)
+        self._prepared.schedule(scheduler)
+        prepared = super().prepare_scheduler(scheduler)
+        prepared.step = self._processes.as_planned()(prepared.step)
+        return prepared
 
     def prepare_data_loader(
         self, data_loader: Any, device_placement: bool | None = None, slice_fn_for_dispatch: Any = None

@@ -22,6 +22,7 @@ from accelerate import utils
 from accelerate.state import PartialState
 from accelerate.utils import DistributedType, recursively_apply
 
+from ftkit.data.batches import planned_world_size
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks import numbers
@@ -82,6 +83,19 @@ class Processes:
         one = {"distributed_type": DistributedType.NO, "process_index": 0, "num_processes": 1}
         partial, state = self._states
         with self.in_group(), patched(partial, **one), patched(state, **one, device_mesh=None):
+            yield
+
+    @contextmanager
+    def as_planned(self) -> Iterator[None]:
+        """Count absent replicas too. Accelerate steps a scheduler once for each process.
+
+        Further replicas count only if they shorten the epochs.
+        """
+        partial, state = self._states
+        size = planned_world_size(self._manager)
+        if not self._manager.settings.planned_epochs:
+            size = max(size, state.num_processes)
+        with patched(partial, num_processes=size), patched(state, num_processes=size):
             yield
 
     def refresh(self, rank: int | None = None) -> None:

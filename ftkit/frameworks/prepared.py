@@ -23,7 +23,8 @@ from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
 from ftkit.data.batches import Batches, planned_world_size, real_loader
-from ftkit.data.proxy import LoaderProxy, inner_loader
+from ftkit.data.counting import announce
+from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.read_ahead import ReadAhead
 from ftkit.data.sharding import unsharded
 from ftkit.data.stateful import redirect_state
@@ -33,6 +34,7 @@ from ftkit.frameworks.rounds import Round, part_of
 from ftkit.frameworks.torch_inside import device_of
 from ftkit.frameworks.unprepared import OptimizerCheck
 from ftkit.manager import Manager, driver_of, loops_of
+from ftkit.runtime.drivers.pace import Batch
 from ftkit.runtime.state.optimizer_state import is_zero
 
 _NESTED = (
@@ -145,6 +147,9 @@ class Prepared:
         self._loops.on_iteration.append(self._round.begin)
         self._loops.on_step.append(self._end_iteration)
         OptimizerCheck(driver_of(self.manager))
+        self._lengths: dict[str, int | None] = {}
+        """The planned length of each loader in this epoch. A sampler may be slow to compute it."""
+        self._loops.on_epoch.append(self._lengths.clear)
         self.has_trained = False
         """Whether this process has committed a step on the batches of any loader."""
         self.is_dealing = False
@@ -295,6 +300,12 @@ class Prepared:
             raise
         if begins:
             self._round.begin()
+        announce(batches.index)
+        if name not in self._lengths:
+            self._lengths[name] = length_of(batches)
+        later = self._loops.later_epochs
+        if later is not None and (planned := self._lengths[name]):
+            self._loops.note_batch(Batch(batches.index + 1, planned, batches.is_at_end, later))
         self.read_ahead.note_draw()
         return batch
 
@@ -303,12 +314,17 @@ class Prepared:
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step, the epoch, and the position of each data loader, for a checkpoint."""
         data = [loader.batches.state_dict() for loader in self._loaders]
-        return {"manager": self.manager.state_dict(), "epoch": self._loops.num_ended, "data": data}
+        return {
+            "manager": self.manager.state_dict(),
+            "epoch": self._loops.num_ended,
+            "data": data,
+            "pace": self._loops.pace.state_dict(),
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a checkpoint; call this before the first step."""
         self.manager.load_state_dict(state["manager"])
-        self._loops.load_state_dict({"epoch": state["epoch"]})
+        self._loops.load_state_dict({"epoch": state["epoch"], "pace": state.get("pace")})
         self._places = [{"epoch": state["epoch"], **place} for place in state["data"]]  # old states lack it
         for loader, place in zip(self._loaders, self._places, strict=False):
             loader.batches.load_state_dict(place)

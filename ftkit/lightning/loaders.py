@@ -17,7 +17,8 @@ from ftkit.data.sharding import has_indices
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.progress import set_num_batches
-from ftkit.manager import Manager
+from ftkit.manager import Manager, loops_of
+from ftkit.runtime.drivers.pace import Batch
 
 logger = logging.getLogger(__name__)
 
@@ -143,9 +144,18 @@ class TrainingLoaders:
         if inside.combined_mode(self._trainer) == "min_size":
             if number == len(self.batches) - 1:
                 known = [left for left in self._remaining.values() if left is not None]
-                set_num_batches(self._trainer, min(known, default=None), min(self._planned))
+                self._set_length(min(known, default=None), min(self._planned))
         elif number == self._planned.index(max(self._planned)):
-            set_num_batches(self._trainer, remaining, max(self._planned))
+            self._set_length(remaining, max(self._planned))
+
+    def _set_length(self, remaining: int | None, planned: float) -> None:
+        trainer = self._trainer
+        set_num_batches(trainer, remaining, planned)
+        if planned < math.inf:
+            number = trainer.fit_loop.epoch_loop.batch_progress.current.ready + 1
+            later = trainer.max_epochs - trainer.current_epoch - 1 if trainer.max_epochs > 0 else None
+            is_last = number >= trainer.num_training_batches
+            loops_of(self._manager).pace.draw(Batch(number, int(planned), is_last, later))
 
     def state_dict(self) -> list[Any]:
         """Return the positions of the loaders, for a checkpoint."""

@@ -25,7 +25,7 @@ from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import MetricsBefore, metrics_of
 from ftkit.lightning.progress import count_batches, count_updates
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, driver_of, loops_of
 from ftkit.runtime.state.optimizer_state import ScheduleBefore, needs_closure, nested_optimizers
 
 logger = logging.getLogger(__name__)
@@ -171,8 +171,25 @@ class Steps(CommonStrategy):
                 output = None
             if not automatic:
                 self._stepped.append(self._num_batches)
+                self._hold_schedulers(optimizer)
             self._num_batches = 0
             return output
+
+    @property
+    def _schedulers_wait(self) -> bool:
+        return self.manager is not None and loops_of(self.manager).pace.waits
+
+    def _update_schedulers(self, update: Callable[..., None], interval: str, **options: Any) -> None:
+        """Call Lightning's method that steps the schedulers, unless that would take them past their plan."""
+        if interval != "step" or not self._schedulers_wait:
+            update(interval, **options)
+
+    def _hold_schedulers(self, optimizer: Any) -> None:
+        """Prepare to undo the script's next `scheduler.step()`, except for a schedule over epochs."""
+        epoch = self.lightning_module.current_epoch
+        for config in self.lr_scheduler_configs if self._schedulers_wait else ():
+            if config.scheduler.optimizer is optimizer and getattr(config.scheduler, "last_epoch", 0) > epoch:
+                self._failed.append(ScheduleBefore(config.scheduler))
 
     def _vote_and_update(self, optimizer: Any, closure: Callable[[], Any], update: Callable[..., Any]) -> Any:
         manager = self.manager

@@ -140,6 +140,9 @@ class ReplicaStrategy(Steps, Collectives):
         )
         self._until_teardown.enter_context(hooks)
         self._until_teardown.callback(self.loaders.release)
+        epoch_loop = trainer.fit_loop.epoch_loop
+        update = partial(self._update_schedulers, epoch_loop.update_lr_schedulers)
+        self._until_teardown.enter_context(patched(epoch_loop, update_lr_schedulers=update))
         if manager.settings.checkpoint_dir is not None:
             driver_of(manager).reports_validation, loop = True, trainer.fit_loop.epoch_loop.val_loop
             self._until_teardown.enter_context(patched(loop, run=partial(self._shared.validate, loop.run)))

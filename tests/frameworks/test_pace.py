@@ -1,0 +1,112 @@
+"""Schedules and batch indices follow the plan, although an absent replica makes the epochs longer."""
+
+import itertools
+
+import pytest
+import torch
+from torch.optim.lr_scheduler import LambdaLR, OneCycleLR, StepLR
+from torch.utils.data import DataLoader
+
+import ftkit
+from ftkit.runtime.drivers.pace import Batch, Pace
+from tests.frameworks.test_loops import DATA, Crash, fail, once
+
+SCHEDULES = {
+    "polynomial": lambda optimizer: LambdaLR(optimizer, lambda step: (1 - step / 12) ** 0.9),
+    "one cycle": lambda optimizer: OneCycleLR(optimizer, 0.1, 12, anneal_strategy="linear"),
+    "each epoch": lambda optimizer: StepLR(optimizer, 1),
+}
+
+
+@pytest.fixture(autouse=True)
+def _one_of_two_replicas(monkeypatch):
+    monkeypatch.setattr(ftkit.Manager, "planned_replicas", lambda _: 2)
+
+
+def train(kind, source="torch", hook=lambda *_: None, **settings):
+    """Train for three epochs of four planned steps. Return the rate and the index of each step."""
+    model, log = torch.nn.Linear(1, 1), {"rates": [], "indices": []}
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with ftkit.Manager(alone=True, state={"log": log}, **settings) as manager:
+        model, optimizer, schedule = ftkit.prepare(manager, model, optimizer, SCHEDULES[kind](optimizer))
+        if source == "torch":
+            loader = ftkit.prepare(manager, DataLoader(DATA))
+        else:
+            loader = ftkit.DataLoader(manager, DATA, epochs=3 if source == "one loop" else None)
+        for _ in [0] if source == "one loop" else manager.epochs(3):
+            for index, x in ftkit.enumerate((batch for batch in loader), 1):
+                log["rates"].append(optimizer.param_groups[0]["lr"])
+                log["indices"].append(index)
+                model(x).mean().backward()
+                hook(manager, ("before", manager.current_step()))
+                optimizer.step()
+                if kind != "each epoch":
+                    schedule.step()
+                hook(manager, ("after", manager.current_step()))
+            if kind == "each epoch":
+                schedule.step()
+    return log["rates"], log["indices"]
+
+
+def planned_rates(kind):
+    optimizer = torch.optim.SGD([torch.zeros(1)], 0.1)
+    schedule, rates = SCHEDULES[kind](optimizer), []
+    for _ in range(12):
+        rates.append(optimizer.param_groups[0]["lr"])
+        optimizer.step()
+        schedule.step()
+    return rates
+
+
+@pytest.mark.parametrize("source", ["torch", "ftkit", "one loop"])
+@pytest.mark.parametrize("kind", ["polynomial", "one cycle"])
+def test_a_schedule_waits_at_its_last_planned_rate(kind, source, caplog):
+    planned = planned_rates(kind)
+    assert train(kind, source, planned_epochs=True)[0] == planned
+    assert "more steps than" not in caplog.text
+    assert train(kind, source)[0] == planned + planned[-1:] * 12
+    assert caplog.text.count("Set planned_epochs=True") == 1
+
+
+def test_a_schedule_over_epochs_does_not_wait():
+    assert train("each epoch")[0] == pytest.approx([0.1] * 8 + [0.01] * 8 + [0.001] * 8)
+
+
+@pytest.mark.parametrize("source", ["torch", "ftkit"])
+@pytest.mark.parametrize("step", [6, 14])
+def test_rates_and_indices_survive_a_failed_step_and_a_resume(source, step, tmp_path):
+    def stop(manager):
+        manager.save_checkpoint()
+        raise Crash
+
+    with pytest.raises(Crash):
+        train("polynomial", source, once(("after", step), do=stop), checkpoint_dir=tmp_path)
+    rates, indices = train("polynomial", source, once(("before", 18), do=fail), checkpoint_dir=tmp_path)
+    assert rates == train("polynomial", source)[0]
+    assert indices == [*range(1, 9)] * 3
+
+
+def test_other_iterables_are_counted_as_by_python():
+    assert [*ftkit.enumerate("ab", start=3)] == [(3, "a"), (4, "b")]
+
+
+@pytest.mark.parametrize("keeps_rest", [False, True])
+@pytest.mark.parametrize("per_step", [1, 2, 3])
+def test_accumulation_never_takes_a_schedule_past_its_plan(per_step, keeps_rest):
+    """A script either steps on the batches that remain at the end of an epoch, or drops them."""
+
+    def advances(lengths, planned):
+        pace, count = Pace(), 0
+        for epoch, length in enumerate(lengths):
+            for number in range(1, length + 1):
+                pace.draw(Batch(number, planned, number == length, 2 - epoch))
+                if number % per_step == 0 or (keeps_rest and number == length):
+                    pace.commit()
+                    count += not pace.waits
+        return count
+
+    for planned in (6, 7, 8):
+        plan = 3 * (-(-planned // per_step) if keeps_rest else planned // per_step)
+        assert advances([planned] * 3, planned) == plan
+        for lengths in itertools.product(range(planned, planned + 5), repeat=3):
+            assert plan - 3 * (per_step > 1) <= advances(lengths, planned) <= plan, (planned, lengths)
