@@ -32,7 +32,7 @@ class SharedMetric:
     def __init__(self, manager: Manager, metric: Any) -> None:
         for name, total in metric.metric_state.items():
             reduction = getattr(metric._reductions[name], "__name__", "")
-            if not (isinstance(total, list) or reduction.endswith(("_sum", "_max", "_min"))):
+            if not (isinstance(total, list) or reduction.endswith(("sum", "max", "min"))):
                 raise ConfigError(
                     f"{type(metric).__name__} cannot be prepared, because its state {name!r} is no sum, "
                     "extreme or list; update it with the rows from ftkit.all_gather instead"
