@@ -27,13 +27,10 @@ from ftkit.runtime.checkpoints.joiner import JoinerCheck
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.checkpoints.resume import Resumer
 from ftkit.runtime.checkpoints.saver import Saver
-from ftkit.runtime.checkpoints.source import choose
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.registry import StateRegistry
-from transport import StateMismatch
-from transport.state.match import Examples
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +71,6 @@ class Checkpointer(Feature):
         settings = self._settings = quorums.settings
         self._quorums = quorums
         self._rank = quorums.rank
-        self._store = store
         self._claim = Claim(store, settings.job)
         self.membership = Membership(quorums)
         directory = Directory(settings, store, self._claim, self.membership, training)
@@ -131,20 +127,7 @@ class Checkpointer(Feature):
 
     def load_result(self) -> bool:
         """Load the final checkpoint of a training that the peers have finished, if there is one."""
-        contents, final = self.contents, choose(self._store)
-        if final is None or final.problem or final.info.get("reason") != Reason.FINAL.value or contents.local:
-            return False
-        contents.record_setup(is_trained=False)
-        rank, ranks = contents.place(self._settings)
-        with contents.collect() as live:
-            into = contents.destination(final, live, rank if final.ranks == ranks else 0)
-            try:
-                state = self._store.read(final, into, rank=rank, ranks=ranks)
-            except StateMismatch:  # The training has changed the structure.
-                state = self._store.read(final, Examples(contents.trained()), rank=rank, ranks=ranks)
-            contents.load(state, live, is_rebuild=contents.is_rebuild(state))
-        logger.warning("loaded %s, because the peers have finished this training", final.name)
-        return True
+        return self.contents.local is None and self._resumer.load_result()
 
     def _stalling(self) -> AbstractContextManager[None]:
         """Mark a `with` block in which training waits for a checkpoint.

@@ -29,7 +29,7 @@ from ftkit.errors import (
     StorageError,
 )
 from ftkit.runtime.checkpoints.attempt import Directory
-from ftkit.runtime.checkpoints.contents import Contents, mismatch, version_of
+from ftkit.runtime.checkpoints.contents import Contents, Reason, mismatch, version_of
 from ftkit.runtime.checkpoints.probe import probe
 from ftkit.runtime.checkpoints.saver import Saver
 from ftkit.runtime.checkpoints.source import choose, open_source
@@ -258,6 +258,20 @@ class Resumer:
         if may_differ and self._settings.init_sync and not is_first:
             rank.begin_heal()  # As at the start of a job, the first replica's initial values count.
         return checkpoint
+
+    def load_result(self) -> bool:
+        """Load the final checkpoint without any collective, and return whether there is one."""
+        final = choose(self._store)
+        if final is None or final.problem or final.info.get("reason") != Reason.FINAL.value:
+            return False
+        self._contents.record_setup(is_trained=False)
+        with self._contents.collect() as live:
+            switch, stored = self._read(self._store, final, live)
+            state = switch.convert(stored)
+            self._contents.load(state, live, is_rebuild=self._contents.is_rebuild(state))
+        self._quorums.rank.resume(version_of(final))
+        logger.warning("loaded the checkpoint %s, because the peers have finished this training", final.name)
+        return True
 
     def _read(self, store: CheckpointStore, checkpoint: Checkpoint, live: object) -> tuple[Switch, object]:
         """Read a checkpoint and return its state, together with the conversion that it needs.

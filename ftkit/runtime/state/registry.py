@@ -76,6 +76,8 @@ class StateRegistry:
         self._parts: dict[str, tuple[Load, Save]] = {}
         self.objects = StateObjects()
         """The objects that the script has passed as `state=` or to `register_state`."""
+        self.positions: set[str] = set()
+        """The names of the parts that hold the position of a loader."""
         self.objects_part = ""
         """The name of the part that holds `objects`."""
         self.edits: list[str] | None = None
