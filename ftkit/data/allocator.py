@@ -95,6 +95,8 @@ class SampleAllocator:
         Each of these samples has either contributed to the global parameters, or was released to be drawn
         again after a model reset.
         """
+        self._num_retried = 0
+        """How many samples at the front of this replica's assignment were already in a dropped update."""
         self._before = 0
         self._marks = [0] * num_fragments
         """For each part of the model, how many samples had been drawn when that part was last averaged.
@@ -235,14 +237,18 @@ class SampleAllocator:
         wants = self.num_drawn - min(marks) + _MORE * ahead
         self._report = Report(min(marks) - self._num_done, wants, self.batch_size * self._ranks)
 
-    def merge(self, allocated: Allocated) -> None:
+    def merge(self, allocated: Allocated, *, is_dropped: bool = False) -> None:
         """Switch to the samples that the latest synchronization has assigned to this replica.
 
         The training thread calls this when it applies the result of that synchronization to the model.
         """
         fragment, drawn = self._snapshot
         self._marks[fragment] = drawn
-        self._num_done += self._report.done
+        done = self.report(is_dropped=is_dropped).done
+        if is_dropped:
+            self._num_retried = max(self._num_retried, drawn - self._num_done)
+        self._num_retried = max(0, self._num_retried - done)
+        self._num_done += done
         self._before = drawn
         self._take_over(allocated)
 
@@ -284,9 +290,16 @@ class SampleAllocator:
         self.allocated = self.allocated._replace(fingerprint=tuple(fingerprint))
         return fingerprint[0] > 0
 
-    def report(self) -> Report:
-        """Return how many samples this replica has finished, and how many it wants to have reserved."""
-        return self._report
+    def report(self, *, is_dropped: bool = False) -> Report:
+        """Return how many samples this replica has finished, and how many it wants to have reserved.
+
+        If its update `is_dropped`, the samples stay assigned and are trained on again. Those that were in a
+        dropped update before are skipped, because a bad sample would otherwise return for ever.
+        """
+        if not is_dropped:
+            return self._report
+        skipped = min(self._snapshot[1] - self._num_done, self._num_retried)
+        return self._report._replace(done=skipped, skipped=skipped)
 
     def next(self, reports: Mapping[str, Report]) -> None:
         """Compute the next assignment of samples from the progress reports of all replicas."""

@@ -34,6 +34,8 @@ class Report(NamedTuple):
     """
     batch: int = 1
     """How many samples the replica takes for one batch, summed over its ranks."""
+    skipped: int = 0
+    """How many of the `done` samples were given up instead, because their update was dropped twice."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +61,8 @@ class Allocation:
         `reports` must be in rank order. `total` is the number of samples in all epochs, or None for no limit.
         """
         gone = [span for name, spans in self.held.items() if name not in reports for span in spans]
-        place = self.place.without(gone)
+        num_skipped = self.place.num_skipped + sum(report.skipped for report in reports.values())
+        place = StreamPosition(self.place.position, self.place.holes, num_skipped).without(gone)
         held = {name: slice_spans(self.held.get(name, ()), r.done) for name, r in reports.items()}
         missing = {name: max(0, r.wants - num_positions(held[name])) for name, r in reports.items()}
         left, wanted = place.left(total), sum(missing.values())

@@ -368,11 +368,16 @@ class DiLoCo:
         if place.asked_for and self._syncing:
             self._syncing -= 1
         self._sent[fragment] = self._taken
-        self._allocator.merge(place.allocated)
+        self._allocator.merge(place.allocated, is_dropped=not place.sound)
         if not place.sound:  # non-finite values in one fragment would soon spread to all fragments
+            samples = f"The samples of its last {self._round.weight} steps are skipped"
+            if self._allocator.in_use:
+                num_skipped = self._allocator.place.num_skipped
+                samples = f"Each sample gets a second try; the job has skipped {num_skipped} samples so far"
             logger.warning(
                 "this replica's parameters were not finite (NaN or infinity); it loaded the global "
-                "parameters and reset the inner optimizer's state"
+                "parameters and reset the inner optimizer's state. %s",
+                samples,
             )
             self._take_global()
             for optimizer in self._inner:

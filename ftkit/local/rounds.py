@@ -216,7 +216,7 @@ class FragmentRound:
         weight = self.weight if self.sound else 0
         self._total, self._members = peers.total(weight), peers.members()
         if self._deals:
-            self._reports = self._exchange(peers, self._allocator.report())
+            self._reports = self._exchange(peers, self._allocator.report(is_dropped=not self.sound))
         if self._total:  # otherwise no replica has trained since the last round
             self._sum(peers, weight * len(self._members) / self._total)
 

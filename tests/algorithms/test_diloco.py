@@ -293,6 +293,32 @@ def test_parameters_that_are_not_finite_are_replaced(replicas: Replicas) -> None
     assert replicas(2, fn) == [5.0, 5.0]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("num_fragments", [1, 2])
+@pytest.mark.parametrize("is_poisoned", [False, True])
+def test_the_samples_of_a_dropped_update_are_trained_again_or_counted_as_skipped(
+    replicas: Replicas, num_fragments: int, is_poisoned: bool
+) -> None:
+    """Each sample moves its own weight, so the model shows which samples have reached it."""
+    failures = []
+
+    def fn(manager: ftkit.Manager, i: int) -> tuple[int, int]:
+        model = Parts([torch.zeros(40) for _ in range(num_fragments)])
+        inner = torch.optim.SGD(model.parameters(), lr=1.0)
+        outer = torch.optim.SGD(model.parameters(), lr=1.0)
+        with ftkit.DiLoCo(manager, list(model.parts), inner, outer, sync_every=4):
+            loader = ftkit.DataLoader(manager, list(torch.eye(40)), 1, shuffle=False, epochs=1)
+            for (sample,) in loader:
+                fails = sample[5] and (is_poisoned or not failures)
+                failures.extend([i] if fails else [])
+                step(inner, lambda _, gradient=sample * (float("nan") if fails else -1.0): gradient.clone())
+        return int((torch.stack([*model.parameters()]).amin(0) < 1e-3).sum()), loader.num_skipped
+
+    for num_missing, num_skipped in replicas(2, fn):
+        assert num_missing == num_skipped
+        assert 0 < num_skipped <= 8 if is_poisoned else num_skipped == 0
+
+
 def test_non_finite_values_in_one_fragment_reset_all_fragments(replicas: Replicas) -> None:
     """Otherwise the next step would spread the NaNs again from the fragments that were not reset."""
 
