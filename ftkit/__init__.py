@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from ftkit.algorithms.hsdp import fully_shard, replicate
     from ftkit.algorithms.optimizer import Optimizer
     from ftkit.data.counting import enumerate
+    from ftkit.data.lanes.dataset import Lanes
     from ftkit.data.loader import DataLoader, DistributedSampler
     from ftkit.errors import FtkitError, Left
     from ftkit.frameworks.plain import prepare
@@ -36,6 +37,7 @@ _HOMES = {
     "DistributedSampler": "ftkit.data.loader",
     "FtkitError": "ftkit.errors",
     "GradScaler": "ftkit.algorithms.amp",
+    "Lanes": "ftkit.data.lanes.dataset",
     "Left": "ftkit.errors",
     "LocalSGD": "ftkit.local.local_sgd",
     "Manager": "ftkit.manager",
@@ -58,6 +60,7 @@ __all__ = [
     "DistributedSampler",
     "FtkitError",
     "GradScaler",
+    "Lanes",
     "Left",
     "LocalSGD",
     "Manager",

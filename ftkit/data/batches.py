@@ -13,6 +13,7 @@ With the setting `planned_epochs`, it ends after `len(loader)` batches, and the 
 
 from __future__ import annotations
 
+import copy
 import logging
 import re
 import zlib
@@ -23,11 +24,13 @@ from itertools import islice
 from typing import Any
 
 import msgspec
+from torch.utils.data import IterableDataset
 
 from ftkit.core.role import Role
 from ftkit.data import sharding
 from ftkit.data.feed import Feed
 from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of, has_order
+from ftkit.data.lanes.source import LanedSource, laned_loader
 from ftkit.data.ledger import TRIES, Deal, Place
 from ftkit.data.loader import Iteration
 from ftkit.data.positions import OwnPositions
@@ -36,7 +39,7 @@ from ftkit.data.randomness import Randomness
 from ftkit.data.replay import Replay
 from ftkit.data.stream import StreamPosition, num_positions
 from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate, iterate_whole
-from ftkit.errors import FtkitError, JobMismatch
+from ftkit.errors import ConfigError, FtkitError, JobMismatch
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.features.library_check import check_split_by_node
@@ -50,6 +53,12 @@ _OTHER_ORDER = (
     "the replicas divide the loader %r among themselves, but their first batches differ. Unless it draws or "
     "augments samples at random, some are repeated and others lost; seed its shuffles (docs/porting.md)"
 )
+
+_NO_LANES = (
+    "the stream of the loader %r is not divided into lanes, so %s, and a replica that joins or resumes "
+    "replays the epoch from its start. ftkit.Lanes avoids both (docs/data.md)"
+)
+_UNPLANNED = "lanes have no length, so planned_epochs has no effect on the loader %r; limit the steps instead"
 
 _FAR = 2**40
 """A position beyond the end of every epoch."""
@@ -106,6 +115,8 @@ class Batches(LoaderProxy):
         self._open: dict[int, IndexedEpoch | StreamedEpoch] = {}
         self._replay = Replay(manager, name)
         self._use(loader)
+        if self._lanes and manager.settings.planned_epochs:
+            logger.warning(_UNPLANNED, name)
         # The replicated state.
         self._first_epoch = 0
         self._framework_epoch: int | None = None
@@ -148,6 +159,7 @@ class Batches(LoaderProxy):
         A replica that joins late has missed some epochs. It runs its samplers once for each missed epoch,
         because a custom sampler may keep state between epochs.
         """
+        self._owes_note = isinstance(getattr(loader, "dataset", loader), IterableDataset)
         self._num_failed = 0
         self._received: tuple[object, dict[str, Any]] | None = None
         """A pair of the data source and the sampler RNG states that it got from a peer or a checkpoint.
@@ -167,6 +179,11 @@ class Batches(LoaderProxy):
 
     def _use(self, loader: Any, *, as_stream: bool = False) -> None:
         split, planned = None, self._planned_size()
+        laned = laned_loader(loader)
+        self._lanes = None if laned is None else LanedSource(laned, self._exchange, self._replay)
+        """The supplier of the batches if the loader reads lanes. `_source` then opens no epoch."""
+        if self._lanes and getattr(self._splits, "split_batches", False):
+            raise ConfigError("ftkit.Lanes gives each rank whole batches; turn off split_batches")
         if self._splits:
             from ftkit.data import accelerated  # Accelerate is optional
 
@@ -176,7 +193,7 @@ class Batches(LoaderProxy):
         self._source: IndexedSource | StreamedSource
         if split is None and not as_stream and has_order(inner, is_plain=self._is_plain):
             self._source = IndexedSource(loader, self._replay, is_plain=self._is_plain)
-        elif self._is_plain:
+        elif self._is_plain or self._lanes:
             self._source = StreamedSource(loader, self._replay, lambda _: iterate(loader), planned)
         else:
             self._source = StreamedSource(loader, self._replay, split, planned if split else 1)
@@ -191,12 +208,15 @@ class Batches(LoaderProxy):
     def replace(self, loader: Any) -> None:
         """Replace the wrapped loader with one that the framework has built for a new epoch."""
         self._close()
+        before = self._lanes
         self._use(loader)
+        if before and self._lanes:
+            self._lanes.load(before.save())
         self._next_unseen = _FAR  # its samplers have missed no epoch
 
     def _close(self) -> None:
         self._open.clear()
-        self._source.close()
+        (self._lanes or self._source).close()
 
     # -- properties ------------------------------------------------------------------------------------
 
@@ -296,7 +316,7 @@ class Batches(LoaderProxy):
         self._loop, self._next_loop = None, min(self._next_loop, place.loop)
         if has_wrong_weight:
             self._driver.give_step_up("the script has read the data without training on it")
-        if self._sets_epoch() or not sharding.epoch_takers(self._loader):
+        if self._lanes or self._sets_epoch() or not sharding.epoch_takers(self._loader):
             return
         self._open.clear()  # The script may have called `set_epoch` since.
         if place.within.position or place.lag:
@@ -334,6 +354,8 @@ class Batches(LoaderProxy):
         self._follow_framework()
         while True:
             self._stop_at_end()
+            if self._lanes:
+                return self._draw_from(self._lanes)
             epoch = self._epoch(self._ledger.head)
             start = self._ledger.head
             if self._deals and not start.within.position and self._is_new("order", start):
@@ -514,15 +536,7 @@ class Batches(LoaderProxy):
                 skipped_before=after.num_skipped + (within.left(total) or 0),
             )
         if self._source.is_shared:
-            served = owners[: len(positions)]
-            takers = [taker for taker, _ in served]
-            self._ledger.draw(after, Deal(start.epoch, takers, lambda i: [(positions[i], positions[i] + 1)]))
-            self._own_ranks += [rank for taker, rank in served if taker == me]
-            weighted = len(positions) < count or bool(self._ranks)
-            if (after.epoch > start.epoch or weighted) and self._is_new(
-                "weight" if weighted else "bind", start
-            ):
-                self._bind(weighted=weighted)
+            self._deal(start, after, owners[: len(positions)], positions, count)
         else:
             self._ledger.draw(after, Deal(start.epoch, self._feed.takers(), lambda _: spans, can_move=False))
         self._index = start.index
@@ -543,6 +557,48 @@ class Batches(LoaderProxy):
         steps_left = None if left is None else -(-left // count)
         self._follow(max(0, self._planned - start.index - 1) if self._planned else steps_left)
         return batch
+
+    def _draw_from(self, lanes: LanedSource) -> Any:
+        """Draw from lanes. They decide which ranks have a batch, so the ledger's positions only count."""
+        start = self._ledger.head
+        owners = self._owners()
+        with self._driver.passes.timer.spend(Use.DATA):
+            draw = lanes.deal(start, owners, (self._manager.replica_id, self._rank))
+        if self._loop is None:
+            self._loop = max(start.loop, self._next_loop)
+        if not draw.served:  # The lanes are empty, or their last batches were skipped.
+            self._move_to(start.restarted(start.loop + 1))
+            return next(self)
+        spans, within = start.within.take(len(draw.served), None)
+        after = start.restarted(start.loop + 1) if draw.is_last else start.drawn(within)
+        self._deal(start, after, draw.served, [at for span in spans for at in range(*span)], len(owners))
+        self._index = start.index
+        self._stands_in = (self._driver.acts_for, self._rank) not in draw.served
+        self._driver.passes.begin_batch(is_last=True, stands_in=self._stands_in)
+        self._follow(0 if draw.is_last else None)
+        return copy.copy(draw.batch)  # A repeated step needs the keys that the script pops.
+
+    def _exchange(self, payload: bytes) -> list[bytes] | None:
+        """All-gather bytes over all ranks, or make the step fail and return None."""
+        with self._driver.channel() as channel:
+            found = channel.exchange(payload)
+        if found is None and self._driver.role is not Role.REHEARSING and not self._driver.errored():
+            self._manager.report_error(FtkitError("the ranks could not agree on their lanes"), at_once=False)
+        return found
+
+    def _deal(
+        self, start: Place, after: Place, served: list[tuple[str, int]], positions: list[int], count: int
+    ) -> None:
+        """Record that the ranks `served` take these positions, while the others of `count` ranks stand in."""
+        takers = [taker for taker, _ in served]
+        deal = Deal(
+            start.epoch, takers, lambda i: [(positions[i], positions[i] + 1)], can_move=not self._lanes
+        )
+        self._ledger.draw(after, deal)
+        self._own_ranks += [rank for taker, rank in served if taker == self._driver.acts_for]
+        weighted = bool(self._ranks) or any(len(deal.takers) < count for deal in self._ledger.deals)
+        if (after.epoch > start.epoch or weighted) and self._is_new("weight" if weighted else "bind", start):
+            self._bind(weighted=weighted)
 
     def _bind(self, *, weighted: bool) -> None:
         """Make sure that the current step is repeated if a replica dies during the step.
@@ -580,12 +636,22 @@ class Batches(LoaderProxy):
 
     def _commit(self) -> None:
         self._num_failed = 0
+        if self._lanes:
+            self._lanes.settle(self._place, self._manager.members())
+        elif self._owes_note and self._ledger.num_votes:
+            self._owes_note = False
+            cost = (
+                "each rank reads all of it" if self._source.is_shared else "a dead replica's batches are lost"
+            )
+            logger.info(_NO_LANES, self._name, cost)
         self._has_committed = True
         self._asked.clear()
         self._move_to(self._place)
 
     def _abort(self) -> None:
         self._num_failed += self._driver.role is not Role.REHEARSING
+        if self._lanes:
+            self._lanes.settle(self._place, ())
         self._asked.clear()
         self._move_to(self._place)
 
@@ -661,7 +727,8 @@ class Batches(LoaderProxy):
             "loop": max(self._loop or 0, self._next_loop),
             "begun": dict(self._begun.get(self._place.epoch, {})),
             "positioned": self._positions.found,
-            "order": self._source.state_dict(),
+            "order": {} if self._lanes else self._source.state_dict(),
+            "lanes": self._lanes and self._lanes.save(),
         }
 
     def load_state_dict(self, state: Any) -> None:
@@ -692,6 +759,13 @@ class Batches(LoaderProxy):
             ):
                 self._open.clear()
             self._source.load_state_dict(state["order"])
+        if self._place.within.position and bool(self._lanes) != bool(state.get("lanes")):
+            raise JobMismatch(
+                f"the loader {self._name!r} cannot begin or cease to use ftkit.Lanes in the middle of an "
+                "epoch; finish the epoch with the original loader"
+            )
+        if self._lanes:
+            self._lanes.load(state.get("lanes") or "{}")
         self._loop, self._received = None, (self._source, self._source.state_dict())
 
     def _released_place(self, state: Any) -> Place:

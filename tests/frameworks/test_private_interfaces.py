@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 FTKIT = Path(__file__).resolve().parents[2] / "ftkit"
-ADAPTERS = ("accelerate", "data", "frameworks", "lightning", "transformers")
+ADAPTERS = ("accelerate", "data", "data/lanes", "frameworks", "lightning", "transformers")
 
 TRAINER = "lightning/pytorch/trainer"
 CALLBACKS = "lightning/pytorch/callbacks"
@@ -26,7 +26,21 @@ USED = {
         "torch/nn/modules/module.py": "_buffers _modules _parameters",
         "torch/utils/_pytree.py": "_pytree tree_leaves(tree)",
     },
-    "data/torch_inside.py": {"torch/utils/data/dataloader.py": "_iterator"},
+    "data/torch_inside.py": {
+        "torch/utils/data/dataloader.py": "_iterator _utils",
+        "torch/utils/data/_utils/worker.py": "_worker_info",
+    },
+    "data/lanes/libraries.py": {
+        "datasets/iterable_dataset.py": (
+            "_distributed _sleep_on_threads_shutdown _ex_iterable ex_iterable ex_iterables generator "
+            "kwargs num_times BufferShuffledExamplesIterable InterleavedShardsExamplesIterable "
+            "SkipExamplesIterable TakeExamplesIterable"
+        ),
+        "webdataset/compat.py": "check_empty(source)",
+        "webdataset/filters.py": "_shuffle(data,bufsize,initial,rng,seed) detshuffle args f kw",
+        "webdataset/pipeline.py": "nsamples pipeline repetitions",
+        "webdataset/tariterators.py": "tar_file_expander(data,handler) tarfile_samples(src,handler)",
+    },
     "data/accelerated.py": {
         "accelerate/accelerator.py": "_is_accelerate_prepared _models _optimizers",
         "accelerate/data_loader.py": (

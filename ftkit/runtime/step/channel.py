@@ -87,6 +87,28 @@ class Channel:
 
         return self._ask(lambda votes, limit: votes.all_gather(payload, timeout_s=limit), within, binds=binds)
 
+    def exchange(self, payload: bytes) -> list[bytes] | None:
+        """Within a step, return the payloads of all ranks of all replicas, in the same order on each rank.
+
+        If the ranks of a group hold parts of the model, either all of them get an answer, or none does.
+        """
+        found = self.all_gather(payload)
+        connections = self._connections
+        if connections.group_votes is None or connections.copies > 1:
+            return found
+        settings = self._step.quorums.settings
+        is_repeated = found and connections.shard_table is not None and settings.group_rank
+        own = bytearray(msgspec.msgpack.encode([] if is_repeated else found))
+        sizes = torch.zeros(settings.group_world_size, dtype=torch.int64, device="cpu")
+        sizes[settings.group_rank] = len(own)
+        self._step.in_group(lambda: connections.sum_in_group([sizes]))
+        whole = sizes.new_zeros(int(sizes.sum()), dtype=torch.uint8)
+        parts = torch.split(whole, sizes.tolist())
+        parts[settings.group_rank].copy_(torch.frombuffer(own, dtype=torch.uint8))
+        self._step.in_group(lambda: connections.sum_in_group([whole]))
+        planes = [msgspec.msgpack.decode(part.numpy().tobytes()) for part in parts]
+        return None if None in planes else [part for plane in planes for part in plane]
+
     def average(self, metrics: Mapping[str, float], weight: float, *, by_all_ranks: bool) -> dict[str, float]:
         """Average `metrics` over the replicas.
 

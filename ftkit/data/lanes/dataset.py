@@ -1,0 +1,94 @@
+"""Let the user declare how a stream is divided into lanes."""
+
+from __future__ import annotations
+
+import random
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+
+from torch.utils.data import IterableDataset, get_worker_info
+
+from ftkit.data.lanes import libraries
+from ftkit.data.torch_inside import outside_of_worker
+from ftkit.errors import ConfigError
+
+
+class Lanes(IterableDataset[object]):
+    """A stream that is divided into lanes, so that each sample is read and trained by one rank.
+
+    Pass it to torch's `DataLoader`, and that loader to `ftkit.prepare` or to a framework::
+
+        loader = DataLoader(ftkit.Lanes(stream), batch_size=16, num_workers=2)
+
+    A lane must yield the same samples whenever it is opened in the same epoch. ftkit seeds the global
+    generators and WebDataset's shuffles for that. A new owner replays a lane from its start, or from a recent
+    state if the lane has `state_dict` and `load_state_dict`. A lane's `set_epoch` is called if it has one.
+
+    Args:
+        source: a streaming dataset of Hugging Face `datasets`, a WebDataset pipeline, or a function from
+            `(lane, num_lanes)` to a new iterable over the samples of that lane.
+        num_lanes: the number of lanes. A function needs it. The default is one lane per shard or archive.
+        transform: a function from a lane's samples to other samples, such as a generator that packs tokens.
+        interleave: whether each rank reads all of its lanes in turn, which endless lanes need. Otherwise each
+            worker finishes a lane before it begins another. The default is True only for a function.
+        repeat: whether the lanes begin again with new seeds, so that the stream never ends.
+        seed: the seed of the lanes' order and of their random numbers.
+
+    Raises:
+        ConfigError: the source cannot be divided into `num_lanes` lanes.
+    """
+
+    def __init__(
+        self,
+        source: Iterable[object] | Callable[[int, int], Iterable[object]],
+        num_lanes: int | None = None,
+        *,
+        transform: Callable[..., Iterable[object]] | None = None,
+        interleave: bool | None = None,
+        repeat: bool = False,
+        seed: int = 0,
+    ) -> None:
+        self._division = division = libraries.divide(source)
+        number = division.num_shards if num_lanes is None else num_lanes
+        if not (isinstance(number, int) and 0 < number <= (division.num_shards or number)):
+            limit = f" of at most {division.num_shards}, the number of shards" if division.num_shards else ""
+            raise ConfigError(f"num_lanes of ftkit.Lanes must be a positive integer{limit}; got {number!r}")
+        self.num_lanes = number
+        self.interleave = division.num_shards is None if interleave is None else interleave
+        self.repeat = repeat or division.repeats
+        self.identity = zlib.crc32(
+            ascii((number, self.interleave, self.repeat, seed, division.order)).encode()
+        )
+        """A hash of what determines the contents of the lanes. It leaves out paths, which may differ."""
+        self._transform = transform
+        self._seed = seed
+
+    def locate(self, epoch: int, number: int) -> tuple[int, int]:
+        """Return which lane is begun after `number` others in an epoch, and the epoch of that lane."""
+        passes, index = divmod(number, self.num_lanes)
+        order = list(range(self.num_lanes))
+        if self._division.shuffles and not self.interleave:
+            random.Random(f"{self._seed} {epoch + passes}").shuffle(order)
+        return order[index], epoch + passes
+
+    def seed_of(self, *place: object) -> int:
+        """Return the seed for a place in the stream."""
+        return random.Random(ascii((self._seed, place))).getrandbits(40)
+
+    def open(self, lane: int, epoch: int) -> Iterable[object]:
+        """Return the samples of one lane."""
+        stream = self._division.open(lane, self.num_lanes)
+        stream = libraries.reproducible(stream, epoch, self.seed_of(lane, epoch))
+        return stream if self._transform is None else self._transform(stream)
+
+    def name_of(self, lane: int) -> str:
+        """Return a lane's number for a message, and its files if they are known."""
+        files = self._division.num_shards and libraries.files_of(self._division.open(lane, self.num_lanes))
+        return f"lane {lane} of {self.num_lanes}" + (f" ({files})" if files else "")
+
+    def __iter__(self) -> Iterator[object]:
+        """Yield the lanes one after another, for an evaluation. A loader's workers divide the lanes."""
+        worker = get_worker_info()
+        for number in range(worker.id if worker else 0, self.num_lanes, worker.num_workers if worker else 1):
+            with outside_of_worker():  # A library would divide each lane among the workers again.
+                yield from self.open(*self.locate(0, number))

@@ -1,0 +1,208 @@
+"""Supply the batches of a loader over `Lanes` to the steps.
+
+Before each batch, every rank loads the next batch of one of its lanes, and all ranks exchange short
+reports. They then know who has a batch and whether the epoch ends. Each applies the reports to a copy of the
+table, which replaces the table when the step commits.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+from torch.utils.data import DataLoader
+
+from ftkit.data.lanes.dataset import Lanes
+from ftkit.data.lanes.reader import warn_once
+from ftkit.data.lanes.table import LaneTable, Offer, Owner, Report
+from ftkit.data.lanes.workers import Pool
+from ftkit.data.ledger import Place
+from ftkit.data.proxy import inner_loader
+from ftkit.errors import ConfigError, JobMismatch
+
+_MOST_LOST_DRAWS = 4096
+"""A lost step learns nothing from the other ranks. A loop that never votes must still end."""
+
+_FEW_LANES = (
+    "the stream has only %d lane(s), so several ranks read each lane in full. Give it more lanes, "
+    "for example with reshard() of `datasets` (docs/data.md)"
+)
+_DIFFERENT = (
+    "the lanes of this replica differ from those of its peers or of the checkpoint. Use the same files in "
+    "the same order, the same batch size on all replicas, and the same arguments of ftkit.Lanes, and give "
+    "shuffle() and interleave_datasets() a fixed seed"
+)
+
+
+def laned_loader(loader: Any) -> Any:
+    """Return the torch DataLoader over `Lanes` that is behind a loader, or None if there is none."""
+    first, *later = vars(loader)["pipeline"] if type(loader).__name__ == "WebLoader" else [loader]
+    inner = DataLoader(first, batch_size=None) if isinstance(first, Lanes) else inner_loader(first)
+    if not isinstance(_dataset_of(inner), Lanes):
+        return None
+    if later or type(inner).__iter__.__module__.partition(".")[0] not in ("torch", "torchdata"):
+        raise ConfigError(
+            f"ftkit reads lanes without the __iter__ or the stages of {type(loader).__name__}; move their "
+            "work into the stream, into its transform, or into the collate_fn of a torch DataLoader"
+        )
+    return inner
+
+
+def _dataset_of(loader: Any) -> Any:
+    dataset: Any = getattr(loader, "dataset", None)
+    return dataset.dataset if type(dataset).__name__ == "IterableDatasetShard" else dataset  # Accelerate's
+
+
+class Draw(NamedTuple):
+    """The result of drawing one batch for each rank that has one."""
+
+    table: LaneTable
+    served: list[Owner]
+    """The ranks with a batch. One that has died in this step is included, so the others need no weights."""
+    is_last: bool
+    batch: Any
+    place: object
+    """Identifies this rank's batch. It is None for a filler."""
+
+
+class LanedSource:
+    """One rank's view of a stream in lanes.
+
+    Args:
+        loader: the result of `laned_loader`.
+        exchange: all-gathers bytes over all ranks of the step. It returns None if the step is lost.
+        on_progress: called with the batch that a replay has reached, and the batch that it must reach.
+    """
+
+    def __init__(
+        self,
+        loader: Any,
+        exchange: Callable[[bytes], list[bytes] | None],
+        on_progress: Callable[[int, int], None],
+    ) -> None:
+        self._loader = loader
+        self._lanes: Lanes = _dataset_of(loader)
+        self._exchange = exchange
+        self._pool = Pool(loader, self._lanes, on_progress)
+        self._committed: dict[int, LaneTable] = {}
+        """The table of the latest committed step, by the number of its epoch."""
+        self._draws: dict[tuple[int, int], Draw] = {}
+        """The step's draws by epoch and index. A draw that repeats a peek must not exchange reports again."""
+        self._is_running = False
+        self._places: dict[tuple[int, int], object] = {}
+        """This rank's batches since the last commit, by their epoch and position in the ledger."""
+        self._skipped: set[object] = set()
+        """The batches that this rank passes over when their turn comes again."""
+
+    def deal(self, start: Place, owners: Sequence[Owner], me: Owner) -> Draw:
+        """Make the draw at the ledger's place `start`. All ranks must call this together."""
+        for (epoch, at), place in () if self._draws else self._places.items():
+            if epoch == start.epoch and start.within.skipping([(at, at + 1)]) == start.within:
+                self._skipped.add(place)  # The ledger has skipped this batch of a failed step.
+        key = start.epoch, start.index
+        self._draws[key] = draw = self._draws.get(key) or self._draw(start, owners, me)
+        if me in draw.served:
+            spans, _ = start.within.take(draw.served.index(me) + 1, None)
+            self._places[start.epoch, spans[-1][1] - 1] = draw.place
+        return draw
+
+    def _committed_table(self, epoch: int) -> LaneTable:
+        """Return a copy of an epoch's table for this loader's batch size, which a resume may have changed."""
+        lanes = self._lanes
+        size = self._loader.batch_size or 1
+        new = LaneTable(lanes.num_lanes, size, size, lanes.interleave, lanes.repeat, lanes.identity)
+        table = self._committed.get(epoch, new)
+        if table.identity != lanes.identity:
+            raise JobMismatch(_DIFFERENT)
+        if table.batch_size != size and any(cursor.stride > 1 for cursor in table.cursors.values()):
+            raise JobMismatch(f"ranks share lanes, so this epoch needs a batch size of {table.batch_size}")
+        return replace(table.copy(), batch_size=size)
+
+    def _draw(self, start: Place, owners: Sequence[Owner], me: Owner) -> Draw:
+        before = self._draws.get((start.epoch, start.index - 1))
+        table = before.table.copy() if before else self._committed_table(start.epoch)
+        self._pool.begin(start.epoch, table.block)
+        if table.num_lanes < len(owners) and not table.repeats:
+            warn_once(_FEW_LANES, table.num_lanes)
+        # The gradient of a filler would count if a real batch followed it in the same step.
+        offers, silent, (batch, place) = self._agree(
+            table, owners, me, abstains=bool(before and not before.place)
+        )
+        served = [table.take(offer) for offer in offers] + silent
+        if offers and all(offer.is_last for offer in offers):  # The remaining lanes may be empty.
+            self._agree(table, owners, me, abstains=False)
+        if served and place is None:
+            batch = copy.deepcopy(self._pool.filler(me))
+        is_last = table.has_ended or (not offers and len(self._draws) >= _MOST_LOST_DRAWS)
+        return Draw(table, served, is_last, batch, place)
+
+    def _agree(
+        self, table: LaneTable, owners: Sequence[Owner], me: Owner, *, abstains: bool
+    ) -> tuple[list[Offer], list[Owner], tuple[Any, object]]:
+        """Return the offers for the next draw, the ranks that have not reported, and this rank's batch."""
+        while True:
+            own, offered = self._report(table, me, table.assign(owners), abstains=abstains)
+            abstains = False
+            answers = self._exchange(msgspec.msgpack.encode(own))
+            if answers is None:
+                return [], list(owners), offered
+            reports = [msgspec.msgpack.decode(answer, type=Report) for answer in answers]
+            # The ranks that were training stay. The others leave, and count as dead.
+            standard = max(reports, key=lambda report: report.is_running)
+            if standard.identity != own.identity:
+                raise JobMismatch(_DIFFERENT)
+            reports = [report for report in reports if report.identity == own.identity]
+            if (offers := table.accept(reports)) is not None:
+                self._is_running = True
+                heard = {report.slot for report in reports}
+                return offers, [owner for slot, owner in enumerate(owners) if slot not in heard], offered
+
+    def _report(
+        self, table: LaneTable, me: Owner, moved: list[int], *, abstains: bool
+    ) -> tuple[Report, tuple[Any, object]]:
+        """Load the batch whose turn it is. Return the report, and the batch with its place."""
+        cursors = table.owned_by(me)
+        ready = self._pool.ready(cursors, moved, needs_all=not self._is_running)
+        slot = table.owners.index(me) if me in table.owners else -1  # A replica that catches up only listens.
+        report = Report(
+            slot, table.identity + table.batch_size, self._loader.num_workers or 1, self._is_running
+        )
+        if abstains or not ready:
+            return replace(report, seeks=bool(cursors)), (None, None)
+        cursor = cursors[key := table.due(ready)]
+        loaded, is_last = self._pool.load(key, cursor.position, table.following(cursor))
+        place = self._pool.epoch, cursor.number, cursor.position
+        offer = Offer(key, is_last, None if loaded.point == cursor.point else loaded.point)
+        if not loaded.point or place in self._skipped:
+            return replace(report, offer=offer, is_void=True), (None, None)
+        return replace(report, offer=offer), (loaded.batch, place)
+
+    def settle(self, place: Place, voters: Collection[str]) -> None:
+        """End the step, after which the ledger is at `place`. A failed step has no voters."""
+        if voters and (draw := self._draws.get((place.epoch, place.index - 1))):
+            draw.table.settle(voters)
+            self._committed = {place.epoch: draw.table}
+            if draw.place:
+                self._pool.keep(draw.batch)
+            self._pool.release(draw.table.cursors)
+        if voters:
+            self._places = {}
+        self._draws = {}
+
+    def close(self) -> None:
+        """Stop the workers."""
+        self._pool.close()
+
+    def save(self) -> str:
+        """Return the committed cursors as JSON."""
+        return msgspec.json.encode(self._committed).decode()
+
+    def load(self, saved: str) -> None:
+        """Continue from the cursors of a peer or of a checkpoint."""
+        if saved != self.save():
+            self._places = {}
+        self._committed = msgspec.json.decode(saved, type=dict[int, LaneTable])
+        self._draws = {}

@@ -1,0 +1,269 @@
+"""Run the readers of a rank's lanes, in worker processes or in the training process.
+
+torch divides a stream among its workers once, and takes their batches in a fixed order. Here lanes come and
+go, and a lane that replays must not hold up the others. Each worker therefore belongs to a torch `DataLoader`
+of its own, which one thread drives.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, Dataset
+
+from ftkit.algorithms.torch_inside import stop_workers
+from ftkit.data.lanes.dataset import Lanes
+from ftkit.data.lanes.reader import POINT_EVERY, SLICE_S, Loaded, Reader
+from ftkit.data.lanes.table import Cursor, Owner, Point
+from ftkit.data.prefetch import WorkerInit
+from ftkit.data.randomness import Randomness
+from ftkit.data.torch_inside import outside_of_worker
+from ftkit.errors import DataError
+
+_OPTIONS = ("pin_memory", "pin_memory_device", "timeout", "multiprocessing_context")
+_CLOSE_S = 1.0
+"""How long a worker may take to finish its batch before it is stopped."""
+
+
+@dataclass(eq=False)
+class OpenLane:
+    """The batches of one lane that are loaded and not committed yet."""
+
+    worker: Worker
+    start: tuple[int, Cursor, int]
+    """The arguments of `Reader.read`."""
+    reached: int
+    """The position of the next batch to load."""
+    wanted: int
+    """The position of the furthest batch that the script has needed."""
+    seeks: bool
+    """Whether the first batch is missing, and the steps should not wait for it."""
+    loaded: dict[int, Loaded] = field(default_factory=dict)
+    replayed: int = 0
+    """The position that the replay has reached, or 0 if that was reported already."""
+    end: Loaded | None = None
+    serial: int = field(default_factory=itertools.count().__next__)
+
+
+class _Readers(Dataset[Any]):
+    """The open lanes of one process. An index is a request for the next batch of one of them."""
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+        self._open: dict[int, Iterator[Loaded | int]] = {}
+
+    def __getitem__(self, request: Any) -> Loaded | int | None:
+        if request is None:
+            return None
+        serial, start, live = request
+        self._open = {number: lane for number, lane in self._open.items() if number in live}
+        with outside_of_worker():  # `datasets` shuffles differently in a worker.
+            return next(self._open.setdefault(serial, self._reader.read(*start)))
+
+
+def _unchanged(item: Any) -> Any:
+    return item
+
+
+def _init_worker(init: Callable[[int], None], number: int, _: int) -> None:
+    init(number)
+
+
+class Worker:
+    """Loads the batches of some lanes. Without `num_workers`, it does so only while the caller waits."""
+
+    def __init__(self, loader: Any, reader: Reader, number: int) -> None:
+        self.lanes: list[OpenLane] = []
+        self._size = reader.batch_size or 1
+        self._ahead = (loader.prefetch_factor or 0) * self._size
+        self._changed = threading.Condition()
+        self._is_closed = False
+        self._requests: list[Any] = [None] * bool(loader.num_workers)
+        self._results = iter(
+            DataLoader(
+                _Readers(reader),
+                batch_size=None,
+                sampler=iter(self._requests.pop, ...),
+                collate_fn=_unchanged,
+                num_workers=min(loader.num_workers, 1),
+                prefetch_factor=1 if loader.num_workers else None,
+                worker_init_fn=partial(_init_worker, WorkerInit(loader.worker_init_fn), number),
+                generator=torch.Generator().manual_seed(number),
+                **{name: getattr(loader, name) for name in _OPTIONS},
+            )
+        )
+        self._thread = None
+        if loader.num_workers:
+            self._thread = threading.Thread(target=self._run, name="ftkit-lanes", daemon=True)
+            self._thread.start()
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._is_closed or self._hungry())
+                if self._is_closed:
+                    return
+                lane = min(self._hungry(), key=lambda lane: (lane.seeks, lane.reached - lane.wanted))
+            self._load(lane)
+
+    def _hungry(self) -> list[OpenLane]:
+        return [lane for lane in self.lanes if not lane.end and lane.reached <= lane.wanted + self._ahead]
+
+    def _load(self, lane: OpenLane) -> None:
+        """Load a lane's next batch, or replay one slice."""
+        self._requests[:] = None, (lane.serial, lane.start, {other.serial for other in [*self.lanes]})
+        try:
+            if self._thread is None:
+                with Randomness(()).using({}):
+                    found = next(self._results)
+            else:  # torch sends a request only when it returns the result of the previous one.
+                _, found = itertools.islice(self._results, 2)
+        except Exception as error:
+            found = Loaded(error=f"a worker that reads lanes has failed: {error!r}")
+        with self._changed:
+            if isinstance(found, int):
+                lane.replayed = found
+            elif found.point:
+                lane.loaded[lane.reached] = found
+                lane.reached += self._size
+            else:
+                lane.end = found
+            lane.seeks &= isinstance(found, int)
+            self._changed.notify_all()
+
+    def set_lanes(self, lanes: list[OpenLane]) -> None:
+        """Read these lanes from now on, and close all others."""
+        with self._changed:
+            self.lanes = lanes
+            self._changed.notify_all()
+
+    def seek(self, lane: OpenLane, *, waits: bool) -> None:
+        """Give a lane one slice of time to replay. A worker process needs none, unless the caller `waits`."""
+        if self._thread is None:
+            self._load(lane)
+        elif waits:
+            with self._changed:
+                self._changed.wait_for(lambda: not lane.seeks, SLICE_S)
+
+    def get(self, lane: OpenLane, position: int) -> Loaded:
+        """Wait for the batch at `position`, or for the lane's end."""
+        with self._changed:
+            lane.wanted = max(lane.wanted, position)
+            self._changed.notify_all()
+            while lane.reached <= position and not lane.end:
+                if self._thread is None:
+                    self._load(lane)
+                else:
+                    self._changed.wait()
+            return lane.loaded.get(position) or lane.end or lane.loaded[position]
+
+    def close(self) -> None:
+        """Stop the worker process."""
+        self._is_closed = True
+        self.set_lanes([])
+        if self._thread is not None:
+            self._thread.join(_CLOSE_S)
+        stop_workers(self._results)
+
+
+class Pool:
+    """The workers of one rank, and the lanes that they read. One worker more opens the next lane ahead."""
+
+    def __init__(self, loader: Any, lanes: Lanes, on_progress: Callable[[int, int], None]) -> None:
+        self._on_progress = on_progress
+        self._loader = loader
+        self._stream = lanes
+        self._workers: list[Worker] = []
+        self._lanes: dict[int, OpenLane] = {}
+        self._owned: Mapping[int, Cursor] = {}
+        self._spare = Loaded()
+        self.epoch = self._block = -1
+
+    def begin(self, epoch: int, block: int) -> None:
+        """Read the lanes of this epoch from now on."""
+        loader = self._loader
+        if (epoch, block) != (self.epoch, self._block):
+            self.release({})
+            if not loader.persistent_workers:
+                self.close()
+        if not self._workers:
+            reader = Reader(self._stream, loader.batch_size, loader.drop_last, loader.collate_fn)
+            self._workers = [Worker(loader, reader, number) for number in range(loader.num_workers + 1)]
+        self.epoch, self._block = epoch, block
+
+    def _open(self, key: int, cursor: Cursor, *, seeks: bool) -> None:
+        self._drop(key)
+        worker = min(self._workers, key=lambda worker: sum(not lane.end for lane in worker.lanes))
+        self._lanes[key] = OpenLane(
+            worker, (self.epoch, cursor, self._block), cursor.position, cursor.position, seeks
+        )
+        worker.set_lanes([*worker.lanes, self._lanes[key]])
+
+    def _drop(self, key: int) -> None:
+        if lane := self._lanes.pop(key, None):
+            lane.worker.set_lanes([other for other in lane.worker.lanes if other is not lane])
+
+    def ready(self, cursors: Mapping[int, Cursor], moved: list[int], *, needs_all: bool) -> list[int]:
+        """Open the rank's lanes, and return the keys of those that do not replay in the background.
+
+        The steps wait for a short replay of a `moved` lane, so that a job without faults is reproducible.
+        """
+        self._owned = cursors
+        for key, cursor in cursors.items():
+            lane = self._lanes.get(key)
+            is_open = lane and (cursor.position in lane.loaded or cursor.position == lane.reached)
+            if not (lane and is_open and lane.start[1].number == cursor.number):
+                is_short = key in moved and cursor.replay <= 2 * POINT_EVERY * self._block
+                self._open(key, cursor, seeks=needs_all or (cursor.position > 0 and not is_short))
+        if late := [self._lanes[key] for key in cursors if self._lanes[key].seeks]:
+            late[0].worker.seek(late[0], waits=needs_all or len(late) == len(cursors))
+            if late[0].replayed:
+                self._on_progress(late[0].replayed // self._block, late[0].reached // self._block)
+                late[0].replayed = 0
+        found = [key for key in cursors if not self._lanes[key].seeks]
+        return [] if needs_all and len(found) < len(cursors) else found
+
+    def load(self, key: int, position: int, following: int) -> tuple[Loaded, bool]:
+        """Return a batch, and whether the lane ends before `following`. An error waits for its turn."""
+        lane = self._lanes[key]
+        loaded = lane.worker.get(lane, position)
+        if loaded.error:
+            self._drop(key)  # A script that catches the error reads the lane again.
+            raise DataError(loaded.error)
+        after = lane.worker.get(lane, following)
+        return loaded, not (after.point or after.error)
+
+    def keep(self, batch: Any) -> None:
+        """Use a committed batch as the filler from now on."""
+        self._spare = Loaded(batch, Point())
+
+    def filler(self, me: Owner) -> Any:
+        """Return this rank's latest committed batch, or else the first batch of any lane."""
+        for number in range(self._stream.num_lanes + 1):
+            if self._spare.point:
+                return self._spare.batch
+            self._open(-1, Cursor(number, me), seeks=False)
+            self._spare, _ = self.load(-1, 0, 0)
+            self._drop(-1)
+        raise DataError("no lane of the stream has a batch")
+
+    def release(self, cursors: Mapping[int, Cursor]) -> None:
+        """Free the batches before these committed cursors, and close the lanes that have ended or moved."""
+        for key, lane in [*self._lanes.items()]:
+            if key not in cursors or key not in self._owned:
+                self._drop(key)
+                continue
+            for position in [at for at in [*lane.loaded] if at < cursors[key].position]:
+                del lane.loaded[position]
+
+    def close(self) -> None:
+        """Stop all workers."""
+        self.release({})
+        while self._workers:
+            self._workers.pop().close()
