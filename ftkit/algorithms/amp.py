@@ -43,6 +43,7 @@ class GradScaler(torch.amp.GradScaler):
         super().__init__(device, **kwargs)
         self._passes = driver_of(manager).passes
         self._passes.share_scale()
+        self._passes.norms.follow(self)
         self._committed = False
         self._lost = False
         """Whether a training step has failed since the last `update`.

@@ -78,6 +78,7 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
 
     def average(grads: torch.Tensor) -> None:
         by_script = driver.passes.by_script
+        driver.passes.norms.add_shared(grads)
         manager.allreduce(grads).wait()
         driver.passes.reset_averaged(by_script)  # the parameters' gradients have yet to be averaged
         grads.div_(driver.fraction())  # averaging the parameters' gradients applies this weight again
@@ -85,6 +86,7 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
     if len(told) > 1:
         lengths, place = [number >> _KIND_BITS for number in told], driver.place()[0]
         rows, start = _collect(found.rows, lengths, place)
+        driver.passes.norms.add_shared(x)
         driver.passes.note_gathered(len(rows), start)
         if len(rows) and manager.allreduce(_bytes(rows), average=False).wait():
             whole = _attach(rows, found.rows, start, average)

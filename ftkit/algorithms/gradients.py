@@ -151,6 +151,11 @@ class Bucket:
         self._copy(divisor)
         return self._flat
 
+    @property
+    def gradients(self) -> torch.Tensor:
+        """The flat tensor without the flag."""
+        return self._flat[:-1] if self.has_flag else self._flat
+
     def read_flag(self) -> Flag:
         """Start reading the bucket's extra element, which shows whether any replica has set `flag`.
 
@@ -297,7 +302,12 @@ def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torc
     buckets, own = make_buckets(trained, has_flag=True), [p.grad for p in trained]
     if buckets:
         buckets[-1].flag = any(grad is not None and grad.is_sparse for grad in own)
-    averages = [driver.reduce_bucket(b.fill(), b.refill, b is buckets[-1]) for b in buckets]
+        driver.need_step()
+    averages = []
+    for bucket in buckets:
+        flat, last = bucket.fill(), bucket is buckets[-1]
+        driver.passes.norms.add(bucket.gradients, last=last)
+        averages.append(driver.reduce_bucket(flat, bucket.refill, last))
     is_flagged = hand_out(manager, buckets, averages)
     if is_flagged():
         restore_sparse(manager, trained, own)

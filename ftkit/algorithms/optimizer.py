@@ -262,6 +262,7 @@ class Optimizer(torch.optim.Optimizer):
                 loss = closure()
         if "found_inf" in self.__dict__ and not self._driver.passes.shares_scale:
             self._driver.passes.share_scale()  # Warn only once.
+            self._driver.passes.norms.note_unknown_scaler()
             logger.warning(
                 "torch's GradScaler keeps a separate loss scale on each replica. After a replica restarts, "
                 "gradients with different scales would be averaged; use ftkit.GradScaler(manager, device) "
@@ -441,7 +442,7 @@ class Optimizer(torch.optim.Optimizer):
             return
         self._driver.start_step()  # New replicas may join here.
         is_done = passes.by_script >= sum(parameter.numel() for parameter in left)
-        if not is_done and self._driver.has_peers:
+        if not is_done and (self._driver.has_peers or passes.norms.is_exact):
             if not (self._warned_of_averaging or passes.has_framework):
                 self._warn_of_averaging(len(left))
             by_script = passes.by_script

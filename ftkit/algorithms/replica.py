@@ -560,6 +560,8 @@ class Replica:
         if bucket.has_flag:
             bucket.flag = self.buffers.wants_review()
         buffer = bucket.fill(divisor)
+        self._driver.need_step()
+        self._driver.passes.norms.add(bucket.gradients, divided_by=divisor, last=last)
         differ = self._driver.shardings_differ()
         parts = dict(zip(bucket.parameters, bucket.views, strict=True)) if differ else None
         call = self._driver.reduce_bucket(

@@ -58,6 +58,8 @@ def average_sparse(manager: Manager, parameters: Sequence[torch.Tensor]) -> None
     if all_rows is None:
         return
     values = [_values(*each) for each in zip(parameters, grads, all_rows, strict=True)]
+    for part in values:
+        driver_of(manager).passes.norms.add(part, last=part is values[-1])
     fraction = driver_of(manager).fraction()
     works = [manager.allreduce(part.mul_(fraction), average=False) for part in values if part.numel()]
     if all(work.wait() for work in works):

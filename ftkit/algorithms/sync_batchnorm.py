@@ -91,6 +91,7 @@ class SyncBatchNorms:
             return _unless_empty(moments if found is None else moments.new_tensor(found))
         if not driver.has_peers:
             return _unless_empty(moments)
+        driver.passes.norms.add_shared(moments)
         more_follow = driver.passes.more_follow
         while not (more_follow and self._surplus_in == driver.passes.step):
             # Replicas may have different numbers of micro-batches. Their last ones are always paired, and
@@ -114,6 +115,7 @@ class SyncBatchNorms:
         gradients later applies this replica's weight again.
         """
         fraction = self._driver.fraction()
+        self._driver.passes.norms.add_shared(grad)
         total = grad * fraction
         return total / fraction if self._manager.allreduce(total, average=False).wait() and fraction else grad
 

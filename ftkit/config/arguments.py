@@ -66,6 +66,7 @@ class SettingArguments(TypedDict, total=False):
     checkpoint_keep_every: int | None
     resume_from: str | PathLike[str] | None
     drain_stragglers: bool | None
+    check_gradients: bool | None
     log_format: str | None
     otel: bool | None
     keeper_log: str | None

@@ -310,6 +310,11 @@ class Settings(DeprecatedSettingsNames):
         values.read_bool,
         False,
     )
+    check_gradients: bool = _setting(
+        "commit no step with a non-finite or huge gradient; skip the bad batch or exclude the sick replica",
+        values.read_bool,
+        False,
+    )
     log_format: str = _setting(
         "`text`, or `json` for one JSON object per line from launchers, trainers and keepers",
         values.one_of("text", "json"),

@@ -77,6 +77,7 @@ class Fault(IntEnum):
     NONE = 0
     FAILS = 1
     DISAGREES = 2
+    SICK = 3
 
 
 class Rank:

@@ -40,7 +40,7 @@ class Feed(Feature):
         The result includes replicas that have died since the step began. This keeps it equal on all
         survivors, which notice a death at different times.
         """
-        return self._driver.step_members()
+        return self._driver.takers()
 
     def can_move(self) -> bool | None:
         """Return whether the replicas could swap the running step's batches, or None if it has none."""

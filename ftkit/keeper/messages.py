@@ -159,6 +159,8 @@ class Timings(msgspec.Struct, frozen=True, tag="timings"):
     """How slow this group is, if it is a straggler."""
     totals: Totals | None
     """The job's counters of productive and lost time, or None if the rank does not know them."""
+    bad_gradients: int = 0
+    """See `Stats.bad_gradients`."""
 
 
 class Stored(msgspec.Struct, frozen=True, tag="stored"):

@@ -55,6 +55,7 @@ from ftkit.runtime.features.arbiter import Arbiter
 from ftkit.runtime.features.batch_check import BatchCheck
 from ftkit.runtime.features.final_check import PATIENCE_S, FinalCheck
 from ftkit.runtime.features.frozen_sums import FrozenSums
+from ftkit.runtime.features.gradient_check import GradientCheck
 from ftkit.runtime.features.hyperparameter_check import HyperparameterCheck
 from ftkit.runtime.features.library_check import LibraryCheck
 from ftkit.runtime.features.meter import Meter
@@ -202,11 +203,13 @@ class Engine:
         driver.add_feature(self.copy_ahead)
         driver.add_feature(self.rehearsal)
         self._batch_check = BatchCheck(self.state.models, lambda: driver.place()[0], driver.has_loader)
-        self.meter = Meter(step.quorums, step.fraction, step.leave)
+        gradient_check = GradientCheck(step)
+        self.meter = Meter(step.quorums, step.fraction, step.leave, gradient_check.num_bad_steps)
         if not self.settings.alone:
             driver.add_feature(self._batch_check)
             driver.add_feature(LibraryCheck(step, driver.has_loader))
         driver.add_feature(Arbiter(step.rank))
+        driver.add_feature(gradient_check)
         driver.add_feature(self.meter)
         driver.add_feature(self.loops)
         self._compilations = Compilations(step.rank)

@@ -7,7 +7,7 @@ of their creation. CONTRIBUTING.md has an example.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from inspect import getattr_static
 from typing import NamedTuple
@@ -52,6 +52,9 @@ class Feature:
     def before_step(self) -> None:
         """Act between two steps, when the state is complete and equal on all members."""
 
+    def on_begin(self) -> None:
+        """Prepare a step that has just begun, before any loader draws its batches."""
+
     def on_quorum(self) -> None:
         """React to a new set of members, whose first step has just begun. Collectives are allowed."""
 
@@ -64,6 +67,17 @@ class Feature:
     def ballot(self) -> Numbers | None:
         """Return this feature's part of the vote, or None if it has no part on any member."""
         return None
+
+    def approves(self, reduced: Numbers) -> bool:
+        """Return whether a step that has passed the vote is committed. All ranks must answer alike."""
+        return True
+
+    def can_move(self) -> bool | None:
+        """Return whether the replicas could swap this feature's current batches, or None without any."""
+        return None
+
+    def skip_batches_of(self, replicas: Collection[str]) -> None:
+        """Skip for good the batches that these replicas have drawn in the step, which is not approved."""
 
     def committed(self, reduced: Numbers) -> None:
         """Read the all-reduced result of `ballot`. The step is committed, but not applied yet."""

@@ -144,6 +144,7 @@ class Run:
         optimizer = Optimizer(manager, getattr(trainer.optimizer, "optimizer", trainer.optimizer))
         options = {} if trainer.is_fsdp_enabled else ddp_options(trainer.accelerator)
         self._replica = replicate_model(manager, trainer.model, **options)
+        self._driver.passes.norms.follow(trainer.accelerator.scaler)
         self._limits = Limits(manager, trainer)
         self._parts = TrainerParts(trainer, optimizer, self._limits)
         manager.register_state_dict_fn("trainer", self._parts.load_state_dict, self._parts.state_dict)

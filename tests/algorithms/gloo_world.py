@@ -143,6 +143,12 @@ class GlooManager:
     def num_contributors(self) -> int:
         return self._size
 
+    def need_step(self) -> None:
+        """Do nothing, because the tests begin their steps."""
+
+    def takers(self) -> tuple[str, ...]:
+        return self.step_members()
+
     def step_members(self) -> tuple[str, ...]:
         return tuple(map(str, range(self._size)))
 

@@ -72,6 +72,9 @@ class ScriptedManager:
     def acts_for(self) -> str:
         return self.replica_id
 
+    def takers(self) -> tuple[str, ...]:
+        return self.step_members()
+
     def section(self, name: str) -> nullcontext[None]:
         return nullcontext()
 

@@ -90,7 +90,8 @@ def test_each_feature_receives_its_own_part_of_both_rounds():
     ballot = FeatureBallot(features)
     assert (ballot.across, ballot.position) == ([1, 2, 3, 5, 6], 30)
     across = [number + 100 for number in ballot.across]
-    ballot.commit(across, [number + 1000 for number in ballot.within(across)])
+    for feature, numbers in ballot.results(across, [number + 1000 for number in ballot.within(across)]):
+        feature.committed(numbers)
     assert [feature.numbers for feature in features] == [
         Numbers([1101], [102, 103], [1004], 10),
         None,

@@ -58,6 +58,8 @@ class Job:
         self.process_class = Process
         self.directory: Any = None
         """The `Directory` of a job with `checkpoint_dir`."""
+        self.ailment: Any = None
+        """The `Ailment` of a job in which a member or a batch is wrong."""
         self.checks = Checks(self)
         self.etcd.on_put = self.checks.put
         self._groups: dict[tuple[object, ...], Group] = {}

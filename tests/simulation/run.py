@@ -19,6 +19,7 @@ from simulation.replica import Job, Replica
 from simulation.saving import Directory, SavingProcess
 from simulation.trainer import BETWEEN_STEPS_S, COLLECTIVE_S, SALVAGE_S
 from simulation.world import Violation, World, tell
+from simulation.wrong import DISAGREEMENTS, HARMLESS, MAX_RETRIES, SICKNESSES, Ailment, WrongProcess
 
 from ftkit.core.machine import Member
 from ftkit.core.model import Policy
@@ -69,6 +70,8 @@ class Schedule:
     """Whether the job has a `checkpoint_dir`."""
     catches_up: bool = False
     """Whether joiners catch up during a few steps before they heal."""
+    ailment: str = ""
+    """What is wrong with a member or with some batches; see `wrong.py`."""
     expect: str = ""
     """The scenario whose stricter checks apply, such as `outage`, `wipe`, `planned`, `hang` or `flap`."""
 
@@ -128,6 +131,8 @@ def run(
     job.checks.forgiving = any(f.what == "wipe" for f in schedule.faults)
     if schedule.catches_up:
         job.process_class = CatchingUpProcess
+    if schedule.ailment:
+        job.process_class, job.ailment, job.max_retries = WrongProcess, Ailment(schedule.ailment), MAX_RETRIES
     if schedule.saves:
         job.process_class, job.directory = SavingProcess, Directory(job)
         # In an empty etcd, the quorum that resumes may reuse an id. It commits nothing.
@@ -324,6 +329,28 @@ def draw_refusals(seed: int) -> Schedule:
 def draw_catching_up(seed: int) -> Schedule:
     """Draw a schedule of any kind in which joiners catch up."""
     return replace(draw_any(seed), catches_up=True)
+
+
+AILMENTS = (*DISAGREEMENTS, *SICKNESSES, *HARMLESS)
+
+
+def draw_wrong(seed: int) -> Schedule:
+    """Draw a schedule in which the first replica or a batch is wrong, while votes split and replicas join."""
+    rng, ailment = random.Random(f"wrong {seed}"), AILMENTS[seed % len(AILMENTS)]
+    num = rng.choice((2, 3, 3, 4))
+    faults = [Fault(1.5, "crash", 0)] if ailment in DISAGREEMENTS else []
+    kinds = ["split votes", "bad collectives", "join", "kill keeper", "slow watches"]
+    for _ in range(rng.randint(0, 3)):
+        faults.append(Fault(rng.uniform(1.6, 5.0), rng.choice(kinds), rng.randrange(num), 1.0))
+    return Schedule(
+        seed=seed,
+        num_replicas=num,
+        expected_replicas=num,
+        num_ranks=rng.choice((1, 2)),
+        window=18.0,
+        faults=tuple(sorted(faults)),
+        ailment=ailment,
+    )
 
 
 def draw_start(seed: int) -> Schedule:

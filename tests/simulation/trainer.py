@@ -384,10 +384,13 @@ class Process:
         else:
             self._last = rank.quorum
         if rank.gave_up:
-            self.replica.job.checks.gives_up(self)
-            self.replica.crash()
-            return
-        self._perform()
+            self._give_up()
+        else:
+            self._perform()
+
+    def _give_up(self) -> None:
+        self.replica.job.checks.gives_up(self)
+        self.replica.crash()
 
     def _perform(self) -> None:
         rank = self.rank
@@ -557,7 +560,11 @@ class Process:
             self.trainer.is_restored = False
         if quorum.after:
             self.tell(ev.Entered(quorum.id))
+        self._after_meeting()
         self.boundary()
+
+    def _after_meeting(self) -> None:
+        """Do what the runtime's features do in `met`."""
 
     def drift(self) -> None:
         """Flip a bit of the state if this rank is computing."""
@@ -687,7 +694,10 @@ class Process:
             self.rank.fail("no word from etcd for too long")
             self.world.say(self.name, "no word from etcd for too long")
             reduced = None
-        self.trainer.agree("vote", self, self.rank.count(reduced), self._conclude)
+        self.trainer.agree("vote", self, self._count(reduced), self._conclude)
+
+    def _count(self, reduced: list[int] | None) -> list[int]:
+        return self.rank.count(reduced)
 
     def _conclude(self, outcome: list[int]) -> None:
         quorum = self.rank.quorum

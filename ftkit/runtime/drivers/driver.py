@@ -248,7 +248,16 @@ class StepDriver:
                 "to the GPU, or pass `pg=ProcessGroupGloo()` to the manager"
             )
         self.passes.note_averaged(tensor.numel() * average)
-        return self._step.reduce(Collective(self._step.collectives, tensor, average=average, codec=codec))
+        call = Collective(self._step.collectives, tensor, average=average, codec=codec)
+        is_plain = type(call.tensor) is torch.Tensor and call.tensor.is_floating_point()
+        if (
+            average
+            and is_plain
+            and not self.passes.replicas
+            and (self.has_peers or self.passes.norms.is_exact)
+        ):
+            self.passes.norms.add(call.tensor, last=False)  # The script averages its gradients itself.
+        return self._step.reduce(call)
 
     def section(self, name: str, timeout: float | None) -> AbstractContextManager[None]:
         """Mark a slow phase of the script; see `Manager.section`."""
@@ -451,6 +460,10 @@ class StepDriver:
         shrinks if a replica dies and the survivors finish the step.
         """
         return self._step.begun_by
+
+    def takers(self) -> tuple[str, ...]:
+        """Return `step_members()` in the order in which they take the step's batches."""
+        return self._step.takers
 
     @property
     def acts_for(self) -> str:

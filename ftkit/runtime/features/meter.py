@@ -43,13 +43,20 @@ class Meter(Feature):
     methods.
     """
 
-    def __init__(self, quorums: Quorums, fraction: Callable[[], float], leave: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        quorums: Quorums,
+        fraction: Callable[[], float],
+        leave: Callable[[str], None],
+        num_bad_steps: Callable[[], int],
+    ) -> None:
         """Create the meter.
 
         `fraction` returns this replica's weight in the step's averages. `leave` makes the replica leave the
-        job.
+        job. `num_bad_steps` counts the steps in which its gradients were bad, for the reports.
         """
         self._quorums, self._fraction, self._leave = quorums, fraction, leave
+        self._num_bad_steps = num_bad_steps
         self._settings, self._timer = quorums.settings, quorums.timer
         self._ledger, self._own = Ledger(), OwnTimes()
         self._detector, self._policy = Detector(), DrainPolicy()
@@ -304,4 +311,6 @@ class Meter(Feature):
             times = (self._data_s, self._compute_s, self._wait_s, self._recovery_s)
             found = next((its for (name, _), its in named if name == self._settings.replica_id), None)
             counts = (self._committed, self._committed_at, self._steps)
-            self._quorums.tell_keeper(msg.Timings(*counts, times, found, self.totals()))
+            self._quorums.tell_keeper(
+                msg.Timings(*counts, times, found, self.totals(), self._num_bad_steps())
+            )

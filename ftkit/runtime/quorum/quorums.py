@@ -29,6 +29,7 @@ from ftkit.errors import (
     JobMismatch,
     Left,
     QuorumTimeout,
+    ReplicaSick,
     StateDiffers,
     StepFailed,
 )
@@ -614,6 +615,8 @@ class Quorums:
             for feature in self.features:
                 feature.before_exit(ended=False)
         self.say_goodbye(how=f"gave up: {rank.gave_up}")
+        if fault is Fault.SICK:
+            raise ReplicaSick(f"{rank.gave_up}. Test the devices of {own} before you restart it there")
         if fault is Fault.DISAGREES:
             raise StateDiffers(own, self.healer.differing(), why=rank.gave_up)
         raise StepFailed(f"{own}: {rank.gave_up} (max_retries={self.settings.max_retries})") from self.error

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from ftkit.runtime.feature import Feature, Numbers
 
@@ -38,10 +38,10 @@ class FeatureBallot:
             at += len(part.job) + len(part.plane)
         return found
 
-    def commit(self, across: Sequence[int], within: Sequence[int]) -> None:
-        """Give each feature its part of the results of both rounds."""
+    def results(self, across: Sequence[int], within: Sequence[int]) -> Iterator[tuple[Feature, Numbers]]:
+        """Yield each feature with its part of the results of both rounds."""
         first = second = 0
         for feature, (job, plane, group, position, _) in self._parts:
             plane_at, group_at = first + len(job), second + len(job)
             of_job, first, second = within[second:group_at], plane_at + len(plane), group_at + len(group)
-            feature.committed(Numbers(of_job, across[plane_at:first], within[group_at:second], position))
+            yield feature, Numbers(of_job, across[plane_at:first], within[group_at:second], position)

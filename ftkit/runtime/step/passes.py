@@ -12,6 +12,7 @@ from typing import Protocol
 import torch
 
 from ftkit.runtime.activity.timer import StepTimer
+from ftkit.runtime.step.norms import Norms
 from ftkit.runtime.step.turns import Turns
 from ftkit.runtime.step.updates import Updates
 
@@ -83,6 +84,7 @@ class Passes:
         The value is a pair: the value of `step` when the metadata arrived, and a list with one entry per
         wrapper.
         """
+        self.norms = Norms()
         self.turns = Turns()
         self.updates = Updates(self)
         self.begin()
@@ -90,6 +92,7 @@ class Passes:
     def begin(self) -> None:
         """Reset the record for a new step."""
         self.step += 1
+        self.norms.begin()
         self.num_batches = 0
         """The number of batches that ftkit's loaders have yielded in this step."""
         self.num_forwards = 0

@@ -54,6 +54,9 @@ class TrainingStep:
         """Whether the script has begun a step and not voted on it yet."""
         self.begun_by: tuple[str, ...] = ()
         """The ids of the replicas that began the current step. Between steps, the value is unchanged."""
+        self.takers: tuple[str, ...] = ()
+        """The same replicas, in the order in which they take the step's batches."""
+        self._is_muted = False
         self._begun_in = (0, 0)
         """The id of the quorum in which the latest step began, and the number of contributing replicas."""
         self.shardings_differ = False
@@ -269,7 +272,8 @@ class TrainingStep:
         assert self.quorums.quorum is not None, "it has been joined"
         self.passes.begin()
         self.drops = Drops(self.passes)
-        self.begun_by = self.quorums.members()
+        self.begun_by = self.takers = self.quorums.members()
+        self._features.call("on_begin")
         begun_in = (self.quorums.quorum.id, len(self.begun_by))
         self.shardings_differ = self._connections.shard_table is not None
         self._bound, self._is_answered, self._weight = False, True, None
@@ -291,6 +295,11 @@ class TrainingStep:
         if self.rank.error:  # The quorum has failed just now.
             self._salvager.wake()
         return begun_in != before
+
+    def arrange(self, takers: tuple[str, ...], *, is_muted: bool) -> None:
+        """Set the order of `takers`, and whether this replica adds zeros to the step's averages."""
+        self.takers = takers
+        self._is_muted = is_muted
 
     def num_replicas(self) -> int:
         """Return how many replica groups take part in the current step."""
@@ -373,7 +382,7 @@ class TrainingStep:
                 call.tensor.mul_(factor)
         if not (call.parts or self._connections.represents):
             call.tensor.zero_()  # Only each group's first rank contributes to the script's own reductions.
-        if not self.rank.role.may_contribute:
+        if not self.rank.role.may_contribute or (self._is_muted and call.average):
             call.tensor.zero_()
         if num == 1 and not self.rank.behind:
             return None
@@ -512,9 +521,12 @@ class TrainingStep:
         agreed = outcome + ballot.within(across)
         if self._connections.group_votes is not None:
             agreed = self._agree(agreed)
+        results = list(ballot.results(across, agreed[len(outcome) :]))
+        agreed[0] = agreed[0] or not all(feature.approves(numbers) for feature, numbers in results)
         committed = self.rank.conclude(agreed[: len(outcome)])
         if committed:
-            ballot.commit(across, agreed[len(outcome) :])
+            for feature, numbers in results:
+                feature.committed(numbers)
         else:
             self.rank.dispute.lost_step(
                 hash((ballot.position, ballot.digest, self.collectives.num_begun)) >> 2

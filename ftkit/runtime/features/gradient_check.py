@@ -1,0 +1,154 @@
+"""Name the replica whose own gradients are bad, and carry out the decisions of `core/triage.py`.
+
+A healthy step adds one number to the vote. The ranks exchange their norms only if that number is set.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from ftkit.core.model import Quorum, Record
+from ftkit.core.rank import OTHERS, Fault
+from ftkit.core.triage import Action, Data, Finding, Recent, Report, Triage, combine, suspects_of
+from ftkit.errors import FtkitError, GroupError
+from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.step.training_step import TrainingStep
+
+logger = logging.getLogger(__name__)
+
+_SKIPS = 16
+"""The number of skipped updates in a row that takes torch's initial loss scale down to 1."""
+_CALM, _ALARM = Numbers(job=(0,)), Numbers(job=(1,))
+_ADVICE = "Set check_gradients to repeat such a step, and to exclude a sick replica or skip a bad batch"
+
+
+class GradientCheck(Feature):
+    """Reviews each step before it is committed."""
+
+    in_local_training = False  # A round checks the replicas' updates instead.
+
+    def __init__(self, step: TrainingStep) -> None:
+        self._step = step
+        self._quorums = step.quorums
+        self._name = step.rank.replica_id
+        settings = step.quorums.settings
+        self._triage = Triage(is_on=settings.check_gradients, most_faults=OTHERS * settings.max_retries)
+        self._recent = Recent()
+        self._own = Report(())
+        self._is_muted = False
+        self._num_skips = self._num_bad = 0
+        self._logged: Counter[tuple[str, ...]] = Counter()
+
+    def num_bad_steps(self) -> int:
+        """Return in how many attempts this replica's gradients were bad while those of a peer were good."""
+        return self._num_bad
+
+    def greeting(self) -> Sequence[int]:
+        """Return the numbers with which the members compare their evidence."""
+        return self._triage.greeting()
+
+    def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
+        """Exclude the sick members, now that another member is known to hold the state."""
+        rank = self._step.rank
+        assert rank.plan is not None, "the rendezvous has made a plan"
+        if sick := self._triage.met(reduced, rank.plan.sources):
+            why = f"{', '.join(sick)} keeps computing bad gradients, and its peers do not (check_gradients)"
+            rank.dismiss(sick, Fault.SICK, why)
+
+    def on_begin(self) -> None:
+        """Move the batches if the step repeats a suspect one."""
+        step, triage = self._step, self._triage
+        step.passes.norms.begin(is_exact=triage.is_on)
+        self._is_muted = self._name in triage.muted(step.begun_by)
+        step.arrange(triage.takers(step.begun_by), is_muted=self._is_muted)
+
+    def ballot(self) -> Numbers:
+        """Return whether the ranks must exchange their norms."""
+        step = self._step
+        if step.rank.error or step.collectives.failed:
+            return _CALM
+        is_finite = step.collectives.finite  # The vote waits for this copy anyway, and it is the last one.
+        counts = step.rank.role.may_contribute and not (self._is_muted and is_finite)
+        limit = self._recent.limit if self._triage.is_on else math.inf
+        self._own = Report(step.passes.norms.read() if counts else (), limit)
+        return _ALARM if self._own.is_alarming else _CALM
+
+    def approves(self, reduced: Numbers) -> bool:
+        """Return whether the step may be committed."""
+        reports = self._exchange() if reduced.job[0] else {}
+        if reports is None:
+            return False
+        finding = self._triage.judge(reports, ends_iteration=not self._step.rank.loop.place)
+        why = self._announce(finding, reports) if finding.names else ""
+        if finding.action is Action.COMMIT:
+            self._count_update(finding, reports)
+            return True
+        for feature in self._quorums.features if finding.action is Action.SKIP else ():
+            feature.skip_batches_of(finding.names)
+        self._quorums.fail(FtkitError(why))
+        self._step.rank.dismiss(tuple(reports) if finding.action is Action.GIVE_UP else (), Fault.FAILS, why)
+        return False
+
+    def _exchange(self) -> dict[str, Report] | None:
+        """Return the report of each member. After a failure, return None on all ranks of this group."""
+        quorums, encode, decode = self._quorums, msgspec.msgpack.encode, msgspec.msgpack.decode
+        answers = {feature.can_move() for feature in quorums.features}
+        data = Data.FIXED if False in answers else Data.MOVABLE if True in answers else Data.UNKNOWN
+        scale = self._step.passes.norms.loss_scale
+        own = self._own._replace(data=data, loss_scale=scale() if scale else None)
+        try:
+            planes = [
+                quorums.connections.votes.all_gather(encode((self._name, quorums.settings.group_rank, own)))
+            ]
+        except GroupError as error:
+            quorums.fail(error)
+            quorums.abort_collectives()
+            planes = [[]]
+        if (group := quorums.connections.group_votes) is not None:
+            planes = list(map(decode, self._step.in_group(lambda: group.all_gather(encode(planes[0])))))
+        if not all(planes):
+            return None
+        ranks: dict[str, list[Report]] = {name: [] for name in quorums.members()}
+        for part in sorted(
+            {part for plane in planes for part in plane}
+        ):  # The planes may be one and the same.
+            name, _, report = decode(part, type=tuple[str, int, Report])
+            ranks[name].append(report)
+        return {name: combine(reports) for name, reports in ranks.items()}
+
+    def _announce(self, finding: Finding, reports: Mapping[str, Report]) -> str:
+        """Log and record a finding, and return its description."""
+        action, names, _ = finding
+        norm = suspects_of(reports)[names[0]]
+        self._num_bad += self._name in names and len(names) < len(reports)
+        who = "all replicas" if 1 < len(names) == len(reports) else ", ".join(names[:8])
+        what = f"far above the usual ones (norm {norm:.3g})" if math.isfinite(norm) else "not finite"
+        why = f"the gradients of {who} are {what} in step {self._step.current_step + 1}; {action.value}"
+        if action is Action.COMMIT:  # This may happen in every step.
+            self._logged[names] += 1
+            if self._logged[names].bit_count() > 1:
+                return why
+        self._quorums.record("bad_gradients", members=list(names), action=action.name.lower())
+        if self._quorums.settings.group_rank == 0:
+            logger.warning("%s", why if self._triage.is_on else f"{why}. {_ADVICE}")
+        return why
+
+    def _count_update(self, finding: Finding, reports: Mapping[str, Report]) -> None:
+        """Remember a committed step's norms, or count its time as lost if the scaler skips its update."""
+        self._num_skips = self._num_skips + 1 if finding.overflows else 0
+        if not finding.overflows:
+            self._recent.add(self._own.norms if self._triage.is_on else ())
+            return
+        self._quorums.timer.discard()
+        if self._num_skips >= _SKIPS and self._num_skips.bit_count() == 1:
+            logger.warning(
+                "the GradScaler has skipped %d updates in a row, so the model is not training: the gradients "
+                "of %s are not finite",
+                self._num_skips,
+                ", ".join([*suspects_of(reports)][:8]),
+            )

@@ -1,0 +1,66 @@
+"""Measure the norm of this rank's own gradients before they are averaged, without waiting for a GPU."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import torch
+
+from ftkit.runtime.state.host_copy import HostCopy
+
+_WHOLE, _SAMPLE = 1 << 16, 1 << 10
+"""By default, a CPU tensor with more than `_WHOLE` elements is measured on about `_SAMPLE` of them."""
+
+
+class Norms:
+    """The norms of the current step's gradients, one for each backward pass that is averaged."""
+
+    def __init__(self) -> None:
+        self.loss_scale: Callable[[], float] | None = None
+        """A function that reads the scale, if a scaler skips the updates whose gradients are not finite."""
+        self.begin()
+
+    def follow(self, scaler: torch.amp.GradScaler | None) -> None:
+        """Read the loss scale from `scaler`, if there is one and it is enabled."""
+        if scaler is not None and scaler.is_enabled():
+            self.loss_scale = scaler.get_scale
+
+    def note_unknown_scaler(self) -> None:
+        """Record a scaler whose scale ftkit cannot read. All its overflows count as ordinary."""
+        self.loss_scale = self.loss_scale or (lambda: 1.0)
+
+    def begin(self, *, is_exact: bool = False) -> None:
+        """Forget the previous step. With `is_exact`, every element is read."""
+        self.is_exact = is_exact
+        self._passes: list[list[tuple[float | HostCopy, int]]] = [[]]
+
+    def add(self, gradients: torch.Tensor, *, divided_by: int = 1, last: bool = True) -> None:
+        """Measure a tensor before its all-reduce starts. `last` ends the pass.
+
+        On a GPU, the result reaches the host ahead of that all-reduce, for which the step waits anyway.
+        """
+        flat = gradients if gradients.dim() == 1 else gradients.reshape(-1)
+        if flat.is_cpu and flat.numel() > _WHOLE and not (self.is_exact or self.loss_scale):
+            flat = flat[:: flat.numel() // _SAMPLE | 1]  # An even stride could read only one column.
+        if flat.is_cpu and flat.dtype is torch.float32:
+            norm: float | HostCopy = math.sqrt(flat.dot(flat).item())
+        else:
+            dtype = torch.promote_types(flat.dtype, torch.float32)
+            norm = HostCopy(torch.linalg.vector_norm(flat, dtype=dtype))
+        self._passes[-1].append((norm, divided_by))
+        if last:
+            self._passes.append([])
+
+    def add_shared(self, tensor: torch.Tensor) -> None:
+        """Check that a tensor is finite before it enters the peers' passes and spoils their gradients."""
+        if self.is_exact and tensor.is_floating_point():
+            self.add(tensor.detach(), divided_by=0)  # Zero times infinity is NaN.
+
+    def read(self) -> list[float]:
+        """Return the norm of each pass."""
+        return [
+            math.hypot(*[(norm if isinstance(norm, float) else float(norm.get())) * by for norm, by in parts])
+            for parts in self._passes
+            if parts
+        ]
