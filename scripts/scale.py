@@ -122,6 +122,13 @@ class Workers:
             self.members[index] += mine
             self.order(index, start=mine)
 
+    def watch(self) -> None:
+        """Start the first members' watches, one worker at a time, so that no lease expires meanwhile."""
+        for index, names in enumerate(self.members):
+            self.order(index, watch=True)
+            for _ in names:
+                next(self.wait("listed", 600.0))
+
     def kill(self, name: str) -> None:
         """Kill one member."""
         index = next(i for i, names in enumerate(self.members) if name in names)
@@ -161,11 +168,12 @@ class Workers:
     def wait_together(self, timeout_s: float) -> tuple[int, float]:
         """Wait until one quorum has all members. Return its id and when the last member learned of it."""
         wanted = sum(len(names) for names in self.members)
-        for _, message in self.wait("epoch", timeout_s):
-            by = self._quorums[(message["epoch"], message["size"])]
-            if message["size"] == wanted == sum(count for count, _ in by.values()):
-                return message["epoch"], max(at for _, at in by.values())
-        raise AssertionError("unreachable")
+        messages = self.wait("epoch", timeout_s)
+        while True:
+            by = self._quorums.get((self.newest_quorum(), wanted), {})
+            if sum(count for count, _ in by.values()) == wanted:
+                return self.newest_quorum(), max(at for _, at in by.values())
+            next(messages)
 
     def newest_quorum(self) -> int:
         """Return the highest quorum id that any worker has reported."""
@@ -190,8 +198,9 @@ class Workers:
 
     def close(self) -> None:
         """Kill all workers."""
-        for process, pipe in zip(self._processes, self._pipes, strict=True):
+        for process in self._processes:
             process.kill()
+        for process, pipe in zip(self._processes, self._pipes, strict=True):
             process.join()
             pipe.close()
 
@@ -215,7 +224,7 @@ def measure(num: int, args: argparse.Namespace) -> Row:
             workers.start(names[first : first + WAVE])
             workers.wait_held(min(num, first + WAVE), 600.0)
         held = time.monotonic()
-        workers.order(watch=True)
+        workers.watch()
         _, known = workers.wait_together(600.0)
         say(f"{num} members: {held - began:.1f} s to start, in one quorum after {known - began:.1f} s")
         row: Row = {"members": num}

@@ -190,6 +190,8 @@ class Simulated:
             self._publish(random.uniform(0, 10.0))  # An even load can be subtracted from that of a death.
             self.crowd.holds()
             self._go_on()
+        elif isinstance(event, ev.Listed) and event.section == "members":
+            self.crowd.tell(listed=self.name)
         elif isinstance(event, ev.Vanished):
             threading.Thread(target=self._core.close, daemon=True).start()
         following = self.rank.following
