@@ -57,6 +57,14 @@ def forwarders(routes: Mapping[str, Route]) -> set[str]:
     return {route.sources[0] for route in routes.values() if route.depth}
 
 
+def lenders(trained: Sequence[str], new: Sequence[str]) -> dict[str, str]:
+    """Choose for each `new` member of local training the member whose inner optimizer it copies.
+
+    A lender pauses to copy its state, so each takes `FAN_OUT` members before the next one is asked.
+    """
+    return {name: trained[at // FAN_OUT % len(trained)] for at, name in enumerate(new) if trained}
+
+
 def _by_sharding(replica_ids: Sequence[str], records: Mapping[str, Record]) -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
     for replica_id in replica_ids:

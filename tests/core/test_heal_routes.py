@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from ftkit.core.heal_plan import plan
-from ftkit.core.heal_routes import forwarders, routes_of
+from ftkit.core.heal_routes import forwarders, lenders, routes_of
 from ftkit.core.model import FRESH, Quorum, QuorumMember, Record, Version
 
 
@@ -38,3 +38,9 @@ def test_the_load_of_a_heal_is_bounded_at_any_size(holders: int, joiners: int, l
             assert records[parent].sharding == records[name].sharding
         else:
             assert set(route.sources) <= set(made.sources)
+
+
+def test_joiners_of_local_training_spread_over_as_few_lenders_as_needed() -> None:
+    assert Counter(lenders("ABC", "abcdef").values()) == {"A": 4, "B": 2}
+    assert Counter(lenders("A", "abcdef").values()) == {"A": 6}
+    assert lenders("", "abc") == lenders("ABC", "") == {}

@@ -11,9 +11,11 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import compress
 
 import torch
 
+from ftkit.core.heal_routes import lenders
 from ftkit.core.model import BROKEN, Version
 from ftkit.core.rank import Phase
 from ftkit.errors import Aborted, GroupError
@@ -136,15 +138,15 @@ class Peers(Feature):
         quorum, names, healer = quorums.quorum, self.members(), quorums.healer
         assert quorum is not None, "a quorum has been joined"
         lends = inner is not None and healer.can_lend
-        place = (len(names) - names.index(self.name)) if lends and old else 0
-        asked, first = self.agree([lends and new, place])
-        if not (asked and first):
+        flags = self.agree([lends and flag and name == self.name for name in names for flag in (old, new)])
+        chosen = lenders(list(compress(names, flags[::2])), list(compress(names, flags[1::2])))
+        if not chosen:
             return
         with healer.lending(quorum.id):
-            if inner is not None and first == place:
+            if inner is not None and self.name in chosen.values():
                 ask(lambda: healer.lend(quorum.id, inner[1]))
-            elif inner is not None and new:
-                state = self._borrow(quorum.id, names[len(names) - first])
+            elif inner is not None and self.name in chosen:
+                state = self._borrow(quorum.id, chosen[self.name])
                 ask(lambda: hand_over(inner[0], state))
             # no round starts before this barrier, so training does not wait for new replicas
             self.agree([0], wait_long=True)
