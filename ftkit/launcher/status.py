@@ -18,6 +18,12 @@ from ftkit.launcher.saving import Saving
 
 REPORT_AFTER_S = 2.0
 """The seconds that a group must have been waiting before the user is told. Most waits are shorter."""
+UNPORTED_S = 10.0
+"""After how many seconds without a message from any group the launcher asks whether the script is ported."""
+_UNPORTED = (
+    "no script has joined the job yet. If yours is already training, it does not use ftkit, and each group "
+    "trains a model of its own; see docs/first-script.md"
+)
 LEFT_S = 30.0
 """How many seconds a replica group may take to exit after it has left the job on request.
 
@@ -212,6 +218,9 @@ class StatusTracker:
                 f"waiting for the script to join job {self._job} (it may still be importing or building "
                 "its model)"
             )
+            is_silent = not any(other.joined for other in self._groups.values())
+            if is_silent and group.reported and now >= group.out_since + UNPORTED_S:
+                why = _UNPORTED
             if _kind(why) not in group.reported:
                 group.reported.add(_kind(why))
                 waiting.setdefault(why, []).append(name)

@@ -10,6 +10,8 @@ import math
 import time
 import uuid
 
+from torch.distributed import Store  # type: ignore[attr-defined]
+
 from ftkit.core import events as ev
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Quorum, QuorumMember, Record, number_by_time
@@ -23,16 +25,28 @@ class LoneKeeper(KeeperClient):
     It answers each request at once, inside the training process.
     """
 
+    _store: Store | None = None
+    _rendezvous = ""
+
+    def meet_ranks(self, store: Store, rendezvous: str) -> None:
+        """Agree through `store` with the other ranks, which connect to each other at `rendezvous`."""
+        self._store, self._rendezvous = store, rendezvous
+        self._incarnation = self._agree("incarnation", self._incarnation)
+
+    def _agree(self, key: str, value: str) -> str:
+        """Return the value that the fastest rank has proposed for `key`."""
+        return value if self._store is None else self._store.compare_set(key, "", value).decode()
+
     def start(self) -> None:
         """Do nothing, because there is no process to start."""
 
     def address(self) -> KeeperAddress:
-        """Return an empty address. No rank needs to connect, because each has its own `LoneKeeper`."""
-        return KeeperAddress("", 0, "")
+        """Return only a secret for the group. No rank connects, because each has its own `LoneKeeper`."""
+        return KeeperAddress("", 0, uuid.uuid4().hex)
 
     def connect(self, address: KeeperAddress) -> None:
         """Start a job whose only member is this replica group."""
-        self._on_message(msg.Welcome(job_token=uuid.uuid4().hex))
+        self._on_message(msg.Welcome(job_token=address.secret))
         self._on_message(msg.Stored(Totals(), run=""))
         # so that the rank never waits to hear from etcd
         self._on_message(msg.Heartbeat(etcd_age_s=-math.inf))
@@ -42,7 +56,12 @@ class LoneKeeper(KeeperClient):
         return 1
 
     def ask_setup(self, address: KeeperAddress, question: msg.AskSetup) -> msg.SetupStatus:
-        """Let this replica group write, and wait for no other."""
+        """Let this replica group write, and wait only for its own ranks."""
+        if self._store is not None and question.barriers:
+            keys = [f"barrier/{question.barriers}/{rank}" for rank in range(self._settings.group_world_size)]
+            self._store.set(keys[self._rank], "")
+            if not self._store.check(keys):
+                return msg.SetupStatus(writes=True, waits_for="the other ranks")
         return msg.SetupStatus(writes=True)
 
     def send(self, message: msg.ToKeeper) -> None:
@@ -55,10 +74,11 @@ class LoneKeeper(KeeperClient):
             number = max(message.version.epoch, message.left, message.offered or 0) + 1
             # A job may resume from the same checkpoint several times.
             if message.resumed or (number > 1 and not message.left):
-                number = max(number, number_by_time(time.time()))
+                now = self._agree(f"time/{number}", str(time.time()))
+                number = max(number, number_by_time(float(now)))
             name = self._settings.replica_id
             entry = QuorumMember(name, self._incarnation, message.version)
-            record = Record(replica_id=name, incarnation=self._incarnation)  # no peer needs an address
+            record = Record(replica_id=name, incarnation=self._incarnation, rendezvous=self._rendezvous)
             quorum = Quorum(id=number, members=(entry,), proposer=name, reason="alone")
             self._on_message(ev.Offer(quorum=quorum, records={name: record}))
         elif isinstance(message, msg.WhoRemains):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import itertools
 import logging
 import os
+import re
 import socket
 import time
 import uuid
@@ -17,9 +18,10 @@ from collections import Counter
 from collections.abc import Callable
 
 import msgspec
+from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 from torch.distributed.rendezvous import rendezvous
 
-from ftkit.config import Settings, agent_store, own_run, restart_count
+from ftkit.config import Settings, agent_store, launch_pipe, own_run, restart_count
 from ftkit.config.addresses import Address
 from ftkit.errors import ConfigError, EtcdUnavailable, KeeperError, Left, Overtaken
 from ftkit.groups.store import RendezvousStore
@@ -35,6 +37,12 @@ logger = logging.getLogger(__name__)
 _REPORT_S = 5.0
 """After how many seconds a wait for the other replicas' setup is first logged."""
 
+_NO_ETCD = (
+    "no etcd listens at %s, so this script waits for one. Start the script with `ftkit launch --groups 2 -- "
+    "train.py`, which runs an etcd, or in one process with `FTKIT_ALONE=1 python train.py`. To join a job "
+    "elsewhere, set FTKIT_ETCD"
+)
+
 _starts = itertools.count()
 """A counter of the `Manager` objects that this process has created."""
 
@@ -43,6 +51,15 @@ _trainings: Counter[tuple[str, str]] = Counter()
 
 A script may train several times in a row, each time with a new `Manager`. The count tells the runs apart.
 """
+
+
+def _look_for_local_etcd(urls: tuple[str, ...]) -> None:
+    """Say how to start a script whose etcd should be on this host. That etcd may still come up in time."""
+    if local := re.fullmatch(r"http://(127\.0\.0\.1|localhost):(\d+)", ",".join(urls)):
+        try:
+            socket.create_connection((local[1], int(local[2])), timeout=1.0).close()
+        except OSError:
+            logger.warning(_NO_ETCD, urls[0])
 
 
 class Bootstrap:
@@ -75,7 +92,7 @@ class Bootstrap:
         """
         self.group_store = ""
         """The address (host:port) of the rendezvous store of group rank 0."""
-        self._group_store: object = None  # this reference keeps rank 0's server alive
+        self._group_store: Store | None = None  # this reference keeps rank 0's server alive
         incarnation = uuid.uuid4().hex
         self._number = next(_starts)
         self.training = _trainings[settings.job, settings.replica_id]
@@ -116,6 +133,11 @@ class Bootstrap:
             self.keeper.start()
         if settings.group_world_size > 1:
             self._address = self._share(self.keeper.address() if settings.group_rank == 0 else None)
+        if isinstance(self.keeper, LoneKeeper) and self._group_store is not None:
+            prefix = f"ftkit/alone/{restart_count()}/{self._number}"
+            self.keeper.meet_ranks(PrefixStore(prefix, self._group_store), self.group_store)
+        elif settings.group_rank == 0 and not (settings.alone or launch_pipe()[0]):
+            _look_for_local_etcd(settings.etcd)
 
     def move(self, address: Address, transport_address: str) -> None:
         """Switch to a new network address of this host.

@@ -136,3 +136,14 @@ def test_the_final_message_says_how_far_training_got() -> None:
 
 def test_messages_from_unknown_groups_are_ignored() -> None:
     assert not StatusTracker("llm", ["a"], 0.0).receive(Training("x", 3), 2.0)
+
+
+def test_a_script_that_never_joins_gets_one_hint_while_it_runs() -> None:
+    """An unported script trains happily, so its user would learn of the mistake only at the end."""
+    status = StatusTracker("llm", ["a", "b"], 0.0)
+    for name in "ab":
+        status.started(name, 0.0)
+    assert "may still be importing" in status.tick(LATER)[0]
+    (hint,) = status.tick(10.0)
+    assert "does not use ftkit" in hint
+    assert not status.tick(100.0)
