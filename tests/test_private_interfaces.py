@@ -16,6 +16,7 @@ DEDICATED = {
     "groups/torch_inside.py",
     "groups/torch_nccl.py",
     "lab/bench/host_syncs.py",
+    "lab/port/torch_inside.py",
     "runtime/activity/loading.py",
     "runtime/state/torch_inside.py",
 }

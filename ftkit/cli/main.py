@@ -25,6 +25,7 @@ OVERVIEW = """\
 Fault tolerant PyTorch training over etcd.
 
   ftkit demo                                    watch training survive failures on this machine
+  ftkit check-port -- train.py                  check that your script trains as planned through faults
   ftkit launch --groups 2 -- train.py           run two replica groups, restart them if they fail
   ftkit run -- train.py                         run one node of a job under a scheduler
   ftkit status                                  show which groups are training, or why none is
@@ -37,6 +38,7 @@ A quorum is the agreed set of replica groups that train together.
 
 COMMANDS = {
     "demo": "watch training survive failures on this machine",
+    "check-port": "check that a ported script trains as planned through faults",
     "launch": "run replica groups as local processes, restart those that fail",
     "run": "run one node of a job under Slurm, Kubernetes or systemd",
     "jobs": "list the jobs in an etcd with their state",
@@ -75,7 +77,7 @@ def build_parser(chosen: str | None) -> tuple[argparse.ArgumentParser, ModuleTyp
         if name != chosen:
             commands.add_parser(name, help=text, add_help=False)
             continue
-        command = importlib.import_module(f"ftkit.cli.{name}")
+        command = importlib.import_module(f"ftkit.cli.{name.replace('-', '_')}")
         own = commands.add_parser(
             name,
             help=text,
@@ -154,7 +156,7 @@ def _run(words: list[str], debug: bool) -> int:
 
         logging.basicConfig(level=logging.DEBUG, stream=sys.stderr)
     args.after_dashes = rest
-    if rest is not None and args.command not in _LAUNCHERS:
+    if rest is not None and "program" not in args:
         parser.error(f"`ftkit {args.command}` accepts no arguments after --")
     code: int = command.run(args)
     return code

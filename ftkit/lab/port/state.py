@@ -1,0 +1,84 @@
+"""Summarize a script's state as named numbers and checksums, including weight averages that it hides."""
+
+from __future__ import annotations
+
+import re
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch.overrides import TorchFunctionMode
+
+from ftkit.lab.port.records import Update
+from ftkit.runtime.state.digest import checksums, plain_tensors
+from ftkit.runtime.state.objects import PlainDict
+from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.tree import tensors_in
+
+_OF_FTKIT = re.compile(r"ftkit|epoch\.|data\d*\.|.*\bparam_groups\.")
+"""The values that are not compared: ftkit's bookkeeping, and the rates that a script sets within a step."""
+_EPOCH = re.compile(r"(ftkit\.loops|data\d*)\.epoch")
+_AVERAGING = re.compile(r"(_foreach_|__[ir]?)?(add|sub|lerp)_*")
+
+
+def summarize(registry: StateRegistry, *, has_framework: bool) -> Update:
+    """Return a record that holds only the registered state and the epoch. Call this between two steps."""
+    found = Update()
+    objects = f"{registry.objects_part}."
+    dicts = tuple(f"{name}." for name, one in registry.objects.by_name.items() if isinstance(one, PlainDict))
+    for path, value in _leaves(registry.save(), ""):
+        name = path.removeprefix(objects)
+        values = found.own if name.startswith(dicts) else found.state
+        if _OF_FTKIT.match(path):
+            found.epoch += value if _EPOCH.fullmatch(path) else 0
+        elif isinstance(value, torch.Tensor) and value.ndim:
+            values[name] = f"#{checksums([value])[0]:x}"
+        elif isinstance(value, torch.Tensor | int | float):
+            # A trainer's own numbers include failed attempts. Only their names are kept.
+            is_of_trainer = has_framework and path.startswith(("user.", "trainer.")) and values is found.state
+            values[name] = "" if is_of_trainer else f"{value:.12g}"
+    return found
+
+
+def _leaves(state: object, path: str) -> Iterator[tuple[str, Any]]:
+    if isinstance(state, Mapping | list | tuple):
+        for key, value in state.items() if isinstance(state, Mapping) else enumerate(state):
+            yield from _leaves(value, f"{path}{key}.")
+    else:
+        yield path[:-1], state
+
+
+class Averages(TorchFunctionMode):
+    """Finds moving averages of the weights, in whatever container the script keeps them.
+
+    Such a tensor has the shape of a weight matrix, is the result of an addition after an update, and still
+    exists when the next step begins.
+    """
+
+    def __init__(self) -> None:
+        self.shapes: set[torch.Size] = set()
+        self.written: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: object, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        name = getattr(func, "__name__", "")
+        if _AVERAGING.fullmatch(name):
+            self.written.update(self._storages(args[0] if result is None else result))
+        elif name == "copy_" and any(source in self.written for source in self._storages(args[1:])):
+            self.written.update(self._storages(result))  # as in `average.copy_(0.9 * average + 0.1 * weight)`
+        return result
+
+    def _storages(self, result: object) -> list[torch.UntypedStorage]:
+        matrices = (one for one in tensors_in(result) if not one.is_nested and one.shape in self.shapes)
+        with suppress(RuntimeError):  # The tensors within `torch.vmap` have no storage.
+            return [one.untyped_storage() for one in plain_tensors(matrices)]
+        return []
+
+    def checksum(self) -> str:
+        """Return a checksum of the tensors that were written, which does not depend on their order."""
+        memories = [torch.empty(0, dtype=torch.uint8, device=one.device).set_(one) for one in self.written]
+        return f"#{sum(checksums(memories)):x}"

@@ -1,0 +1,111 @@
+"""A script with dropout, augmentation, BatchNorm and an EMA, whose arguments plant porting mistakes.
+
+With `original`, it is the script for torchrun. With `steps`, it draws its batches without a loader.
+"""
+
+import copy
+import os
+import random
+import sys
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, DistributedSampler
+
+import ftkit
+
+EPOCHS, STEPS = 3, 24
+has = set(sys.argv[1:]).__contains__
+torch.manual_seed(0)
+points = torch.randn(64, 5)
+
+
+class Augmented(Dataset):
+    def __len__(self):
+        return len(points)
+
+    def __getitem__(self, index):
+        return points[index] * random.uniform(0.9, 1.1) + 0.1 * torch.randn(5)
+
+
+model = nn.Sequential(nn.Linear(5, 12), nn.BatchNorm1d(12), nn.Dropout(0.3), nn.Linear(12, 1))
+ema = copy.deepcopy(model).requires_grad_(False)
+shadow = [weight.detach().clone() for weight in model.parameters()]
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+best = {"loss": float("inf")}
+sampler = DistributedSampler(points, *((2, int(os.environ["RANK"])) if has("original") else (1, 0)))
+loader = DataLoader(Augmented(), 4, sampler=sampler, num_workers=int(has("workers")))
+whole_length = len(loader)
+
+if has("original"):
+    torch.distributed.init_process_group("gloo")
+    model = nn.parallel.DistributedDataParallel(model)
+else:
+    manager = ftkit.Manager(
+        state={"best": best} | ({} if has("unregistered-ema") else {"ema": ema}),
+        planned_epochs=not has("whole-passes"),
+        etcd=os.environ["USERS_ETCD"],
+        job="users-job",
+        checkpoint_dir="users-checkpoints",
+    )
+    model, optimizer = ftkit.prepare(manager, model, optimizer)
+    if not (has("steps") or has("unprepared-loader")):
+        loader = ftkit.prepare(manager, loader)
+total = EPOCHS * (whole_length if has("old-length") else len(loader))
+scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / total)
+if not (has("original") or has("unprepared-scheduler")):
+    ftkit.prepare(manager, scheduler)
+
+
+def loss_of(batch):
+    return (model(batch) - batch.sum(1, keepdim=True)).square().mean()
+
+
+def train(batch, rate=None):
+    if rate is not None:
+        optimizer.param_groups[0]["lr"] = rate
+    optimizer.zero_grad()
+    (loss_of(batch) * (2 if has("loss-scale") else 1)).backward()
+    optimizer.step()
+    scheduler.step()
+    if has("original") or has("unguarded-ema") or optimizer.committed:
+        for number, (average, weight) in enumerate(zip(ema.parameters(), model.parameters(), strict=True)):
+            average.lerp_(weight.detach(), 0.01)
+            if has("ema-in-a-list"):
+                shadow[number] = 0.99 * shadow[number] + 0.01 * weight.data
+
+
+def over_steps():
+    if has("seed-before-loop"):
+        manager.seed(1)
+    for count, step in enumerate(manager.steps(STEPS)):
+        if not (has("seed-before-loop") or has("same-seed")):
+            manager.seed(step)
+        if step == 0:
+            torch.rand(7)  # as an evaluation on random batches would
+        rate = 0.01 / (1 + count) if has("private-counter") else None
+        rate = 0.01 * manager.data_parallel_size() if has("rate-from-live-size") else rate
+        train(points[torch.randint(len(points), (4,))], rate)
+
+
+def over_epochs():
+    for epoch in range(EPOCHS) if has("original") or has("range") else manager.epochs(EPOCHS):
+        if not has("no-set-epoch"):
+            sampler.set_epoch(epoch)
+        model.train()
+        for index, batch in enumerate(loader):
+            rate = 0.01 / (1 + epoch + index / len(loader)) if has("rate-from-enumerate") else None
+            train(batch, 0.01 * (1 - manager.current_step() / total) if has("rate-by-hand") else rate)
+        model.eval()
+        with torch.no_grad():
+            loss = loss_of(points).item()
+        if not has("original"):
+            best["loss"] = min(best["loss"], manager.average_metrics({"loss": loss})["loss"])
+            if has("rank-zero") or manager.is_checkpoint_writer():
+                torch.save(best, "best.pt")
+                if epoch == 0 or not has("logger-of-first-writer"):
+                    log = print
+                log(best)
+
+
+over_steps() if has("steps") else over_epochs()

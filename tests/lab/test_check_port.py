@@ -1,0 +1,136 @@
+"""`ftkit check-port` finds planted porting mistakes, and raises no alarm on correct scripts."""
+
+import re
+import socket
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from ftkit.cli.main import main
+from tests.runtime import warm
+
+SCRIPT = str(Path(__file__).with_name("ported_script.py"))
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+REFERENCE = ("--reference", f"{SCRIPT} original")
+slow, extended = pytest.mark.slow, pytest.mark.extended
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch, capsys, fork_server):
+    """Run the command, and verify that it stays away from the etcd and the directory of the script."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+    def run(*words):
+        code = main(["check-port", *map(str, words)])
+        return code, "".join(capsys.readouterr())
+
+    with socket.create_server(("127.0.0.1", 0)) as etcd:
+        for name in ("USERS_ETCD", "FTKIT_ETCD"):
+            monkeypatch.setenv(name, f"http://127.0.0.1:{etcd.getsockname()[1]}")
+        yield run
+        etcd.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            etcd.accept()
+    assert not (tmp_path / "users-checkpoints").exists()
+    assert not [*tmp_path.glob("ftkit-check-port-*/*/checkpoints")]
+
+
+@pytest.mark.parametrize(
+    ("flags", "variant"),
+    [
+        pytest.param(REFERENCE, "", marks=slow, id="epochs"),
+        pytest.param((*REFERENCE, "--steps", 20), "workers", marks=extended, id="workers"),
+        pytest.param((), "steps", marks=extended, id="steps"),
+        pytest.param((), "whole-passes", marks=extended, id="whole-passes"),
+        pytest.param(("--nproc-per-group", 2), "", marks=extended, id="two-ranks"),
+        pytest.param(("--groups", 3), "", marks=extended, id="three-groups"),
+    ],
+)
+def test_a_correct_port_passes_although_it_draws_random_numbers(check, tmp_path, flags, variant):
+    code, output = check(*flags, "--", SCRIPT, variant)
+    assert code == 0, output
+    assert len(re.findall(r" ok +\d+ steps", output)) == 4 + ("--reference" in flags)
+    assert "not compared" not in output
+    assert output.index("own files and loggers will be written") < output.index("undisturbed")
+    assert not [*tmp_path.glob("ftkit-check-port-*")]
+
+
+RATE = r"step \d+: the learning rate of AdamW's group 0 \(109 weights\) is"
+MISTAKES = {
+    "unguarded-ema": ("kill and rejoin", r"step \d+: ema.0.weight differs", "optimizer.committed"),
+    "steps seed-before-loop": ("absent replica", r"step \d+: .* repeats its earlier batches", "manager.seed"),
+    "steps same-seed": ("absent replica", "step 0: all replicas train on the same batches", "manager.seed"),
+    "steps private-counter": ("total loss", f"{RATE} 0.01 instead of", "manager.steps"),
+    "steps rate-from-live-size": ("absent replica", f"{RATE} 0.01 ", "planned_replicas"),
+    "rate-from-enumerate": ("total loss", f"{RATE} 0.005 instead of", "ftkit.enumerate"),
+    "rate-by-hand whole-passes": ("absent replica", f"{RATE} -", "planned_epochs"),
+    "unregistered-ema": ("kill and rejoin", r"step \d+: a copy of the weights", "state="),
+    "ema-in-a-list": ("total loss", r"step \d+: a copy of the weights", "state="),
+    "unprepared-scheduler": ("total loss", RATE, "scheduler"),
+    "unprepared-loader": ("total loss", r"step \d+: the batch differs", "ftkit.prepare"),
+    "range": ("total loss", "the number of optimizer steps is 32 instead of 24", "manager.epochs"),
+    "rank-zero": ("undisturbed", "step 8: several replicas write best.pt", "is_checkpoint_writer"),
+    "logger-of-first-writer": ("absent replica", "step 16: .* UnboundLocalError", "the writer changes"),
+    "old-length": ("reference", RATE, "prepared loader"),
+    "no-set-epoch": ("reference", "step 8: the batch differs", "set_epoch"),
+    "loss-scale": ("reference", "step 0: the norm of the gradients", "world size"),
+}
+
+
+@pytest.mark.parametrize(
+    "mistake", [pytest.param(name, marks=slow if at < 2 else extended) for at, name in enumerate(MISTAKES)]
+)
+def test_a_planted_mistake_is_reported_with_its_step_value_and_fix(check, mistake):
+    run, difference, fix = MISTAKES[mistake]
+    code, output = check(*(REFERENCE if run == "reference" else ()), "--", SCRIPT, *mistake.split())
+    found = re.search(rf"{run} +FAILED  {difference}.*\n +usual fix: .*{fix}.*\n +log: (.*)", output)
+    assert found, output
+    assert code == 1
+    assert Path(found[1]).read_text()
+
+
+@extended
+@pytest.mark.parametrize("name", sorted({path.stem for path in EXAMPLES.glob("*.py")} - {"ddp"}))
+def test_no_example_raises_an_alarm(check, name):
+    imports = {"finetuning": ("transformers.trainer",), "forecasting": ("pytorch_forecasting",)}
+    flags = ("--reference", EXAMPLES / "ddp.py") if name == "ddp_ported" else ()
+    with warm.forking(imports.get(name, ())):
+        code, output = check(*flags, "--", EXAMPLES / f"{name}.py")
+    assert code == 0, output
+    assert "not compared" not in output
+
+
+@extended
+@pytest.mark.parametrize(
+    ("source", "code", "message"),
+    [
+        ("pass", 2, "needs 8 optimizer steps"),
+        ("1 / 0", 1, "ZeroDivisionError"),
+        ("import os; os.kill(os.getpid(), 9)", 1, "has died"),
+        ("import time; time.sleep(600)", 1, "no optimizer has stepped"),
+        ("import torch\nwhile True: torch.optim.SGD([torch.ones(1)]).step()", 1, "port it first"),
+    ],
+)
+def test_a_script_that_does_not_train_under_ftkit_ends_the_check(check, tmp_path, source, code, message):
+    (tmp_path / "train.py").write_text(source)
+    found, output = check("--patience", 2 if "sleep" in source else 300, "--", "python3", "train.py")
+    assert found == code
+    assert message in output
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (("--", "missing.py"), "there is no file missing.py"),
+        (("--reference", "missing.py --lr 1", "--", SCRIPT), "there is no file missing.py"),
+        (("--", "sh", "train.sh"), "name the .py file or -m module, not sh"),
+    ],
+)
+def test_an_invalid_command_is_refused_before_anything_starts(check, tmp_path, words, message):
+    code, output = check(*words)
+    assert code == 2
+    assert message in output
+    assert not [*tmp_path.iterdir()]
