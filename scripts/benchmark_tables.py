@@ -216,12 +216,25 @@ TABLES = {
             "Idle: etcd's share of a core": "{steady_etcd_cpu:.0%}",
             "Death: requests": "{death_requests:,.0f}",
             "Death: bytes": "{death_bytes:,.0f}",
+            "Death: CPU time of all groups, s": "{death_keeper_cpu_s:.1f}",
             "Death: time, s": "{death_p50_s:.2f}",
             "Join: time, s": "{join_s:.1f}",
         },
         {
             f"{num}": Row(f"{num:,} groups", f"--members {num}", _where("rows", "members", num))
-            for num in (200, 1000)
+            for num in (100, 1000)
         },
+    ),
+    "ranks": Table(
+        "python scripts/scale_ranks.py",
+        "Job",
+        {
+            "Rendezvous, s": "{rendezvous_s:.1f}",
+            "The store's CPU time, s": "{store_cpu_s:.1f}",
+            "Vote, ms": "{vote_ms:.0f}",
+            "First transfer, s": "{transfer_s:.1f}",
+            "Most copies sent by one process": "{most_copies_sent:.1f}",
+        },
+        {"1024": Row("1,024 ranks; 64 replicas with 16 MiB in the transfer")},
     ),
 }
