@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from ftkit.algorithms.gradients import average_gradients
     from ftkit.algorithms.hsdp import fully_shard, replicate
     from ftkit.algorithms.optimizer import Optimizer
-    from ftkit.data.counting import enumerate
+    from ftkit.data.counting import enumerate as enumerate  # `import *` must not replace Python's.
     from ftkit.data.lanes.dataset import Lanes
     from ftkit.data.loader import DataLoader, DistributedSampler
     from ftkit.errors import FtkitError, Left
@@ -70,7 +70,6 @@ __all__ = [
     "all_gather",
     "average_gradients",
     "clip_grad_norm_",
-    "enumerate",
     "fully_shard",
     "prepare",
     "replicate",
@@ -96,4 +95,4 @@ def __getattr__(name: str) -> object:
 
 
 def __dir__() -> list[str]:
-    return sorted(__all__)
+    return sorted(_HOMES)
