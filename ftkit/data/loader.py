@@ -22,7 +22,7 @@ from ftkit.data.allocator import SampleAllocator
 from ftkit.data.counting import announce
 from ftkit.data.cursor import Cursor
 from ftkit.data.prefetch import MapDataset, Plan, Prefetcher
-from ftkit.data.stream import Draw, Part, Stream, mixed
+from ftkit.data.stream import Draw, Part, Stream, StreamPosition, mixed
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, driver_of, loops_of
 
@@ -320,6 +320,8 @@ class DataLoader:
         if not self._driver.passes.has_loop:
             if cursor.place.position >= self._stream.length:
                 self._warn(_ENDLESS)
+        elif isinstance(cursor, Cursor) and loops.runs_dry(self._name):
+            return self._example(cursor)
         elif loops.is_in_epoch and isinstance(cursor, Cursor):
             if not loops.begin_step(self._name, lambda: cursor.has_ended(loops.epoch)):
                 raise StopIteration
@@ -337,6 +339,12 @@ class DataLoader:
         if isinstance(cursor, Cursor) and cursor.whole:
             return MicroBatches(draw, self._load, lambda: cursor.lost)
         return self._load(Part(draw, 0))
+
+    def _example(self, cursor: Cursor) -> Any:
+        """Return the first batch of the data, without moving the job's position."""
+        draw = Draw.at(StreamPosition(), batch_size=cursor.batch_size, num_slots=1, slot=0)
+        announce(self.index or 0)
+        return MicroBatches(draw, self._load, lambda: False) if cursor.whole else self._load(Part(draw, 0))
 
     def _warn(self, message: str) -> None:
         if message in self._warnings:

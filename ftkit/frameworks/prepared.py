@@ -280,6 +280,9 @@ class Prepared:
 
         If the previous step failed, its effects on the schedulers and optimizers are undone first.
         """
+        for example in batches.look() if self._loops.runs_dry(name) else ():
+            announce((length_of(batches) or 1) - 1)
+            return example
         if batches.is_at_end:
             driver_of(self.manager).end_data()
         self.is_dealing, begins = True, not driver_of(self.manager).in_step
@@ -370,6 +373,7 @@ class PreparedLoader(LoaderProxy):
         driver_of(prepared.manager).passes.note_loop()
         prepared.manager.on_commit(self._note_commit)
         loops.on_epoch.append(self._end_epoch)
+        driver_of(prepared.manager).state.positions.add(name)
 
     @property
     def batches(self) -> Batches:
@@ -397,7 +401,9 @@ class PreparedLoader(LoaderProxy):
     @property
     def is_at_end(self) -> bool:
         """Whether the current training loop has drawn its last batch from this loader."""
-        return self._prepared.is_training() and self._batches.is_at_end
+        return self._prepared.is_training() and (
+            self._batches.is_at_end or driver_of(self._prepared.manager).is_dry
+        )
 
     def __len__(self) -> int:
         """Return the length under DDP, whatever the model's mode.

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 import ftkit
 from ftkit.errors import ConfigError, JobMismatch, Overtaken
 from ftkit.runtime.bootstrap import Bootstrap
+from ftkit.runtime.checkpoints.contents import Reason
 from ftkit.runtime.drivers import repeats
 from tests.algorithms.conftest import replicas
 from tests.frameworks.test_loops import DATA, Crash, fail, once, run, script
@@ -78,6 +79,51 @@ def test_a_repeated_change_of_a_large_state_gets_a_warning(head, tmp_path, monke
         with suppress(Crash):
             found = train_with_head(head, once(6, do=save_and_crash), checkpoint_dir=tmp_path)
     assert ("too large to undo" in caplog.text) == (found != train_with_head(head)) == (head == "shrink")
+
+
+def train_and_report(manager, source, stops=False):
+    """After each epoch, read what only the body of the data loop has assigned."""
+    torch.manual_seed(0)
+    net, stats = nn.Sequential(nn.Linear(1, 4), nn.BatchNorm1d(4), nn.Dropout()), {"ends": []}
+    manager.register_state({"stats": stats})
+    model, optimizer = ftkit.prepare(manager, net, sgd(net))
+    if source == "ftkit":
+        loader = ftkit.DataLoader(manager, DATA, 2)
+    else:
+        loader = ftkit.prepare(manager, DataLoader(DATA, 2, shuffle=True))
+    endless = (x for _ in range(99) for x in loader)
+    for epoch in manager.epochs(3):
+        losses = []
+        batches = (next(endless) for _ in manager.steps(3 * epoch + 3)) if source == "steps" else loader
+        for x in batches:
+            losses.append(model(x).square().mean())
+            losses[-1].backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if source == "break" and loader.is_at_end:
+                break
+        if stops and epoch == 1:
+            assert manager._engine.checkpoints.save(Reason.VALIDATION)
+            return manager._engine.leave(ended=False)
+        means = manager.average_metrics({"loss": losses[-1], "writers": manager.is_checkpoint_writer()})
+        stats["ends"].append(means["writers"] * manager.num_participants())
+    return weights(net), stats, manager.current_step()
+
+
+@pytest.mark.parametrize("source", ["torch", "break", "ftkit", "steps"])
+def test_the_code_after_the_data_loop_finds_a_loss_after_a_resume(source, tmp_path):
+    results = []
+    for folder, stops in (("a", False), ("b", True), ("b", False)):
+        with ftkit.Manager(alone=True, checkpoint_dir=tmp_path / folder) as manager:
+            results.append(train_and_report(manager, source, stops))
+    assert results[2] == results[0]
+
+
+@pytest.mark.slow
+def test_two_replicas_resume_at_the_end_of_an_epoch(replicas, tmp_path):
+    replicas(2, lambda manager, _: train_and_report(manager, "torch", True), checkpoint_dir=tmp_path)
+    found = replicas(2, lambda manager, _: train_and_report(manager, "torch")[1:], checkpoint_dir=tmp_path)
+    assert found == [({"ends": [1, 1, 1]}, 6)] * 2
 
 
 def train_in_turns(hook=None, count="iterations", skipped=(2, 3, 7), **settings):

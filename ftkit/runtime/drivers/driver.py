@@ -160,7 +160,7 @@ class StepDriver:
         If the set of replicas has changed, first connect to the new set.
         """
         self.refuse_in_local_training()
-        if not self._step.started:
+        if not (self._step.started or self.is_dry):
             self._loop.begin()
             self.join()
             self._timer.close_gap()
@@ -193,6 +193,24 @@ class StepDriver:
         """Raise `StepFailed` if the script has come to its end although it keeps failing."""
         if self.keeps_failing:
             self._limit_drops(1, at_end=True)
+
+    @contextmanager
+    def dry_run(self) -> Iterator[None]:
+        """Begin a step that is not committed and that the peers do not see, and drop it after the block."""
+        with self._step.dry():
+            self.start_step()
+            yield
+            if self.in_step:
+                self._step.vote()
+                self._features.call("on_abort")
+            self._features.call("on_give_up")
+        self.passes.turns.restart()
+        self.choose_writer()
+
+    @property
+    def is_dry(self) -> bool:
+        """Whether the script is inside `dry_run`."""
+        return self._step.is_dry
 
     def need_step(self) -> None:
         """Begin a step unless one is running."""

@@ -58,8 +58,8 @@ _BREAK_IN_FAILED_STEP = (
     "values. To stop early, break after optimizer.step(), and only if optimizer.committed is true"
 )
 _REPEATS_END = (
-    "the checkpoint was written at the end of epoch %d, so that epoch's data loop is empty and the code "
-    "after it runs again"
+    "the checkpoint was written at the end of epoch %d, so the data loop runs for one batch that is not "
+    "committed, and the code after it runs again"
 )
 _READ_EARLY = (
     "current_step() was last read before this replica joined, and the job was already at step %d. If the "
@@ -124,6 +124,8 @@ class Loops(Feature):
         self._left_alone_at: int | None = None
         self._completed_at: int | None = None
         self._warned: set[str] = set()
+        self._dry_loop = ""
+        """The name of the data loop whose body runs without any effect; see `runs_dry`."""
         self._repeats = ExitStack()
         """Closing it undoes the effects of repeated code on the models and optimizers."""
         watch.is_own = lambda: not (watch.is_managed or driver.passes.has_framework)
@@ -219,6 +221,8 @@ class Loops(Feature):
         """Join the job, and then begin steps and yield their numbers until `number` steps are committed."""
         driver, self._has_steps, num_idle = self._driver, True, 0
         with self._loop("steps", number, driver.current_step) as runs:
+            if self.runs_dry("steps"):
+                yield number - 1
             while runs and self.begin_step("steps", lambda: driver.current_step() >= number):
                 begun, before = driver.passes.step, self._num_commits
                 yield driver.current_step()
@@ -240,6 +244,8 @@ class Loops(Feature):
             return driver.current_step() if iterations.num_done is None else iterations.num_done
 
         with self._loop("steps", number, num_done) as runs, iterations.counting(driver):
+            if self.runs_dry("steps"):
+                yield number - 1
             while runs and self.begin_step("steps", lambda: num_done() >= number):
                 begun = driver.passes.step
                 iteration = iterations.begin(num_done(), num_idle)
@@ -302,6 +308,21 @@ class Loops(Feature):
 
     # -- what the data loops call ----------------------------------------------------------------------
 
+    def runs_dry(self, name: str) -> bool:
+        """Return whether the data loop `name` should yield an example instead of calling `begin_step`.
+
+        If the job has left that loop, its body runs once without any effect. The code after it may read the
+        last loss, or divide by the number of batches. That body gets examples from other loaders too.
+        """
+        driver = self._driver
+        if self._dry_loop:
+            return driver.is_dry and name != self._dry_loop
+        if name not in self._skips or not self._running or driver.in_step:
+            return False
+        self._dry_loop = name
+        self._repeats.enter_context(driver.dry_run())
+        return True
+
     def begin_step(self, name: str, has_ended: Callable[[], bool]) -> bool:
         """Begin a step for the data loop `name` unless one is running. Return False if that loop must end.
 
@@ -345,6 +366,7 @@ class Loops(Feature):
         """Record that the body of a data loop has ended."""
         self.take_back()
         self._held = None
+        self._dry_loop = ""
 
     def has_yet_to_pass(self, name: str) -> bool:
         """Return whether the data loop `name` has ended in an epoch that the script has not entered yet."""
@@ -375,6 +397,10 @@ class Loops(Feature):
 
     def leave_data(self) -> None:
         """Record that the script has broken out of a data loop, possibly after a failed step."""
+        if name := self._dry_loop:
+            self.end_batch()
+            if self._driver.passes.num_begun:  # Otherwise the script has only looked at a batch.
+                self.end_data(name)
         self._driver.complete_state()
         if self._stage > Stage.START and not (
             self._driver.role in STALE_ROLES or self._skips or self._driver.closed

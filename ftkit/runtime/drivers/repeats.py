@@ -15,7 +15,7 @@ import torch
 
 from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.registry import StateRegistry
-from ftkit.runtime.state.tree import tensors_in
+from ftkit.runtime.state.tree import map_leaves, tensors_in
 
 logger = logging.getLogger(__name__)
 
@@ -44,21 +44,33 @@ def without_new_groups(state: StateRegistry) -> Iterator[None]:
 @contextmanager
 def undone(state: StateRegistry) -> Iterator[None]:
     """Restore the script's objects after the block."""
-    # The position in the loops and in the data is no effect of the script's code.
-    parts = {name: part for name, part in state.save().items() if not name.startswith("data")}
-    del parts["ftkit"]
-    tensors = {id(tensor): tensor for tensor in tensors_in(parts)}
     if sum(tensor.numel() * tensor.itemsize for tensor in state.trained()) > MOST_BYTES:
         before = state.digest()
         yield
         if state.digest() != before:
             logger.warning(_TOO_LARGE)
         return
-    values = [(part, part.to("cpu", copy=True)) for part in plain_tensors(tensors.values())]
-    parts = copy.deepcopy(parts, tensors)  # The copy shares the tensors.
+    parts = _script_parts(state)
+    parts = copy.deepcopy(parts, {id(tensor): tensor for tensor in tensors_in(parts)})  # It shares them.
+    values = [(part, part.to("cpu", copy=True)) for part in plain_tensors(tensors_in(parts))]
     yield
+    now = _script_parts(state)
+    pairs = zip(plain_tensors(tensors_in(now)), values, strict=False)
+    if _outline(now) == _outline(parts) and all(part.cpu().equal(value) for part, (_, value) in pairs):
+        return
     with torch.inference_mode():
         for part, value in values:
             if 0 not in part.stride():  # An expanded tensor cannot be written.
                 part.copy_(value)
     state.load_parts(parts)
+
+
+def _script_parts(state: StateRegistry) -> dict[str, object]:
+    """Return the state without the position in the loops and the data, which the script does not change."""
+    return {
+        name: part for name, part in state.save().items() if name != "ftkit" and name not in state.positions
+    }
+
+
+def _outline(parts: object) -> str:
+    return repr(map_leaves(parts, lambda one: (one.shape, one.dtype) if torch.is_tensor(one) else one))

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import TypeVar
 
 from torch.distributed import Work
@@ -52,6 +52,8 @@ class TrainingStep:
         self._progress = quorums.progress
         self.started = False
         """Whether the script has begun a step and not voted on it yet."""
+        self.is_dry = False
+        """Whether steps fail on this rank alone, without any communication."""
         self.begun_by: tuple[str, ...] = ()
         """The ids of the replicas that began the current step. Between steps, the value is unchanged."""
         self.takers: tuple[str, ...] = ()
@@ -279,6 +281,9 @@ class TrainingStep:
         self._bound, self._is_answered, self._weight = False, True, None
         self._num_questions, self._is_behind, self.lacks_averages = 0, False, False
         self.started = True
+        if self.is_dry:
+            self.collectives.fail()
+            return False
         if self.rank.role is Role.REHEARSING:
             self.collectives.fail()  # The all-reduces of a failed step return at once.
         else:
@@ -300,6 +305,16 @@ class TrainingStep:
         """Set the order of `takers`, and whether this replica adds zeros to the step's averages."""
         self.takers = takers
         self._is_muted = is_muted
+
+    @contextmanager
+    def dry(self) -> Iterator[None]:
+        """Let the steps of the block fail without involving the protocol. Enter it between two steps."""
+        self.is_dry = True
+        try:
+            yield
+        finally:
+            self.is_dry = self.lacks_averages = False
+            self.collectives.begin()
 
     def num_replicas(self) -> int:
         """Return how many replica groups take part in the current step."""
@@ -423,6 +438,7 @@ class TrainingStep:
         """
         return (
             self.rank.role is Role.REHEARSING
+            or self.is_dry
             or self.rank.phase in (Phase.COMPARING, Phase.HEALING)
             or self.quorums.is_owed
         )
@@ -489,7 +505,7 @@ class TrainingStep:
 
         If the result is True, the caller must apply the optimizer update.
         """
-        if self.rank.role is Role.REHEARSING:
+        if self.rank.role is Role.REHEARSING or self.is_dry:
             self.started = False
             return False
         self._progress.mark(StepPhase.VOTING)
