@@ -27,7 +27,9 @@ from torch.utils.data.distributed import DistributedSampler as TorchSampler
 from ftkit import manager as ours
 from ftkit.algorithms import ddp, optimizer
 from ftkit.errors import ConfigError
-from ftkit.groups import base, gloo, nccl
+from ftkit.groups.base import ProcessGroup
+from ftkit.groups.gloo import ProcessGroupGloo
+from ftkit.groups.nccl import ProcessGroupNCCL
 from ftkit.groups.parameter_server import ParameterServer
 from ftkit.groups.quantized import Quantize
 from ftkit.local.diloco import DiLoCo
@@ -197,23 +199,9 @@ _GROUP_METHODS = (
 )
 
 
-@_refuses(_CONFIGURED, _GROUP_METHODS)
-class ProcessGroup(base.ProcessGroup):
-    """ftkit's process group, for passing to a `Manager`."""
-
-    def shutdown(self) -> None:
-        """Close the group."""
-        self.close()
-
-
-class ProcessGroupGloo(gloo.ProcessGroupGloo, ProcessGroup):
-    """ftkit's process group for gloo."""
-
-
-class ProcessGroupNCCL(nccl.ProcessGroupNCCL, ProcessGroup):
-    """ftkit's process group for NCCL."""
-
-
+# Subclasses would make `isinstance` tell these groups from ftkit's, so the base class gets the names.
+_refuses(_CONFIGURED, _GROUP_METHODS)(ProcessGroup)  # type: ignore[type-abstract]
+_refuses("call `close`", "shutdown")(ProcessGroup)  # type: ignore[type-abstract]
 ProcessGroupBabyGloo = ProcessGroupGloo  # ftkit can abort a group without a subprocess.
 ProcessGroupBabyNCCL = ProcessGroupNCCL
 
@@ -443,7 +431,7 @@ def HTTPTransport(timeout: object = None, num_chunks: int = 0) -> str:  # noqa: 
     return _Transport("http")
 
 
-def PGTransport(pg: base.ProcessGroup, *_: object, **__: object) -> str:  # noqa: N802  # It is a class in torchft.
+def PGTransport(pg: ProcessGroup, *_: object, **__: object) -> str:  # noqa: N802  # It is a class in torchft.
     """Return the `transport` setting that sends state to a joining replica over the process group.
 
     This is the process group that carries the gradients. Any state that it fails to deliver is fetched over

@@ -175,6 +175,7 @@ def test_torchft_keywords_and_the_managed_group_work() -> None:
             torch.distributed.all_reduce(tensor, torch.distributed.ReduceOp.MAX, wrapped.process_group)
     with torchft.ProcessGroupGloo() as group, pytest.raises(ConfigError, match="call `configure`"):
         group.reconfigure(None)
+    assert type(group) is ftkit.ProcessGroupGloo
 
 
 @pytest.mark.parametrize("outcome", ["result", "error", "timeout"])
