@@ -67,6 +67,7 @@ docs/options
 docs/errors
 docs/api
 docs/upgrading
+SECURITY
 CHANGELOG
 CONTRIBUTING
 ```

@@ -34,6 +34,7 @@ from transport.source.connection import Limits, Service
 from transport.source.memory import Memory, copy_of
 from transport.source.offer import OFFER, Offered, publication_of
 from transport.source.publication import Board, Publication, Sender
+from transport.source.routes import token_for
 from transport.source.server import Server
 from transport.state.encoded import Encoded, encode
 from transport.state.files import open_file
@@ -59,6 +60,8 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
     Args:
         token: the shared secret, which is sent with every request. For a secret that is known only later,
             pass a callable; all requests are refused while it returns an empty string.
+        hides_token: whether to send each source a substitute that works only at that source's address. The
+            sources need this option too, and must be named by their `address`. They still accept the token.
         bind, port: the address to listen on; port 0 picks a free port.
         advertise: the host name or `host:port` at which peers reach this process, if it differs from `bind`.
         streams: the number of connections of one fetch, spread over its sources. Each source gets at least
@@ -92,6 +95,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         server_ssl: ssl.SSLContext | None = None,
         client_ssl: ssl.SSLContext | None = None,
         limits: Limits | None = None,
+        hides_token: bool = False,
     ) -> None:
         if isinstance(token, str):
             _check_token(token)
@@ -108,6 +112,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         self._chunk_bytes, self._drain_s, self._linger_s = chunk_bytes, drain_s, linger_s
         self._streams, self._stall_s, self._client_ssl = streams, stall_s, client_ssl
         self._min_rate = min_rate
+        self._hides_token = hides_token
         self._same_host = same_host
         self._board = Board()
         self.offer({})
@@ -146,6 +151,9 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         service = Service(
             board=self._board,
             token=self._token,
+            substitute=lambda: (
+                token_for(self._token(), self.address) if hides_token and self._token() else ""
+            ),
             limits=limits or Limits(),
             tls=server_ssl,
             same_host=same_host and server_ssl is None,
@@ -415,9 +423,8 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
 
     def _make_link(self, fetch: str, address: str, check: Callable[[], None]) -> Link:
         kind = NearLink if self._same_host else Link
-        return kind(
-            address, self._token(), tls=self._client_ssl, stall_s=self._stall_s, check=check, fetch=fetch
-        )
+        token = token_for(self._token(), address) if self._hides_token else self._token()
+        return kind(address, token, tls=self._client_ssl, stall_s=self._stall_s, check=check, fetch=fetch)
 
     def _check_open(self) -> None:
         if self._closed:

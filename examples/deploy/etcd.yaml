@@ -1,5 +1,5 @@
 # An etcd of three servers for job.yaml and jobset.yaml. Schedule it on nodes that are not preemptible.
-# It has no authentication, so restrict it with a network policy, or add TLS and a user (docs/operations.md).
+# It has no authentication, so restrict it with network-policy.yaml, or add TLS and a user (docs/operations.md).
 apiVersion: v1
 kind: Service
 metadata: {name: etcd}

@@ -25,6 +25,7 @@ spec:
               - action: FailIndex  # A restart would not help. FailJob would end the healthy groups too.
                 onExitCodes: {containerName: trainer, operator: In, values: [2, 76]}  # 76: a new pod might get the same bad GPU.
           template:
+            metadata: {labels: {ftkit-job: llm-7, ftkit-etcd: client}}  # for network-policy.yaml
             spec:
               restartPolicy: Never
               terminationGracePeriodSeconds: 120  # longer than a step plus a checkpoint
@@ -36,6 +37,9 @@ spec:
                   resources:
                     requests: {cpu: "64", memory: 400Gi}
                     limits: {nvidia.com/gpu: 8, memory: 400Gi}
+                  # Without an RDMA device, NCCL uses TCP between pods. Add your cluster's resource to the limits, such as
+                  # `rdma/hca: 1` or `vpc.amazonaws.com/efa: 4`, and let NCCL pin memory:
+                  # securityContext: {capabilities: {add: [IPC_LOCK]}}
                   env:
                     - name: FTKIT_ETCD
                       value: http://etcd-0.etcd:2379,http://etcd-1.etcd:2379,http://etcd-2.etcd:2379

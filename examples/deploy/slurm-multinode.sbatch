@@ -7,6 +7,7 @@
 export FTKIT_ETCD=http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
 export FTKIT_JOB=llm-7  # Submit again with the same name to resume from the newest checkpoint.
 export FTKIT_CHECKPOINT_DIR=$PWD/checkpoints/$FTKIT_JOB  # All nodes must share this folder.
+# On a shared cluster, export a random FTKIT_TOKEN before you submit (SECURITY.md).
 
 # Some versions of srun do not inherit --cpus-per-task.
 # `ftkit run` stops all nodes of a group itself, with one exit code. --wait covers a node that never started.

@@ -19,6 +19,7 @@ from ftkit.config.values import USUAL_PLACE
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdError, EtcdNoSpace, EtcdUnavailable
 from ftkit.etcd.compat import load_etcd3
 from ftkit.etcd.dial import CONNECT_S, Dialer
+from ftkit.etcd.login import credentials
 from ftkit.etcd.names import KnownAddresses
 from ftkit.etcd.settings import EtcdSettings
 from ftkit.etcd.tls import read_pem, system_ca
@@ -196,6 +197,7 @@ class Channel:
         self._lock = threading.Lock()
         self._client: Any = None
         self._token = ""
+        self._user, self._password = settings.user, settings.password
         self._turn = 0
         """The index of the endpoint that is in use, or that the next connection tries first."""
         self._timeouts = 0
@@ -288,7 +290,7 @@ class Channel:
         try:
             response = once()
         except _StaleToken:  # etcd has not executed the request, so even a transaction can be sent again.
-            if not self.settings.user:
+            if not self._user:
                 raise
             response = once()
         self.answered()
@@ -323,6 +325,7 @@ class Channel:
             self.replace(client)
         elif isinstance(error, _StaleToken):
             self._token = ""
+            self._user, self._password = credentials(self.settings)  # Each embedded etcd has its own.
         # Do not call `answered` (I3): a server that is partitioned from its cluster also rejects tokens.
         return error
 
@@ -346,7 +349,7 @@ class Channel:
                 error = self._dial_error
                 if self._client is None and error is not None and error is not known_error:
                     raise type(error)(str(error))
-        if self.settings.user and not token:
+        if self._user and not token:
             token = self._authenticate(client)
         return client, (_HAS_LEADER if token in ("", _NO_AUTH) else (*_HAS_LEADER, ("token", token)))
 
@@ -367,6 +370,7 @@ class Channel:
     def _dial(self) -> None:
         """Connect to the first server that answers, or set `_dial_error`."""
         endpoints = self.settings.endpoints
+        self._user, self._password = credentials(self.settings)
         winner, errors = self._dialer.dial(endpoints[self._turn :] + endpoints[: self._turn])
         with self._lock:
             if not self._closed:
@@ -376,7 +380,7 @@ class Channel:
                 self._client, self._turn = winner.client, endpoints.index(winner.endpoint)
                 self._connect_s = time.monotonic() - winner.greeted
                 # If the login was refused, `_authenticate` repeats it and reports why.
-                has_token = self.settings.user and winner.greeting.exception() is None
+                has_token = self._user and winner.greeting.exception() is None
                 self._token = str(winner.greeting.result().token) if has_token else ""
                 return
         if winner is not None:
@@ -397,14 +401,14 @@ class Channel:
 
         The request is a login if a user is configured, and gRPC's standard health check otherwise.
         """
-        if self.settings.user:
+        if self._user:
             ask, request = rpc.AuthStub(client.channel).Authenticate, self._login()
         else:
             ask, request = client.channel.unary_unary("/grpc.health.v1.Health/Check"), b""
         return ask.future(request, timeout=max(CONNECT_S, self.settings.timeout_s), metadata=_HAS_LEADER)
 
     def _login(self) -> Any:
-        return rpc.AuthenticateRequest(name=self.settings.user, password=self.settings.password)
+        return rpc.AuthenticateRequest(name=self._user, password=self._password)
 
     def _connect(self, endpoint: str) -> Any:
         """Build the etcd3 client for an endpoint."""
@@ -434,7 +438,8 @@ class Channel:
         except EtcdError as error:
             if "authentication is not enabled" not in str(error):
                 raise
-            logger.warning("%s; ftkit continues without the configured user name and password", error)
+            if self.settings.user:  # Otherwise a killed launch has left its login behind.
+                logger.warning("%s; ftkit continues without the configured user name and password", error)
             token = _NO_AUTH
         with self._lock:
             if self._client is client:

@@ -130,7 +130,9 @@ ROOT = "/ftkit/"
 class JobKeys:
     """The keys of one job."""
 
-    def __init__(self, job: str) -> None:
+    def __init__(self, job: str, token: str | None = None) -> None:
+        self.token = token
+        """The secret with which the members' records are sealed, if the user has set one."""
         self.prefix = f"{ROOT}{job}/"
         self.config = self.prefix + "config"
         self.quorum = self.prefix + "epoch"

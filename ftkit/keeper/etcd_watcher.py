@@ -16,6 +16,7 @@ from ftkit.core.model import Quorum
 from ftkit.etcd.channel import Compacted
 from ftkit.etcd.client import KV, Etcd, prefix_end
 from ftkit.etcd.keys import JobKeys, NewestCheckpoint, decode, is_delta
+from ftkit.etcd.records import decode_record
 from ftkit.etcd.watch import Watch, WatchEvent
 
 
@@ -135,6 +136,8 @@ class EtcdWatcher:
         if place[0] == "epoch":
             self._quorum = self._read_quorum(kv)
             return ev.Changed(*place, self._quorum, kv.mod_revision)
+        if place[0] == "members" and kv.value is not None:
+            return ev.Changed(*place, decode_record(kv.key, kv.value, self._keys.token), kv.mod_revision)
         value = None if kv.value is None else decode(place[0], kv.key, kv.value)
         return ev.Changed(*place, value, kv.mod_revision)
 

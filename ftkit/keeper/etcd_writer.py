@@ -24,6 +24,7 @@ from ftkit.etcd.channel import LeaseLost
 from ftkit.etcd.client import KV, Delete, Etcd, Op, Put, Unchanged
 from ftkit.etcd.keys import JobKeys, NewestCheckpoint, Stats, decode, encode, is_delta, timeline_kept
 from ftkit.etcd.lease import LeaseKeeper
+from ftkit.etcd.records import decode_record, encode_record
 from ftkit.keeper.admission import Admission, Admitted
 
 logger = logging.getLogger(__name__)
@@ -221,7 +222,11 @@ class EtcdWriter:
         # All members watch the member key, so write it only if it has changed.
         stays = (self._own.lease, self._own.record) == (lease, record)
         if not stays:
-            then.append(Delete(self._member) if record is None else Put(self._member, encode(record), lease))
+            then.append(
+                Delete(self._member)
+                if record is None
+                else Put(self._member, encode_record(self._member, record, self._keys.token), lease)
+            )
         answer = self._etcd.txn(conditions, then)
         if answer.succeeded:
             if admission is not None:
@@ -256,7 +261,7 @@ class EtcdWriter:
         self._own = _MemberKey()
         if member is None:
             return True
-        record: Record | None = decode("members", member.key, member.value)
+        record = decode_record(member.key, member.value, self._keys.token)
         if record is None or record.incarnation != self._incarnation:
             return False
         self._own = _MemberKey(member.mod_revision, member.lease, record)

@@ -97,7 +97,7 @@ class Keeper:
         self._incarnation = request.incarnation
         self._takeover = request.takeover
         self._etcd = etcd
-        self._keys = JobKeys(settings.job)
+        self._keys = JobKeys(settings.job, settings.token)
         self._loop = asyncio.new_event_loop()
         self._loop.set_exception_handler(self._on_crash)
         self._crash: BaseException | None = None

@@ -34,14 +34,14 @@ def embedded_etcd(folder: str, say: Callable[[str], None]) -> Iterator[str]:
     """
     from ftkit.etcd.embedded import EtcdServer  # This import is slow, so it is deferred.
 
-    server = EtcdServer(data_dir=Path(folder, "usual"), client_port=DEFAULT_PORT)
+    server = EtcdServer(data_dir=Path(folder, "usual"), client_port=DEFAULT_PORT, is_private=True)
     try:
         if not is_free(DEFAULT_PORT):
             raise EtcdUnavailable("etcd's default port is in use")
         server.start(wait=False)
         server.wait_ready()  # Two concurrent launches may both try this port, and one of them fails.
     except EtcdUnavailable:
-        server = EtcdServer(data_dir=Path(folder, "data"))
+        server = EtcdServer(data_dir=Path(folder, "data"), is_private=True)
     over = threading.Event()
     with server:
         thread = threading.Thread(target=_restart_on_exit, args=(server, over, say), daemon=True)
@@ -58,6 +58,8 @@ def _restart_on_exit(server: EtcdServer, over: threading.Event, say: Callable[[s
     while not over.wait(wait_s):
         if server.process is None or server.process.poll() is None:
             wait_s, has_died = _POLL_S, False
+            with contextlib.suppress(OSError):
+                server.publish_login()  # A cleaner of temporary files may have deleted it.
         elif not has_died:
             # Wait one more interval: the launch may be killing its processes because it is exiting.
             has_died = True

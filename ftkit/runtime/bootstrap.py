@@ -23,6 +23,8 @@ from torch.distributed.rendezvous import rendezvous
 
 from ftkit.config import Settings, agent_store, launch_pipe, own_run, restart_count
 from ftkit.config.addresses import Address
+from ftkit.config.private import host_secret
+from ftkit.config.sealing import seal, unseal
 from ftkit.errors import ConfigError, EtcdUnavailable, KeeperError, Left, Overtaken
 from ftkit.groups.store import RendezvousStore
 from ftkit.keeper.client import KeeperAddress, KeeperClient
@@ -171,12 +173,20 @@ class Bootstrap:
         store, _, _ = next(found)
         self._group_store = store
         key = f"ftkit/{settings.job}/{restart_count()}/{self._number}"
+        # Anyone can read torch's store, and both addresses contain a secret.
+        secret = settings.token or (host_secret() if settings.is_on_one_host else "")
         if address is not None:
-            store.set(f"{key}/store", self.group_store)
-            store.set(f"{key}/keeper", msgspec.json.encode(address).decode())
+            store.set(key, seal(secret, msgspec.json.encode((self.group_store, address)), key.encode()))
             return address
-        self.group_store = store.get(f"{key}/store").decode()
-        return msgspec.json.decode(store.get(f"{key}/keeper"), type=KeeperAddress)
+        try:
+            shared = unseal(secret, store.get(key).decode(), key.encode())
+        except ValueError:
+            raise ConfigError(
+                f"rank {settings.group_rank} of {settings.replica_id} cannot read what rank 0 has sent; give "
+                "all ranks the same FTKIT_TOKEN"
+            ) from None
+        self.group_store, keeper = msgspec.json.decode(shared, type=tuple[str, KeeperAddress])
+        return keeper
 
     def _hello(self) -> Hello:
         settings = self._settings

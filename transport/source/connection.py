@@ -21,7 +21,7 @@ from typing import Final
 from transport import near, net, wire
 from transport.source.memory import Memory, Withdrawn
 from transport.source.publication import Board, Content, Publication
-from transport.source.routes import REASONS, Request, Response, error, parse_request, respond
+from transport.source.routes import REASONS, Request, Response, authorized, error, parse_request, respond
 from transport.source.visits import FETCH, HAVE
 from transport.state.dense import read_dense
 from transport.threadpool import Task
@@ -67,6 +67,8 @@ class Service:
     tls: ssl.SSLContext | None
     same_host: bool
     """Whether clients on the same host may read this process's memory directly."""
+    substitute: Callable[[], str] = str
+    """A function that returns a second token that is accepted, or an empty string."""
 
 
 class Connection:
@@ -148,7 +150,9 @@ class Connection:
         if head is None:
             return False
         try:
-            response = respond(request, service.token(), service.board)
+            substitute = service.substitute()
+            token = substitute if authorized(request, substitute) else service.token()
+            response = respond(request, token, service.board)
             if response.status != 401:
                 self.authorized = True
             if not request.keep_alive:

@@ -130,6 +130,11 @@ def parse_request(raw: bytes) -> Request:
     return Request(parts[0], url.path, query, headers)
 
 
+def token_for(token: str, address: str) -> str:
+    """Return a substitute for `token` that only the source at `address` accepts."""
+    return hmac.digest(f"source {token}".encode(), urlsplit(address).netloc.encode(), "sha256").hex()
+
+
 def authorized(request: Request, token: str) -> bool:
     """Return True if the request has the server's token. The comparison takes constant time."""
     scheme, _, given = request.headers.get("authorization", "").partition(" ")

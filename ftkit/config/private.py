@@ -1,0 +1,39 @@
+"""Provide the folder in which one user's processes on a host keep their shared secrets and locks."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import stat
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+
+from ftkit.errors import ConfigError
+
+
+def private_folder() -> Path:
+    """Return a folder that only this user can open, and create it if necessary.
+
+    `TMPDIR` comes last, because a scheduler gives a job another value than the user's shell has.
+    """
+    name = f"ftkit-private-{os.getuid()}"
+    for parent in ("/tmp", "/dev/shm", None):
+        with suppress(OSError):
+            folder = Path(parent or tempfile.gettempdir(), name)
+            folder.mkdir(mode=0o700, exist_ok=True)
+            found = folder.lstat()
+            if stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid() and not found.st_mode & 0o077:
+                return folder
+    raise ConfigError(f"cannot create the private folder {name}; set TMPDIR to a folder of your own")
+
+
+def host_secret() -> str:
+    """Return a random secret that all processes of this user on this host share."""
+    with (private_folder() / "secret").open("a+", encoding="ascii") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        if not file.seek(0, os.SEEK_END):
+            file.write(secrets.token_hex(32))
+        file.seek(0)
+        return file.read()

@@ -1,0 +1,134 @@
+"""etcd and torch's store hold no usable secret, and the embedded etcd answers only its owner."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+import urllib.error
+import urllib.request
+from contextlib import closing, suppress
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+import yaml
+from torch.testing._internal.two_tensor import TwoTensor
+
+from ftkit.config.private import private_folder
+from ftkit.config.sealing import seal, unseal
+from ftkit.core.model import Record
+from ftkit.errors import GroupError
+from ftkit.etcd.client import Etcd, EtcdSettings
+from ftkit.etcd.embedded import EtcdServer
+from ftkit.etcd.keys import JobKeys, decode, encode
+from ftkit.etcd.login import login_file
+from ftkit.etcd.records import decode_record, encode_record
+from ftkit.groups.link import StoreLink
+from tests.conftest import wait_until
+from tests.runtime.conftest import cluster
+from transport import HTTPTransport, MalformedState, StateMismatch
+from transport import encode as encode_state
+from transport.errors import TokenRefused
+from transport.source.routes import token_for
+from transport.state.destination import Destination
+from transport.state.match import Examples
+
+__all__ = ["cluster"]
+RECORD = Record(replica_id="a", incarnation="1", rendezvous="host:1#store-key", transports=("http://host:2",))
+
+
+def test_a_sealed_value_opens_only_unchanged_and_with_its_secret_and_context():
+    sealed = seal("token", b"a value", b"here")
+    assert unseal("token", sealed, b"here") == b"a value"
+    assert b"value" not in bytes.fromhex(sealed)
+    changed = [sealed[:i] + f"{int(sealed[i], 16) ^ 1:x}" + sealed[i + 1 :] for i in range(len(sealed))]
+    cases = [("token", text, b"here") for text in (*changed, "", sealed[:-2])]
+    for case in (*cases, ("other", sealed, b"here"), ("token", sealed, b"there")):
+        with pytest.raises(ValueError, match="not written with"):
+            unseal(*case)
+
+
+def test_a_record_counts_only_as_a_holder_of_the_token_wrote_it():
+    value = encode_record("members/a", RECORD, "token")
+    assert decode_record("members/a", value, "token") == RECORD
+    assert b"store-key" not in value
+    assert decode("members", "members/a", value).transports == RECORD.transports  # for `ftkit status`
+    assert decode_record("members/b", value, "token") is None
+    for other in (encode(RECORD), encode_record("members/a", RECORD, "guess"), value.replace(b"t:2", b"t:3")):
+        assert decode_record("members/a", other, "token") is None
+
+
+def test_what_a_joiner_sends_to_one_address_opens_no_other():
+    """An old record may name an address at which another process listens now."""
+    with HTTPTransport(token="token", hides_token=True) as source, HTTPTransport(token=lambda: sent) as other:
+        sent = token_for("token", other.address)
+        source.publish("v", [1])
+        other.publish("v", [2])
+        assert source.fetch([other.address], "v", None, deadline_s=30) == [2]
+        with pytest.raises(TokenRefused):
+            other.fetch([source.address], "v", None, deadline_s=30)
+        sent = "token"  # A released client sends the token itself.
+        assert other.fetch([source.address], "v", None, deadline_s=30) == [1]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("token", ["a long random token", pytest.param("", marks=pytest.mark.extended)])
+def test_a_job_heals_although_its_stores_hold_no_usable_key(cluster, etcd_url, job, token):
+    c, keys = cluster(etcd_url), JobKeys(job)
+    c.env |= {"FTKIT_TOKEN": token} if token else {"LOCAL_WORLD_SIZE": "2"}
+    first = c.start_ranks("trainer-0")
+    c.wait(lambda: first[0].commits(), "the first group", first)
+    second = c.start_ranks("trainer-1")
+    c.wait(lambda: second[0].commits(n=2), "both groups", first + second)
+    store = torch.distributed.TCPStore("127.0.0.1", int(c.env["MASTER_PORT"]), wait_for_workers=False)
+    assert b"127.0.0.1" not in bytes.fromhex(store.get(f"ftkit/{job}/0/0").decode())
+    if token:
+        with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
+            address = json.loads(etcd.get(keys.member_of("trainer-0")).value)["rendezvous"]
+            with closing(StoreLink(address)) as link, pytest.raises(GroupError):
+                link.join("any", 0, 1, time.monotonic() + 10)
+            etcd.put(keys.member_of("a"), encode(Record(replica_id="a", incarnation="1")))
+            wait_until(lambda: "not written with this job's token" in first[0].stderr())
+
+
+@pytest.mark.slow
+def test_a_private_etcd_answers_only_with_the_login_in_its_owners_folder(tmp_path):
+    with EtcdServer(data_dir=tmp_path / "data", is_private=True) as server:
+        with Etcd(EtcdSettings(endpoints=(server.url,), timeout_s=30)) as etcd:
+            etcd.put("key", b"value")
+            server.stop()
+            server.start()
+            assert etcd.get("key").value == b"value"
+        with pytest.raises(urllib.error.HTTPError) as refusal:
+            urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+                f"{server.url}/v3/kv/range", b'{"key": "a2V5"}'
+            )
+        with refusal.value as response:
+            assert b"user name is empty" in response.read()
+        sockets = psutil.Process(server.process.pid).net_connections()
+        assert [one.laddr.port for one in sockets if one.status == "LISTEN"] == [server.client_port]
+    assert not login_file(server.client_port).exists()
+    assert (private_folder().stat().st_mode & 0o777, private_folder().stat().st_uid) == (0o700, os.getuid())
+
+
+@pytest.mark.parametrize("place", range(6))
+@pytest.mark.parametrize("value", [7, "builtins", "print", ["l"], {"a": 1}, ["T", 0], None])
+def test_an_invalid_recipe_of_a_subclass_gives_a_transport_error_or_that_subclass(place, value):
+    manifest = encode_state(TwoTensor(torch.ones(2), torch.ones(2))).manifest
+    manifest.tree[3]["a"][2][place] = value
+    with suppress(MalformedState, StateMismatch), closing(Destination(manifest, Examples(()))) as destination:
+        destination.accept_all()
+        assert type(destination.result()) is TwoTensor
+
+
+@pytest.mark.parametrize("recipe", ["job.yaml", "jobset.yaml"])
+def test_the_network_policy_admits_the_pods_of_the_recipes(recipe):
+    folder = Path(__file__).parents[2] / "examples/deploy"
+    etcd, job = (one["spec"] for one in yaml.safe_load_all((folder / "network-policy.yaml").read_text()))
+    spec = yaml.safe_load((folder / recipe).read_text())["spec"]
+    spec = spec["replicatedJobs"][0]["template"]["spec"] if "replicatedJobs" in spec else spec
+    for one in (job, job["ingress"][0]["from"][0], etcd["ingress"][1]["from"][0]):
+        assert one["podSelector"]["matchLabels"].items() <= spec["template"]["metadata"]["labels"].items()
