@@ -105,8 +105,9 @@ class Processes:
         """
         own, size = place_of(self._manager) if self.is_distributed else self._own_place
         self._set(process_index=own if rank is None else rank, num_processes=size)
-        if self._states[1].distributed_type == DistributedType.NO:  # otherwise this index selects the GPU
-            self._set(local_process_index=self._states[1].process_index)
+        state = self._states[1]
+        if state.distributed_type == DistributedType.NO and state.device.type == "cpu":
+            self._set(local_process_index=state.process_index)  # Otherwise this index selects the GPU.
 
     def clip(
         self, clip: Callable[..., Any], parameters: Iterable[Any], max_norm: float, norm_type: float = 2

@@ -124,7 +124,8 @@ def run(args: argparse.Namespace) -> int:
     if (gpus := len(environ.get("CUDA_VISIBLE_DEVICES", "").split(","))) > me.nproc and place.shares_host:
         say(
             f"this task starts {me.nproc} rank(s) but sees {gpus} GPUs, so the tasks of this node may all "
-            "use the same GPU; give each task its own with srun --gpus-per-task"
+            "use the same GPU; give each task its own with srun --gpus-per-task=1 "
+            "--gres-flags=allow-task-sharing, or start one task per node with --replicas-per-node"
         )
     if not run_id and "KUBERNETES_SERVICE_HOST" in environ:
         say(

@@ -205,6 +205,7 @@ class _EpollEvent(ctypes.Structure):
     # The struct is packed only on x86-64, for compatibility with 32-bit programs.
     if platform.machine() in ("x86_64", "AMD64"):
         _pack_ = 1
+        _layout_ = "ms"  # `_pack_` has always implied this, but Python 3.14 warns unless it is stated.
     _fields_ = (("events", ctypes.c_uint32), ("data", ctypes.c_uint64))
 
 

@@ -63,6 +63,7 @@ from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.features.rank_check import RankCheck
 from ftkit.runtime.features.restore_check import RestoreCheck
 from ftkit.runtime.features.unused_gradients import UnusedGradients
+from ftkit.runtime.gpu_claim import claim_gpu
 from ftkit.runtime.joining.catch_up import CatchUp
 from ftkit.runtime.joining.copy_ahead import CopyAhead
 from ftkit.runtime.joining.copy_source import CopySource
@@ -74,6 +75,7 @@ from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.reporting import start_reporting
+from ftkit.runtime.shared_signals import SharedSignals
 from ftkit.runtime.sigterm import install_sigterm
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.untrained import mark_untrained
@@ -139,6 +141,18 @@ class Engine:
             self.step.signalled = "SIGTERM"
             self.mailbox.wake()
 
+        def save() -> None:
+            if self.checkpoints is not None:
+                self.checkpoints.schedule.requested = True
+
+        def trains() -> bool:
+            return self.driver.joined and not (
+                self.driver.closed or self.mailbox.gone or self.loops.is_complete
+            )
+
+        shared = SharedSignals(notify, save, trains)
+        shared.install(self.opened)
+        self.step.quorums.on_left = shared.resume
         install_sigterm(notify, self.opened)
 
     def _open(self, pg: ProcessGroup | None, transport: Transport | None, user_data: dict[str, str]) -> None:
@@ -280,6 +294,7 @@ class Engine:
         kind = DistributedTransport if self.settings.transport == "pg" else HTTPTransport
         return kind(
             token=self._job_token,
+            hides_token=self.settings.token is not None,
             bind=self.settings.bind,
             advertise=self.settings.advertise,
             same_host=self.settings.same_host,
@@ -299,6 +314,10 @@ class Engine:
             before = self.connections.data
             self.connections.data = ProcessGroupNCCL(timeout_s=self.settings.collective_timeout, device=gpu)
             before.close()
+        device = getattr(self.connections.data, "device", None)
+        if isinstance(device, torch.device) and device.type == "cuda" and not self.settings.alone:
+            uuid = str(torch.cuda.get_device_properties(device).uuid)
+            self.opened.enter_context(claim_gpu(uuid, self.settings))
 
     def _job_token(self) -> str:
         """Return the secret token that the job's replicas share for state transfers.

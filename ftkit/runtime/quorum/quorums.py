@@ -159,6 +159,8 @@ class Quorums:
         """
         self.finished = False
         """Whether training has reached its end."""
+        self.on_left: Callable[[], None] = lambda: None
+        """Runs when this rank has left on request. It may raise an exception in place of `Left`."""
         self._has_discarded = False
         mailbox.on_offer = self._offered
         healer.show_progress = self.progress.transfer
@@ -635,6 +637,7 @@ class Quorums:
             )
             raise AlreadyFinished(0)
         logger.info("left the job at step %d: %s", self.rank.version.step, why)
+        self.on_left()
         raise Left(f"left the job gracefully ({why})")
 
     def say_goodbye(

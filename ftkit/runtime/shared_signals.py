@@ -1,0 +1,91 @@
+"""Save the training after a preemption notice whose signal the script or another library handles.
+
+The other handler still decides whether the process exits:
+
+* If a SIGTERM handler returns, the job writes a checkpoint and keeps training.
+* If it calls `sys.exit`, that exit waits until the replica has finished its step and has left the job.
+* submitit's handler makes Slurm requeue the job, which kills it, so it runs only after the replica has left.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from types import FrameType
+from typing import NoReturn
+
+Handler = Callable[[int, FrameType | None], object]
+
+_DUPLICATE_S = 1.0
+"""Signals within this many seconds count as one notice."""
+
+
+class SharedSignals:
+    """Wraps the handlers of preemption notices that were installed before the manager."""
+
+    def __init__(
+        self, leave: Callable[[], None], save: Callable[[], None], trains: Callable[[], bool]
+    ) -> None:
+        """`leave` and `save` take effect at the next step boundary, and `trains` says whether one follows."""
+        self._leave, self._save, self._trains = leave, save, trains
+        self._pid = os.getpid()
+        self._postponed: Callable[[], object] | None = None
+        self._asked_at = 0.0
+
+    def install(self, opened: ExitStack) -> None:
+        """Wrap the handlers until `opened` is closed."""
+        opened.callback(self.resume)  # Training may end or fail before the replica has left.
+        for number in signal.valid_signals() if _is_main_thread() else ():
+            theirs = signal.getsignal(number)
+            if callable(theirs) and (number == signal.SIGTERM or _requeues(theirs)):
+                ours = partial(self._handle, theirs)
+                signal.signal(number, ours)
+                opened.callback(_restore, number, ours, theirs)
+
+    def resume(self) -> None:
+        """Do what a handler has been kept from doing. Call this when the replica has left the job."""
+        postponed, self._postponed = self._postponed, None
+        if postponed is not None:
+            postponed()
+
+    def _handle(self, theirs: Handler, number: int, frame: FrameType | None) -> None:
+        if _requeues(theirs):
+            self._postpone(partial(theirs, number, None))
+            return
+        try:
+            theirs(number, frame)
+        except SystemExit as error:
+            self._postpone(partial(_raise, error))
+        else:
+            self._save()
+
+    def _postpone(self, act: Callable[[], object]) -> None:
+        """Leave the job before `act` runs. After a second notice, or in a forked child, it runs at once."""
+        if self._postponed is None:
+            self._postponed, self._asked_at = act, time.monotonic()
+        if os.getpid() == self._pid and self._trains() and time.monotonic() < self._asked_at + _DUPLICATE_S:
+            self._leave()
+        else:
+            self.resume()
+
+
+def _requeues(handler: object) -> bool:
+    return getattr(handler, "__qualname__", "") == "SignalHandler.checkpoint_and_try_requeue"
+
+
+def _raise(error: BaseException) -> NoReturn:
+    raise error
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
+def _restore(number: int, ours: Handler, theirs: Handler) -> None:
+    if _is_main_thread() and signal.getsignal(number) is ours:
+        signal.signal(number, theirs)

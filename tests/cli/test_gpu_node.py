@@ -1,0 +1,93 @@
+"""The README's script and command work on a node with GPUs, and replicas that share one are refused."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from ftkit.checkpoint.store import CheckpointStore
+from ftkit.config import Settings
+from ftkit.runtime.gpu_claim import claim_gpu
+
+README = (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8")
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+
+def launch(start, folder, etcd_url, job, *flags):
+    """Run the README's command on its script, which is moved to the GPU and shortened to one epoch."""
+    lines = re.search(r"```diff\n(.*?)```", README, re.DOTALL)[1].splitlines()
+    script = "\n".join(line[1:] for line in lines if not line.startswith("-"))
+    for old, new in (
+        ("Linear(1, 2)", "Linear(1, 2).cuda()"),
+        ("(batch)", "(batch.cuda())"),
+        ("(100)", "(1)"),
+    ):
+        assert old in script
+        script = script.replace(old, new)
+    (folder / "train.py").write_text(script + "\nprint('replicas:', manager.num_participants())\n")
+    words = re.search(r"^    ftkit launch (.*)", README, re.MULTILINE)[1].split()
+    words = [folder / word if word in ("train.py", "checkpoints") else word for word in words]
+    return start("launch", "--etcd", etcd_url, "--job", job, *flags, *words)
+
+
+@pytest.mark.gpu
+def test_the_readme_trains_on_three_gpus(start, tmp_path, etcd_url, job):
+    if torch.cuda.device_count() < 3:
+        pytest.skip("needs three GPUs")
+    run = launch(
+        start,
+        tmp_path,
+        etcd_url,
+        job,
+        "--min-replicas",
+        3,
+        *re.search(r"`(--devices-per-group) (1)`", README).groups(),
+    )
+    assert run.wait(300) == 0, run.text
+    assert run.text.count("replicas: 3") == 3
+    assert CheckpointStore(str(tmp_path / "checkpoints")).checkpoints()[0].step == 34
+
+
+@pytest.mark.gpu
+def test_replicas_on_one_gpu_get_a_final_error_that_names_the_flag(start, tmp_path, etcd_url, job):
+    run = launch(start, tmp_path, etcd_url, job, "--join-timeout", 30)
+    assert run.wait(300) == 2, run.text
+    assert "--devices-per-group" in run.text
+
+
+CLAIM = """
+import sys
+from ftkit.config import Settings
+from ftkit.runtime.gpu_claim import claim_gpu
+with claim_gpu(sys.argv[1], Settings.resolve(job=sys.argv[2], replica_id=sys.argv[3])): pass
+"""
+
+
+def test_only_another_replica_of_the_same_job_is_kept_from_a_gpu(job):
+    def error(*words):
+        command = [sys.executable, "-c", CLAIM, *words]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stderr
+
+    with claim_gpu("first", Settings.resolve(job=job, replica_id="a")):
+        assert re.search("ConfigError: b uses.*--devices-per-group", error("first", job, "b"))
+        assert error("second", job, "b") == error("first", f"{job}2", "b") == error("first", job, "a") == ""
+    assert error("first", job, "b") == ""
+
+
+@pytest.mark.gpu
+def test_accelerates_local_index_names_the_replicas_own_gpu():
+    pytest.importorskip("accelerate")
+    from ftkit.accelerate import Accelerator
+
+    accelerator = Accelerator(alone=True)
+    try:
+        accelerator._processes.refresh(rank=2)
+        assert (accelerator.process_index, accelerator.local_process_index) == (2, 0)
+    finally:
+        accelerator.end_training()
+        type(accelerator.state)._reset_state(reset_partial_state=True)
