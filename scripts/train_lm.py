@@ -59,6 +59,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--min-replicas", type=int, help="fewest replica groups that may commit [FTKIT_MIN_REPLICAS]")
     add("--shard", action="store_true", help="split the model over the ranks of its group (FSDP2)")
     add("--device", choices=("cpu", "cuda"), default="cpu", help="cuda uses GPU LOCAL_RANK (default: cpu)")
+    add("--fp16", action="store_true", help="compute in float16, with loss scaling")
     add("--threads", type=int, default=1, help="torch threads; groups on a host share its cores (default: 1)")
     add("--checkpoint", type=Path, metavar="DIR", help="save checkpoints to DIR and resume from it")
     add("--checkpoint-every", type=int, default=200, metavar="N", help="save every N steps (default: 200)")
@@ -83,6 +84,8 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     args = parser.parse_args(argv)
     if args.shard and args.checkpoint:
         parser.error("--checkpoint writes whole models; docs/sharding.md shows how to save shards")
+    if args.fp16 and (args.shard or args.sync_every or args.checkpoint):
+        parser.error("--fp16 cannot be combined with --shard, --sync-every or --checkpoint")
     return args
 
 
@@ -314,6 +317,8 @@ def main(argv: list[str] | None = None) -> None:
     optimizer, schedule = optimizer_of(args, model)
     # ftkit: step() votes on whether to commit, and steps the schedule if so
     steps = ftkit.Optimizer(manager, optimizer, [schedule])
+    # ftkit: all replicas have the same loss scale
+    scaler = ftkit.GradScaler(manager, args.device) if args.fp16 else torch.amp.GradScaler(enabled=False)
     loader = ftkit.DataLoader(  # ftkit: uses each sample once, even as replicas join and leave
         manager, training, args.batch_size, seed=args.seed, epochs=args.epochs,
         group_rank=rank, group_world_size=ranks,
@@ -346,14 +351,17 @@ def main(argv: list[str] | None = None) -> None:
     def train_step(batch: torch.Tensor) -> float:
         """Run one training step, which looks the same as without ftkit."""
         steps.zero_grad()
-        loss = replica(batch.to(args.device))
-        (loss * loader.loss_scale).backward()
+        with torch.autocast(args.device, torch.float16, enabled=args.fp16):
+            loss = replica(batch.to(args.device))
+        scaler.scale(loss * loader.loss_scale).backward()
         if args.shard:
             ftkit.clip_grad_norm_(manager, model.parameters(), 1.0)  # ftkit: one norm for all shards
         else:
             average_over_ranks(model, ranks)
+            scaler.unscale_(steps)
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        steps.step()
+        scaler.step(steps)
+        scaler.update()
         return loss.item()
 
     journal.write(

@@ -197,7 +197,7 @@ def is_unremarkable(member: Member) -> bool:
 
     Sorting by this function puts the replicas with problems first, so that a shortened list still shows them.
     """
-    return member.state == "in epoch" and member.straggler is None
+    return member.state == "in epoch" and member.straggler is None and not member.bad_gradients
 
 
 def _short(value: Any) -> Any:

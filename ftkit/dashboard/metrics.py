@@ -129,3 +129,6 @@ class _Collector:
         costs = {name: row.straggler.cost for name, row in rows.items() if row.straggler}
         about = "The share of the job's time that a straggler costs."
         yield self._by("replica_straggler_cost_ratio", about, "replica", costs)
+        bad = {name: row.bad_gradients for name, row in rows.items() if row.bad_gradients}
+        about = "The steps in which the replica's own gradients were not finite or huge."
+        yield self._by("replica_bad_gradients_total", about, "replica", bad)

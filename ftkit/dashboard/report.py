@@ -72,6 +72,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     recovery_s: float | None = None
     straggler: Straggler | None = None
     """How slow the group is, if it is consistently slower than the others."""
+    bad_gradients: int = 0
+    """See `Stats.bad_gradients`."""
     bytes_healed: int | None = None
     transfer: tuple[int, int] | None = None
     """The progress of a long state transfer to this group, as (received bytes, total bytes)."""
@@ -460,6 +462,7 @@ def _member(
         wait_s=stats.wait_s if has_times else None,
         recovery_s=stats.recovery_s if has_times else None,
         straggler=stats.straggler,
+        bad_gradients=stats.bad_gradients,
         bytes_healed=stats.bytes_healed if stats.time else None,
         transfer=stats.transfer if stats.transfer[1] else None,
         inner_steps=stats.inner_steps or None,
@@ -524,7 +527,8 @@ def remark(member: Member) -> str:
         heals = f"{heals or 'copies the state'}: {100 * done // total} % of {total / 1e6:.0f} MB"
     section = f"in section {member.section!r}" if member.section else ""
     slow = "" if member.straggler is None else f"straggler: {member.straggler}"
-    return "; ".join(filter(None, (heals, slow, section, member.behind, member.note)))
+    bad = f"steps with bad gradients: {member.bad_gradients}" if member.bad_gradients else ""
+    return "; ".join(filter(None, (heals, slow, bad, section, member.behind, member.note)))
 
 
 def _drift(stats: Stats) -> str:

@@ -69,6 +69,8 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How often this replica's state was found to have diverged, and was replaced with a peer's state."""
     drifted_at: int = 0
     """The last step at which this replica's state had diverged."""
+    bad_gradients: int = 0
+    """In how many attempts at a step this replica's gradients were bad while those of a peer were good."""
     rehearses_since: float = 0.0
     """The time at which this replica began to rehearse its first step, in seconds since 1970, or 0."""
     section: str = ""

@@ -99,7 +99,9 @@ class StepTimes:
         means = dict(self._means)
         if means and steps <= 0:
             means["steps_per_s"] = min(means["steps_per_s"], 1 / max(now - latest.committed_at, 1e-6))
-        return msgspec.structs.replace(stats, straggler=latest.straggler, **means)
+        return msgspec.structs.replace(
+            stats, straggler=latest.straggler, bad_gradients=latest.bad_gradients, **means
+        )
 
 
 def transfer_of(ranks: Sequence[RankProgress | None]) -> tuple[int, int]:

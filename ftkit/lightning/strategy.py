@@ -198,6 +198,7 @@ class ReplicaStrategy(Steps, Collectives):
         assert len(self.states) == len(self.optimizers), "wrapping an optimizer declares it to the manager"
         self._replica = replicate(manager, self.lightning_module, **self._options.ddp)
         self._options.register_hook(self._replica)
+        driver_of(manager).passes.norms.follow(getattr(self.precision_plugin, "scaler", None))
         self._metrics = SharedMetrics(
             self.lightning_module,
             lambda: self._reachable is not None and trainer.training,

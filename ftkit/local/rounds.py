@@ -119,6 +119,8 @@ class FragmentRound:
         """
         self.sound = True
         """Whether this replica's parameters are finite."""
+        self._num_dropped = 0
+        """In how many rounds in a row this replica's update was dropped while a peer's was used."""
         self._deals = False
         self._total = 0.0
         self._members: tuple[str, ...] = ()
@@ -195,6 +197,7 @@ class FragmentRound:
             *self.stream,
         ]
         scheduled, not_all, theirs, *stream = peers.agree(numbers, wait_long=True)
+        peers.leave_if_sick(self._num_dropped)
         self.scheduled, self.asked_for = bool(scheduled), not not_all
         self._deals = self._allocator.agree(stream)
         if not peers.in_group([theirs != mine])[0]:
@@ -215,6 +218,8 @@ class FragmentRound:
         """
         weight = self.weight if self.sound else 0
         self._total, self._members = peers.total(weight), peers.members()
+        if self._total and not self.sound:
+            peers.meter.note_bad_gradients()
         if self._deals:
             self._reports = self._exchange(peers, self._allocator.report(is_dropped=not self.sound))
         if self._total:  # otherwise no replica has trained since the last round
@@ -263,6 +268,8 @@ class FragmentRound:
                 self.inner_steps += self._schedule.interval(self.number)
             if self._deals:
                 self._allocator.next(self._reports)
+            if self.weight:
+                self._num_dropped = self._num_dropped + 1 if self._total and not self.sound else 0
             self.number += 1
 
     def reckon(self) -> None:

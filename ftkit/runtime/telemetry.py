@@ -35,6 +35,7 @@ class TimelineEvent(msgspec.Struct, frozen=True, kw_only=True):
     * `salvaged`: the surviving replicas redo the step's all-reduce.
     * `commit`: the first step of a quorum was committed.
     * `failed_step`: a step was not committed.
+    * `bad_gradients`: the own gradients of `members` were not finite or huge. `action` is the consequence.
     * `straggler` and `straggler_recovered`: the replica `replica_id` is consistently slower than the others,
       or is not any more. The details `slowdown`, `cost` and `cause` are those of `Straggler`.
     * `straggler_drained`: the replica `replica_id` leaves the job because of `drain_stragglers`.

@@ -21,7 +21,7 @@ _FLUSH_S = 3.0
 The limit keeps an unreachable OpenTelemetry collector from delaying the end of training for longer.
 """
 _OTLP = {"http/protobuf": "otlp_proto_http", "grpc": "otlp_proto_grpc"}
-_WARNINGS = frozenset(("abort", "drifted", "failed_step", "straggler", "checkpoint_failed"))
+_WARNINGS = frozenset(("abort", "bad_gradients", "drifted", "failed_step", "straggler", "checkpoint_failed"))
 
 
 class EventExporter:

@@ -27,6 +27,8 @@ pytestmark = [pytest.mark.gpu, pytest.mark.slow]
 WIDTH = 16
 MOST_SYNCS = {
     "plain": 0,
+    "check_gradients two_dtypes batch_norm": 0,
+    "check_gradients scaler": 1,
     "two_dtypes constant_buffer no_sync weights clipping allreduce comm_hook find_unused": 0,
     "batch_norm quantized": 0,
     "find_unused idle_layer": 1,
@@ -62,7 +64,7 @@ def syncs_per_step(place: Place, settings: dict[str, Any], options: list[str], d
     """Train with one bucket per layer, and return the number of host synchronizations in each step."""
     net = Net(options, depth).cuda()
     batches = torch.rand(8, 4, WIDTH).add(place.group).cuda()
-    with manager(settings, digest_every=6) as m:
+    with manager(settings, digest_every=6, check_gradients="check_gradients" in options) as m:
         model: Any = net
         if place.ranks > 1:
             shard(net, units=net.layers, mesh=init_device_mesh("cuda", (place.ranks,)))
@@ -154,6 +156,25 @@ def infinite_gradients(place: Place, settings: dict[str, Any]) -> list[bool]:
 def test_all_replicas_notice_an_infinite_gradient_on_the_gpu(pair: World) -> None:
     """The replicas then compare their states before the update can spread a corrupt one."""
     assert pair.run(infinite_gradients) == [[True, False, True]] * 2
+
+
+def one_bad_attempt(place: Place, settings: dict[str, Any]) -> list[bool]:
+    """Give one replica a huge gradient in the third attempt, and NaN in the fifth."""
+    net, x = Net(["two_dtypes"], 4).cuda(), torch.ones(4, WIDTH).cuda()
+    with manager(settings, check_gradients=True) as m:
+        model = ftkit.DistributedDataParallel(m, net, bucket_cap_mb=2**-20)
+        optimizer, found = ftkit.Optimizer(m, torch.optim.SGD(net.parameters(), lr=0.01)), []
+        for factor in (1, 1, 1e6, 1, math.nan, 1):
+            optimizer.zero_grad()
+            (model(x, x) * (factor if place.group else 1)).backward()
+            optimizer.step()
+            found.append(optimizer.committed)
+    return found
+
+
+def test_a_bad_gradient_on_the_gpu_is_not_committed(pair: World) -> None:
+    """The norms reach the host asynchronously, and must not be read before they have arrived."""
+    assert pair.run(one_bad_attempt) == [[True, True, False, True, False, True]] * 2
 
 
 def peaks(place: Place, settings: dict[str, Any]) -> tuple[int, int, int]:

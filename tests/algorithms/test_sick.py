@@ -144,3 +144,20 @@ def test_by_default_the_replica_is_named_and_the_result_is_ddps(replicas: Replic
     assert results[1].model.weight.isfinite().all() == scales
     assert ("skipped 16 updates in a row" in caplog.text) == scales
     assert not scales or results[1].goodput < 0.6
+
+
+def test_a_replica_whose_local_updates_are_always_dropped_is_excluded(replicas: Replicas) -> None:
+    def run(manager: ftkit.Manager, i: int) -> bool | None:
+        model = net()
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        try:
+            with ftkit.DiLoCo(manager, model, optimizer, sync_every=2):
+                while manager.current_step() < 10:
+                    optimizer.zero_grad()
+                    (model(X).square().mean() * (1 if i else math.nan)).backward()
+                    optimizer.step()
+        except ReplicaSick:
+            return None
+        return bool(model.weight.isfinite().all())
+
+    assert replicas(2, run, min_replicas=1, expected_replicas=2, check_gradients=True) == [None, True]

@@ -38,6 +38,7 @@ def busy_job(*names):
     keys["checkpoint"] = NewestCheckpoint(step=50, time=4990.0)
     keys["spent"] = Totals(productive_s=90.0, lost_s={"failures": 10.0}, highest=60, time=5000.0)
     for name in names:
+        times["bad_gradients"] = 3 if name == names[-1] else 0
         slow = Straggler(slowdown=1.3, cost=0.2, cause="data") if name == names[-1] else None
         keys[f"stats/{name}"] = Stats(
             replica_id=name, incarnation="i", time=5000.0, epoch=7, step=60, straggler=slow, **times
@@ -70,6 +71,7 @@ def test_the_metrics_have_the_jobs_values_and_keep_names_as_they_are():
         (("ftkit_checkpoint_timestamp_seconds",), 4990),
         (("ftkit_replica_transfer_ratio", "t0"), 0.25),
         (("ftkit_goodput_ratio",), 0.9),
+        (("ftkit_replica_bad_gradients_total", NASTY), 3),
         (("ftkit_lost_seconds_total", "failures"), 10),
         (("ftkit_etcd_database_quota_bytes",), 400),
         (("ftkit_replica_step_duration_seconds", "wait", "t0"), 0.15),

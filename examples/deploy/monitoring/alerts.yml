@@ -60,6 +60,14 @@ groups:
           summary: "The newest checkpoint of job {{ $labels.ftkit_job }} has NaN or infinite values."
           description: "Remove the cause and restart the job. It resumes from the newest finite checkpoint."
 
+      - alert: FtkitBadGradients
+        # The series appears with the first bad step, which increase() would miss.
+        expr: ftkit_replica_bad_gradients_total unless ftkit_replica_bad_gradients_total == ftkit_replica_bad_gradients_total offset 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The replica {{ $labels.replica }} of job {{ $labels.ftkit_job }} has computed bad gradients."
+          description: "Its device or its batch is the cause. With `check_gradients`, the job finds out which, and its log says so."
+
       - alert: FtkitEtcdFillingUp
         expr: ftkit_etcd_database_size_bytes / ftkit_etcd_database_quota_bytes >= 0.5
         for: 5m

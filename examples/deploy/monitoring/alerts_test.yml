@@ -96,6 +96,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="FtkitStateNotFinite", ftkit_job="nan"}', value: 1}
 
+  - name: one step with bad gradients names its replica for half an hour
+    interval: 1m
+    input_series:
+      - {series: 'ftkit_replica_bad_gradients_total{ftkit_job="a", replica="t1"}', values: "_x5 1+0x40"}
+    promql_expr_test:
+      - expr: count by (alertname, replica) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="FtkitBadGradients", replica="t1"}', value: 1}
+      - expr: ALERTS
+        eval_time: 40m
+        exp_samples: []
+
   - name: etcd alerts at half of its quota, and a dashboard alerts when it is down
     interval: 1m
     input_series:

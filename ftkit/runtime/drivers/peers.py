@@ -17,7 +17,8 @@ import torch
 
 from ftkit.core.heal_routes import lenders
 from ftkit.core.model import BROKEN, Version
-from ftkit.core.rank import Phase
+from ftkit.core.rank import Fault, Phase
+from ftkit.core.triage import SICK_SCORE
 from ftkit.errors import Aborted, GroupError
 from ftkit.groups.ballots import ALL
 from ftkit.groups.quantized import Codec
@@ -383,6 +384,20 @@ class Peers(Feature):
         self._rank.begin_heal()
         self._step.report_error(error)
         raise error
+
+    def leave_if_sick(self, num_dropped: int) -> None:
+        """Raise GroupError if too many updates in a row were dropped, and a peer holds the state.
+
+        The next `join` then raises `ReplicaSick`. This does nothing without `check_gradients`.
+        """
+        if (
+            num_dropped > SICK_SCORE
+            and len(self.members()) > 1
+            and self._step.quorums.settings.check_gradients
+        ):
+            why = f"{num_dropped} updates of {self.name} in a row were not finite (check_gradients)"
+            self._rank.give_up(Fault.SICK, why)
+            raise GroupError(why)
 
     def settle(self, version: Version) -> bool:
         """Try to catch up to `version` without a download, and return True on success.

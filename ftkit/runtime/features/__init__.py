@@ -2,6 +2,8 @@
 
 * `batch_check.py` warns about duplicate batches. It adds eight numbers to each vote, which hold hashes of the
   model's inputs in the first four steps of a quorum.
+* `arbiter.py` makes a member leave that keeps disagreeing with the others.
+* `gradient_check.py` names the replica with bad gradients, and may refuse the step.
 * `meter.py` exchanges the step times that `activity/timer.py` measures, and the goodput totals. All members
   thus see the same stragglers, and a joiner receives the totals.
 * `hyperparameter_check.py` compares the optimizers' hyperparameters in every vote.

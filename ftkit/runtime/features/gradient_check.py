@@ -17,6 +17,7 @@ from ftkit.core.rank import OTHERS, Fault
 from ftkit.core.triage import Action, Data, Finding, Recent, Report, Triage, combine, suspects_of
 from ftkit.errors import FtkitError, GroupError
 from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.features.meter import Meter
 from ftkit.runtime.step.training_step import TrainingStep
 
 logger = logging.getLogger(__name__)
@@ -32,7 +33,8 @@ class GradientCheck(Feature):
 
     in_local_training = False  # A round checks the replicas' updates instead.
 
-    def __init__(self, step: TrainingStep) -> None:
+    def __init__(self, step: TrainingStep, meter: Meter) -> None:
+        self._meter = meter
         self._step = step
         self._quorums = step.quorums
         self._name = step.rank.replica_id
@@ -41,12 +43,8 @@ class GradientCheck(Feature):
         self._recent = Recent()
         self._own = Report(())
         self._is_muted = False
-        self._num_skips = self._num_bad = 0
+        self._num_skips = 0
         self._logged: Counter[tuple[str, ...]] = Counter()
-
-    def num_bad_steps(self) -> int:
-        """Return in how many attempts this replica's gradients were bad while those of a peer were good."""
-        return self._num_bad
 
     def greeting(self) -> Sequence[int]:
         """Return the numbers with which the members compare their evidence."""
@@ -125,7 +123,8 @@ class GradientCheck(Feature):
         """Log and record a finding, and return its description."""
         action, names, _ = finding
         norm = suspects_of(reports)[names[0]]
-        self._num_bad += self._name in names and len(names) < len(reports)
+        if self._name in names and len(names) < len(reports):
+            self._meter.note_bad_gradients()
         who = "all replicas" if 1 < len(names) == len(reports) else ", ".join(names[:8])
         what = f"far above the usual ones (norm {norm:.3g})" if math.isfinite(norm) else "not finite"
         why = f"the gradients of {who} are {what} in step {self._step.current_step + 1}; {action.value}"

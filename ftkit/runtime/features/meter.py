@@ -43,20 +43,14 @@ class Meter(Feature):
     methods.
     """
 
-    def __init__(
-        self,
-        quorums: Quorums,
-        fraction: Callable[[], float],
-        leave: Callable[[str], None],
-        num_bad_steps: Callable[[], int],
-    ) -> None:
+    def __init__(self, quorums: Quorums, fraction: Callable[[], float], leave: Callable[[str], None]) -> None:
         """Create the meter.
 
         `fraction` returns this replica's weight in the step's averages. `leave` makes the replica leave the
-        job. `num_bad_steps` counts the steps in which its gradients were bad, for the reports.
+        job.
         """
         self._quorums, self._fraction, self._leave = quorums, fraction, leave
-        self._num_bad_steps = num_bad_steps
+        self._num_bad_steps = 0
         self._settings, self._timer = quorums.settings, quorums.timer
         self._ledger, self._own = Ledger(), OwnTimes()
         self._detector, self._policy = Detector(), DrainPolicy()
@@ -237,6 +231,10 @@ class Meter(Feature):
         if self._inner is None:
             self._timer.discard()
 
+    def note_bad_gradients(self) -> None:
+        """Count an attempt in which this replica's gradients were bad while those of a peer were good."""
+        self._num_bad_steps += 1
+
     def end_inner_step(self) -> None:
         """Count one optimizer step of LocalSGD or DiLoCo."""
         assert self._inner is not None, "the replica trains locally"
@@ -311,6 +309,4 @@ class Meter(Feature):
             times = (self._data_s, self._compute_s, self._wait_s, self._recovery_s)
             found = next((its for (name, _), its in named if name == self._settings.replica_id), None)
             counts = (self._committed, self._committed_at, self._steps)
-            self._quorums.tell_keeper(
-                msg.Timings(*counts, times, found, self.totals(), self._num_bad_steps())
-            )
+            self._quorums.tell_keeper(msg.Timings(*counts, times, found, self.totals(), self._num_bad_steps))

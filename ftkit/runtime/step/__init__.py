@@ -2,7 +2,9 @@
 
 * `training_step.py` runs the phases within a step. `core/vote.py` encodes its vote, `ballot.py` adds the
   features' numbers, and `groups/ballots.py` sends it. Apart from the data position and the digest, those
-  numbers never affect whether the step is committed.
+  numbers affect the commit only through `Feature.approves`.
+* `norms.py` measures this rank's own gradients, and `size_check.py` holds back unexpected all-reduces.
+* `drops.py` notices a script that drops all batches and never votes.
 * `passes.py` records the step's forward and backward passes. No other code assigns its fields.
 * `updates.py` lets several optimizers share one vote. The `on_commit` hooks run when all expected optimizers
   have stepped, or at the latest when the next step begins.
