@@ -11,7 +11,8 @@ The launcher reports what the groups are waiting for, when the first quorum (the
 train together) has formed, and when a failed group is training again.
 
 Each rank receives its group's name in FTKIT_REPLICA_ID and its group's index in FTKIT_REPLICA_INDEX. The
-index counts up from --first-index and stays the same after a restart, so use it to choose files or seeds.
+index counts up from --first-index and stays the same after a restart, so use it to choose files.
+For seeds, use manager.seed().
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import re
 import subprocess
@@ -11,6 +12,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
+
+from ftkit.cli.main import main
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 
@@ -50,6 +53,20 @@ def test_the_first_script_over_steps_learns_in_one_process(tmp_path: Path) -> No
     printed = run_alone(snippets(FIRST)[0], tmp_path)
     losses = [float(line.rpartition(" ")[2]) for line in printed.splitlines()]
     assert 0 < losses[-1] < 0.015 < losses[0]
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("number", [0, 1])
+def test_the_first_scripts_pass_the_check_of_a_port(number: int, tmp_path: Path, monkeypatch) -> None:
+    """The check compares the sum of the losses too, because it is in the state."""
+    script = snippets(FIRST)[number]
+    if importlib.util.find_spec("tensorboard") is None:
+        script = script.replace("torch.utils.tensorboard import", "unittest.mock import Mock as")
+        script = script.replace('"runs/first"', "")
+    (tmp_path / "train.py").write_text(script, encoding="utf-8")
+    monkeypatch.chdir(tmp_path)
+    assert main(["check-port", "--steps", "60", "--", "train.py"]) == 0
 
 
 def test_the_first_diff_shows_the_two_examples() -> None:
