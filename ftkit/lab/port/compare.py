@@ -159,7 +159,9 @@ def _with_absence(base: Run, run: Run) -> Iterator[Finding]:
         yield from _schedules(usual, survivor)
     is_planned = usual[0].has_planned_epochs or not usual[0].has_loader
     may_stop_early = not (base.is_complete and (run.is_complete or run.length > base.length))
-    yield from _length(base, run, _PLANNED if is_planned and not may_stop_early else "")
+    # If optimizers take turns, ftkit undoes and repeats the updates of an interrupted iteration.
+    may_repeat = run.length > base.length and len({tuple(update.rates) for update in usual}) > 1
+    yield from _length(base, run, _PLANNED if is_planned and not (may_stop_early or may_repeat) else "")
     if not is_planned and run.length > base.length:
         yield Finding("planned_epochs=True keeps that number")
     if len(before) == len(victim):
