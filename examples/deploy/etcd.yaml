@@ -49,7 +49,7 @@ spec:
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
           resources:
-            requests: {cpu: "1", memory: 1Gi}
+            requests: {cpu: "1", memory: 1Gi}  # Large jobs need more (docs/operations.md).
           readinessProbe:
             httpGet: {path: /health, port: 2379}
           volumeMounts:
