@@ -1,9 +1,10 @@
 """Assign samples to replicas so that each sample is trained on once, even as replicas join and leave.
 
-`ftkit.DataLoader` (`loader.py`) assigns single samples, and `cursor.py` holds its position in the data.
-`ftkit.prepare` and the adapters assign the whole batches of the user's loader (`batches.py`).
+`ledger.py` holds the position in the data, and `feed.py` keeps it equal on all replicas. It has two fronts:
 
-`sharding.py` runs the user's sampler for any rank, `indexed.py` loads batches by index, and `streamed.py`
-reads iterable datasets. `accelerated.py` implements Accelerate's ways to split batches, `randomness.py`
-replicates the states of random number generators, and `proxy.py` forwards attributes to the wrapped loader.
+* `ftkit.DataLoader` (`loader.py`, `cursor.py`) assigns single samples.
+* `ftkit.prepare` and the adapters assign the whole batches of the user's loader (`batches.py`, `dealer.py`).
+  `epochs.py` reads them by index (`indexed.py`), in order (`streamed.py`) or in `lanes/`.
+
+`ranks.py` and `order.py` run the user's samplers, and `prefetch.py` loads batches by index for both fronts.
 """

@@ -15,6 +15,7 @@ from typing import Any
 from ftkit.core.role import Role
 from ftkit.data.feed import Feed
 from ftkit.data.ledger import TRIES, Deal, Place
+from ftkit.data.read_ahead import ReadAhead
 from ftkit.data.stream import Draw, Part, Stream, StreamPosition, check_group_rank, least_of
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager
@@ -162,6 +163,10 @@ class Cursor(Feed):
         manager.register_state_dict_fn(name, self.load_state_dict, self._state_with_loop)
         super().__init__(manager, name, "samples", self._describe_left)
         self._driver.passes.on_drop(self._hear_drop)
+        self._read_ahead = ReadAhead(self._driver.passes)
+        self._driver.add_feature(self._read_ahead)
+        self._weighed = 0, 0
+        """The attempt at a step and the draw that last set a weight. A peek must not set it twice."""
 
     @property
     def place(self) -> StreamPosition:
@@ -271,8 +276,11 @@ class Cursor(Feed):
             total=self.stream.total,
         )
         self.draws.append(drawn)
+        self._read_ahead.note_draw()
+        key = self._driver.passes.step, len(self.draws)
         self.ledger.draw(start.drawn(drawn.after), Deal(0, takers, drawn.of_replica))
-        if drawn.short or self._global_batch_size is not None:
+        if (drawn.short or self._global_batch_size is not None) and key != self._weighed:
+            self._weighed = key
             # All replicas see the same batch, so all of them set a weight in this step.
             self._weigh(float(sum(d.weight for d in self.draws)))
         return drawn
@@ -313,6 +321,7 @@ class Cursor(Feed):
         if self._driver.passes.num_begun:
             self._give_up()  # an exception has ended the last iteration
         else:  # the script has only looked at a batch, which does not affect its peers
+            self._read_ahead.note_peek()
             self._forget_draws()
 
     def _forget_draws(self) -> None:

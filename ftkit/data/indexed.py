@@ -16,7 +16,7 @@ from ftkit.data import ranks, sharding
 from ftkit.data.order import CHUNK, LazyOrder, Order, limit_of
 from ftkit.data.prefetch import Plan, Prefetcher
 from ftkit.data.proxy import inner_loader, length_of
-from ftkit.data.randomness import GLOBAL, Randomness, States, changed, decode, encode
+from ftkit.data.randomness import GLOBAL, Randomness, States, changed, decode, encode, fill_seeds
 from ftkit.data.replay import Replay
 from ftkit.data.stream import Stream, StreamPosition
 
@@ -117,9 +117,10 @@ class IndexedSource:
         """Generate the sample order of an epoch. If peers have begun the epoch, reproduce their order."""
         randomness = self._randomness()
         if epoch in self._starts:
+            fill_seeds(self._starts[epoch], randomness.get())
             with randomness.using(dict(self._starts[epoch])):
                 return self._list_batches(epoch, world_size)
-        self._draw_worker_seed()
+        self.draw_worker_seed()
         self._has_begun = True
         before = randomness.get()
         found = self._list_batches(epoch, world_size)
@@ -133,12 +134,11 @@ class IndexedSource:
         if number + 1 not in self._starts:
             epoch.order.settle(position)
 
-    def reseed(self, epoch: int, *, draws: bool) -> None:
-        """Make the next `open` follow a new call of `set_epoch`. With `draws`, reseed the workers too."""
-        now = self._randomness().get()
-        self._starts[epoch] |= {name: value for name, value in now.items() if name.endswith(".epoch")}
-        if draws:
-            self._draw_worker_seed()
+    def reseed(self, first: int) -> None:
+        """Make the epochs from `first` on follow the next call of `set_epoch`, although they were open."""
+        for number, start in self._starts.items():
+            if number >= first:
+                self._starts[number] = {name: start[name] for name in start if not name.endswith(".epoch")}
 
     def order_of(self, epoch: int) -> str:
         """Return the random states from which the order of an open epoch was generated."""
@@ -149,7 +149,7 @@ class IndexedSource:
         differs, self._starts[epoch] = order != self.order_of(epoch), decode(order)
         return differs
 
-    def _draw_worker_seed(self) -> None:
+    def draw_worker_seed(self) -> None:
         """Draw one random number, as torch's DataLoader does whenever it creates an iterator.
 
         This keeps the script's random numbers the same as under DDP. The DataLoader's iterator then takes its
@@ -182,7 +182,7 @@ class IndexedSource:
         order = LazyOrder(batches, randomness, self._replay, declared=declared, batch_size=size)
         return IndexedEpoch(self, order, declared)
 
-    def skip_epoch(self, *, has_state: bool = False) -> None:
+    def skip_epoch(self, *, has_state: bool) -> None:
         """Iterate over a custom sampler once, to make up for an epoch that this replica missed.
 
         The internal state of a custom sampler cannot be copied from a peer. A sampler with `set_epoch` is
@@ -196,7 +196,7 @@ class IndexedSource:
             return
         randomness = self._randomness()
         healed = randomness.get() if self.is_shared else {}
-        self._draw_worker_seed()
+        self.draw_worker_seed()
         deque(islice(custom, limit_of(length_of(custom), 1) or CHUNK), maxlen=0)
         randomness.set(healed)
 

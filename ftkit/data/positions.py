@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import zlib
 from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -26,6 +27,13 @@ logger = logging.getLogger(__name__)
 PENDING_STATE = "next_iter_state"
 """The attribute in which torchdata's loader keeps a loaded state. `stateful.py` handles that loader."""
 
+WATCHED_DRAWS = 256
+"""For how many draws of each epoch the states of a stream's parts are compared."""
+
+_LOADED = (
+    "%s seems to have loaded its own position, and ftkit passes over the earlier batches of the loader %r "
+    "too, so DATA IS SKIPPED. Remove that object from the checkpoint, and resume again"
+)
 _NOT_LOADED = (
     "the saved state of %s is not loaded, because ftkit restores the position of the stream or sampler in "
     "the loader %r itself. Remove that object from the state, and keep any other values of it in a dict"
@@ -47,10 +55,10 @@ def parts_of(loader: Any) -> list[Any]:
     return found
 
 
-def _state_of(part: Any) -> str:
+def _state_of(part: Any) -> int:
     with suppress(Exception):  # The method may need arguments or a running epoch.
-        return repr(part.state_dict())
-    return ""
+        return zlib.crc32(ascii(part.state_dict()).encode())
+    return 0
 
 
 def _moves(stream: Any) -> bool:
@@ -75,11 +83,31 @@ class OwnPositions:
         self.found: list[int] = []
         """The numbers of the parts that have a position. This is replicated state."""
         self._is_known = True
+        self._at_start: list[int] = []
+        """The hash of each part's state when the current epoch was opened."""
+        self._saved: list[int] = []
 
-    def load(self, found: list[int] | None) -> None:
+    def state_dict(self) -> dict[str, list[int]]:
+        """Return the findings, and the hashes of the states that have changed in this epoch."""
+        moved = {*map(_state_of, self._parts)} - {*self._at_start} if self._at_start else ()
+        return {"positioned": self.found, "moved": sorted(moved)}
+
+    def load(self, state: Any) -> None:
         """Adopt the findings of a peer or a checkpoint. Older releases have stored none."""
-        self._is_known = found is not None
-        self.found = sorted({*self.found, *(found or ())})
+        self._is_known = "positioned" in state
+        self.found = sorted({*self.found, *state.get("positioned", ())})
+        self._saved = state.get("moved", [])
+
+    @contextmanager
+    def opening(self) -> Iterator[None]:
+        """Watch the start of an epoch, and warn if a checkpoint that is not ftkit's has moved a stream."""
+        saved = [] if self._at_start else self._saved
+        self._at_start = [*map(_state_of, self._parts)]
+        with self.watching():
+            yield
+        for at, part in enumerate(self._parts):
+            if at in self.found and self._at_start[at] in saved and not isinstance(part, Sampler):
+                logger.warning(_LOADED, type(part).__name__, self._name)
 
     @contextmanager
     def watching(self) -> Iterator[None]:

@@ -92,6 +92,11 @@ def changed(before: States, after: States) -> set[str]:
     return {name for name in before if differs(before[name], after[name])}
 
 
+def fill_seeds(states: States, current: States) -> None:
+    """Add the seeds of `current` that `states` lacks."""
+    states |= {name: seed for name, seed in current.items() if isinstance(seed, int) and name not in states}
+
+
 def encode(states: States) -> str:
     """Serialize RNG states as JSON."""
     return json.dumps(states, default=lambda state: base64.b64encode(bytes(state.tolist())).decode())

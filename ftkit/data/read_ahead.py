@@ -17,10 +17,10 @@ from ftkit.runtime.step.passes import Passes
 logger = logging.getLogger(__name__)
 
 _FIX = (
-    "a fault would lose or repeat samples. Wrap the unprepared loader and prepare the wrapper, as in "
+    "a fault would lose or repeat samples. Wrap torch's own loader and prepare the wrapper, as in "
     "ftkit.prepare(manager, Prefetcher(loader)), or fetch each batch in the step that trains on it"
 )
-_READS_AHEAD = f"the script or a wrapper reads ahead of a prepared loader, so {_FIX}"
+_READS_AHEAD = f"the script or a wrapper reads ahead of ftkit's loader, so {_FIX}"
 _MAY_READ_AHEAD = (
     f"the first step has drawn more batches than it trained on. If a wrapper reads ahead, {_FIX}"
 )
@@ -56,6 +56,7 @@ class ReadAhead(Feature):
 
     def note_draw(self) -> None:
         """Count a batch that a loader has yielded."""
+        self._threads.add(threading.get_ident())
         self._num_drawn += 1
         self._has_drawn_first |= not self._num_passes
 

@@ -7,18 +7,18 @@ ahead to find out whether the current batch is the last of the epoch.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from itertools import islice
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, RandomSampler
 
 from ftkit.data import sharding
 from ftkit.data.positions import parts_of
 from ftkit.data.prefetch import WorkerInit
 from ftkit.data.proxy import inner_loader, patched
-from ftkit.data.randomness import GLOBAL, Randomness, States, decode, encode
+from ftkit.data.randomness import GLOBAL, Randomness, States, decode, encode, fill_seeds
 from ftkit.data.replay import Replay
 
 Split = Callable[[int], Iterator[Any]]
@@ -71,6 +71,7 @@ class StreamedEpoch:
         self._kept: dict[int, Any] = {}
         self._first_kept = self._num_read = 0
         self.total: int | None = None
+        self.declared = None  # The length that a stream declares is often wrong.
 
     def length(self, needed: int) -> int | None:
         """Read ahead until `needed` batches of the epoch have been read, or the loader runs out.
@@ -179,16 +180,17 @@ class StreamedSource:
         if epoch not in self._starts:
             self._starts[epoch] = self._snapshot()
             torch.empty((), dtype=torch.int64).random_()  # as torch does under DDP for each new iterator
+        fill_seeds(self._starts[epoch], self._snapshot())
         self._restore(self._starts[epoch])
         return StreamedEpoch(lambda: split(world_size), self._now, self._replay)
 
-    def reseed(self, epoch: int) -> None:
-        """Make the next `open` use the seeds that a new call of `set_epoch` has set."""
-        self._starts[epoch] |= {
-            name: seed for name, seed in self._snapshot().items() if isinstance(seed, int)
-        }
+    def reseed(self, first: int) -> None:
+        """Make the epochs from `first` on use the seeds of the next `set_epoch`, although they were open."""
+        for number, start in self._starts.items():
+            if number >= first:
+                self._starts[number] = {name: start[name] for name in start if type(start[name]) is not int}
 
-    def skip_epoch(self) -> None:
+    def skip_epoch(self, *, has_state: bool) -> None:
         """Make up for an epoch that this replica has missed, by starting an iteration and dropping it.
 
         Some datasets count the calls of `__iter__` to shuffle each epoch differently. This keeps their count
@@ -198,7 +200,11 @@ class StreamedSource:
         if any(hasattr(owner, "set_epoch") for owner in owners):
             return
         randomness = Randomness(owners)
-        with randomness.using(randomness.get()) if self.is_shared else nullcontext():
+        with randomness.using(randomness.get()) if self.is_shared else nullcontext(), ExitStack() as stack:
+            # A wrapper's thread may keep drawing numbers after its iteration is dropped.
+            for owner in owners if self.is_shared else ():
+                if isinstance(owner, RandomSampler) and owner.generator is not None:
+                    stack.enter_context(patched(owner, generator=owner.generator.clone_state()))
             if not isinstance(self._loader, Iterator):
                 next(iterate(self._loader), None)
 

@@ -50,7 +50,7 @@ class Mixture(Seeking):
 def test_only_a_state_that_reading_does_not_change_is_loaded(tmp_path, monkeypatch, kind, first, is_released):
     if is_released:
         load = OwnPositions.load
-        monkeypatch.setattr(OwnPositions, "load", lambda self, _: load(self, None))
+        monkeypatch.setattr(OwnPositions, "load", lambda self, _: load(self, {}))
     seen = []
     for stop, start in ((2, first), (None, 0)):
         stream = kind()
@@ -69,3 +69,12 @@ def test_a_sampler_in_the_state_does_not_seek_twice(tmp_path):
         loader = DataLoader(range(12), 2, sampler=Resumable())
         seen += Script(loader, stop=stop, state={"a": loader.sampler}, checkpoint_dir=tmp_path).run()
     assert seen == [*range(12)] * 2
+
+
+@pytest.mark.parametrize("loads", [False, True])
+def test_a_position_that_the_script_loads_from_its_own_file_gets_a_warning(tmp_path, caplog, loads):
+    saved, stream = Seeking(), Seeking()
+    Script(DataLoader(saved, 2), stop=2, checkpoint_dir=tmp_path).run()
+    stream.start = stream.at = saved.at * loads
+    Script(DataLoader(stream, 2), checkpoint_dir=tmp_path).run()
+    assert ("DATA IS SKIPPED" in caplog.text) == loads

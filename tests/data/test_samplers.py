@@ -141,9 +141,9 @@ def test_a_position_from_when_an_endless_sampler_counted_as_a_stream_resumes(tmp
     expected = [*itertools.islice(Endless(), 12)]
     random.seed(0)
     with monkeypatch.context() as released:
-        released.setattr("ftkit.data.batches.has_order", lambda *_, **__: False)
+        released.setattr("ftkit.data.epochs.has_order", lambda *_, **__: False)
         script = Script(DataLoader(range(50), 2, sampler=Endless()), stop=3, checkpoint_dir=tmp_path)
-        assert isinstance(script.loader.batches._source, StreamedSource)
+        assert isinstance(script.loader.batches._epochs.source, StreamedSource)
         seen = script.run()
     random.seed(1)
     seen += Script(DataLoader(range(50), 2, sampler=Endless()), stop=6, checkpoint_dir=tmp_path).run()

@@ -1,0 +1,181 @@
+"""Deal whole batches to the ranks of a step, and run the collectives that this takes."""
+
+from __future__ import annotations
+
+import logging
+import re
+import zlib
+from collections.abc import Callable
+from dataclasses import replace
+
+from ftkit.core.role import Role
+from ftkit.data.feed import Feed
+from ftkit.data.ledger import TRIES, Deal, Place
+from ftkit.data.stream import num_positions
+from ftkit.errors import FtkitError
+from ftkit.manager import Manager
+
+logger = logging.getLogger(__name__)
+
+_OTHER_ORDER = (
+    "the replicas divide the loader %r among themselves, but their first batches differ. Unless it draws or "
+    "augments samples at random, some are repeated and others lost; seed its shuffles (docs/porting.md)"
+)
+
+_FAR = 2**40
+"""A position beyond the end of every epoch."""
+
+
+class Dealer(Feed):
+    """The feed of a loader whose positions are batches."""
+
+    def __init__(self, manager: Manager, name: str, tensor_parallel: int, left: Callable[[], str]) -> None:
+        super().__init__(manager, name, "batches", left)
+        self.rank = manager.settings.group_rank // tensor_parallel
+        self.num_ranks = manager.settings.group_world_size // tensor_parallel
+        self._own_ranks: list[int] = []
+        """For each batch that this replica has drawn in the step, the rank that has got it."""
+        self._asked: set[tuple[str, int, int]] = set()
+        """The collectives of the step's draws. A draw that repeats a peek must not repeat them."""
+        self._first_hash = 0
+        """The hash of the first batch of a stream that the replicas divide among themselves, or 0."""
+        self._ranks: dict[str, int] = {}
+        """The number of ranks of each replica. Empty if all replicas have the same number."""
+        self._num_failed = 0
+        self.has_committed = False
+
+    def owners(self) -> list[tuple[str, int]]:
+        """Return the replica and the rank that take each batch of a draw."""
+        return [
+            (taker, rank) for taker in self.takers() for rank in range(self._ranks.get(taker, self.num_ranks))
+        ]
+
+    def is_new(self, kind: str, start: Place) -> bool:
+        """Record a collective of the draw at `start`, and return whether this step has yet to run it."""
+        key = kind, start.epoch, start.index
+        is_new = key not in self._asked
+        self._asked.add(key)
+        return is_new
+
+    def deal(
+        self,
+        start: Place,
+        after: Place,
+        served: list[tuple[str, int]],
+        positions: list[int],
+        count: int,
+        *,
+        can_move: bool = True,
+    ) -> None:
+        """Record that the ranks `served` take these positions, while the others of `count` ranks stand in."""
+        if not self.ledger.deals:
+            self._own_ranks = []
+            self._first_hash = 0
+        takers = [taker for taker, _ in served]
+        deal = Deal(start.epoch, takers, lambda i: [(positions[i], positions[i] + 1)], can_move=can_move)
+        self.ledger.draw(after, deal)
+        self._own_ranks += [rank for taker, rank in served if taker == self._driver.acts_for]
+        weighted = bool(self._ranks) or any(len(deal.takers) < count for deal in self.ledger.deals)
+        if (after.epoch > start.epoch or weighted) and self.is_new("weight" if weighted else "bind", start):
+            self._bind(weighted=weighted)
+
+    def _bind(self, *, weighted: bool) -> None:
+        """Make sure that the current step is repeated if a replica dies during the step.
+
+        This is used when no later step could train on the dead replica's batch, for example at the end of an
+        epoch.
+
+        Set `weighted` if the replicas have unequal numbers of batches. Each replica's gradients are then
+        weighted by its number of batches. Ranks that hold copies of the model each have their own weight.
+        """
+        manager = self._manager
+        try:
+            if weighted:
+                ranks = self._own_ranks
+                manager.set_weight(float(ranks.count(self.rank) if self._driver.copies > 1 else len(ranks)))
+            else:
+                self._driver.gather(0)
+            if manager.members() != self._driver.step_members():
+                raise FtkitError(
+                    "a replica has died during the last step of an epoch, so the step is repeated"
+                )
+        except FtkitError as error:
+            manager.report_error(error, at_once=False)
+
+    def exchange(self, payload: bytes) -> list[bytes] | None:
+        """All-gather bytes over all ranks, or make the step fail and return None."""
+        with self._driver.channel() as channel:
+            found = channel.exchange(payload)
+        if found is None and self._driver.role is not Role.REHEARSING and not self._driver.errored():
+            self._manager.report_error(FtkitError("the ranks could not agree on their lanes"), at_once=False)
+        return found
+
+    def put_back(self) -> None:
+        """Forget the running step's draws. If they have set a weight that no longer holds, fail the step."""
+        has_wrong_weight = len(self.ledger.deals) > 1 and any(kind == "weight" for kind, *_ in self._asked)
+        self.ledger.put_back()
+        if has_wrong_weight:
+            self._driver.give_step_up("the script has read the data without training on it")
+
+    def note_first(self, first: object) -> None:
+        """Record the first batch of an epoch, or its indices, for `on_vote`."""
+        # The text covers strings too. Addresses, devices and the order of keys differ between processes.
+        words = re.findall(r"\w+", re.sub(r"0x\w+|cuda:\d+", "", repr(first)))
+        self._first_hash = 1 + zlib.crc32(ascii(sorted(words)).encode())
+
+    def on_vote(self) -> None:
+        """Warn in the first step of an epoch if the replicas read their common stream in different orders.
+
+        Under DDP, Accelerate reads a stream on one rank, so a shuffle buffer may seed itself from the clock.
+        """
+        own = self._first_hash
+        if own and self.ledger.deals and self._driver.highest(own) > own:
+            logger.warning(_OTHER_ORDER, self._name)
+
+    def on_commit(self) -> None:
+        """Advance past the batches of the committed step."""
+        super().on_commit()
+        self._asked.clear()
+        self._num_failed = 0
+        self.has_committed = True
+
+    def on_abort(self) -> None:
+        """Put back the batches of a failed step."""
+        super().on_abort()
+        self._asked.clear()
+        self._num_failed += self._driver.role is not Role.REHEARSING
+
+    def on_quorum(self) -> None:
+        """Agree on how many ranks each replica has, and on which batches are skipped."""
+        super().on_quorum()
+        highest, own = self._driver.highest, self.num_ranks
+        self._ranks = {}
+        if self._driver.shardings_differ():
+            me = self._manager.replica_id
+            ranks = {member: highest(own * (member == me)) or own for member in self._driver.step_members()}
+            self._ranks = ranks if len(set(ranks.values())) > 1 else {}
+
+    def skip_disputed(self) -> None:
+        """Move past the batches of a step that fails on every retry.
+
+        Such a step has a batch that the script discards on only some replicas. Those replicas read further
+        than the others, so the positions never match. All replicas skip to the lowest position that any of
+        them reached.
+        """
+        highest, place = self._driver.highest, self.ledger.place
+        if not highest(int(self._num_failed >= TRIES)):
+            return
+        has_failed = self._num_failed > 0
+        reached = self.ledger.reached.within.position if self.ledger.reached.epoch == place.epoch else _FAR
+        far, near = highest(reached * has_failed), _FAR - highest((_FAR - reached) * has_failed)
+        if place.within.position < near < far:
+            skipped = (*place.within.holes, (place.within.position, near))
+            logger.warning(
+                "%d batches of %r are skipped, because their training step failed %d times in a row: the "
+                "script discarded one of these batches on some replicas but not on the others",
+                num_positions(skipped),
+                self._name,
+                TRIES,
+            )
+            self._num_failed = 0
+            self.ledger.move_to(replace(place, within=place.within.skipping(skipped)))

@@ -1,0 +1,390 @@
+"""Open the epochs of a user's loader in the same order of samples on all replicas."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import replace
+from itertools import islice
+from typing import Any
+
+import msgspec
+
+from ftkit.data import sharding
+from ftkit.data.dealer import Dealer
+from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of, has_order
+from ftkit.data.lanes.source import LanedSource, laned_loader
+from ftkit.data.ledger import Place
+from ftkit.data.positions import WATCHED_DRAWS, OwnPositions
+from ftkit.data.proxy import inner_loader, patched
+from ftkit.data.randomness import Randomness
+from ftkit.data.replay import Replay
+from ftkit.data.stream import StreamPosition, num_positions
+from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate, iterate_whole
+from ftkit.errors import ConfigError, JobMismatch
+from ftkit.manager import Manager, driver_of
+from ftkit.runtime.features.library_check import check_split_by_node
+
+logger = logging.getLogger(__name__)
+
+Epoch = IndexedEpoch | StreamedEpoch
+
+
+class Epochs:
+    """The source of a loader's batches, and its open epochs. `Batches` describes the arguments."""
+
+    def __init__(
+        self,
+        manager: Manager,
+        dealer: Dealer,
+        loader: Any,
+        *,
+        name: str,
+        splits: Any,
+        is_plain: bool,
+        sets_epoch: Callable[[], bool],
+    ) -> None:
+        self._manager = manager
+        self._driver = driver_of(manager)
+        self._dealer = dealer
+        self._ledger = dealer.ledger
+        self._name = name
+        self._splits = splits
+        self._is_plain = is_plain
+        self._sets_epoch = sets_epoch
+        self._open: dict[int, Epoch] = {}
+        self._replay = Replay(manager, name)
+        self._use(loader)
+        self._first_epoch = 0
+        self._framework_epoch: int | None = None
+        self._begun: dict[int, dict[str, Any]] = {}
+        """The world size, batch size and number of batches with which each open epoch began.
+
+        A saved position in the epoch is valid only for these values. A replica that resumes mid-epoch
+        therefore compares them with the values of its own loader.
+        """
+        self._agreed_world_size = 0
+        self._total = 0
+        """The number of batches in the latest epoch, or 0 if it is unknown."""
+        self._next_unseen: int | None = None
+        """The first epoch for which this process has not run the samplers yet.
+
+        A replica that joins late has missed some epochs. It runs its samplers once for each missed epoch,
+        because a custom sampler may keep state between epochs.
+        """
+        self._received: tuple[object, dict[str, Any]] | None = None
+        """A pair of the data source and the sampler RNG states that it got from a peer or a checkpoint.
+
+        The framework may build a new loader before the next batch is read. The RNG states are then loaded
+        again, for the new loader.
+        """
+        self._driver.state.around_load.append(lambda: self._positions.not_loading())
+
+    def _use(self, loader: Any) -> None:
+        split, planned = None, self._planned_size()
+        laned = laned_loader(loader)
+        self.lanes = None if laned is None else LanedSource(laned, self._dealer.exchange, self._replay)
+        """The supplier of the batches if the loader reads lanes. `_source` then opens no epoch."""
+        if self.lanes and getattr(self._splits, "split_batches", False):
+            raise ConfigError("ftkit.Lanes gives each rank whole batches; turn off split_batches")
+        if self._splits:
+            from ftkit.data import accelerated  # Accelerate is optional
+
+            loader, split = accelerated.prepare(loader, self._splits, planned)
+        self.loader, inner = loader, inner_loader(loader)
+        self._positions = OwnPositions(inner, self._name)
+        self.source: IndexedSource | StreamedSource
+        if split is None and has_order(inner, is_plain=self._is_plain):
+            self.source = IndexedSource(loader, self._replay, is_plain=self._is_plain)
+        elif self._is_plain or self.lanes:
+            self.source = StreamedSource(loader, self._replay, lambda _: iterate(loader), planned)
+        else:
+            self.source = StreamedSource(loader, self._replay, split, planned if split else 1)
+        self._deals = self._is_plain and sharding.sharder_of(inner) is None
+        self._is_planned = self._is_plain or (self.source.is_shared and self.source.world_size == planned)
+        """Whether the loader is sharded for the job's planned world size.
+
+        This replica may learn of a different planned world size when it joins the job. If this flag is True,
+        the loader is then sharded for the new size.
+        """
+
+    def replace(self, loader: Any) -> None:
+        """Replace the wrapped loader with one that the framework has built for a new epoch."""
+        self.close()
+        before = self.lanes
+        self._use(loader)
+        if before and self.lanes:
+            self.lanes.load(before.save())
+        self._next_unseen = sys.maxsize  # its samplers have missed no epoch
+
+    def close(self) -> None:
+        """Stop all workers."""
+        self._open.clear()
+        (self.lanes or self.source).close()
+
+    def num_steps(self) -> int:
+        """Return the number of steps of an epoch with the planned number of replicas."""
+        if self._deals:
+            return -(-len(self.loader) // self._world_size())
+        return self.source.num_steps(self._world_size())
+
+    def _world_size(self) -> int:
+        return self._planned_size() if self._is_planned else self.source.world_size
+
+    def _planned_size(self) -> int:
+        return self._manager.planned_replicas() * self._dealer.num_ranks
+
+    def agree(self) -> None:
+        """Agree with a new quorum on the world size, and check that the replicas' own streams differ."""
+        highest = self._driver.highest
+        self._agreed_world_size = highest(self._world_size())
+        if not self.source.is_shared and len(self._driver.step_members()) > 1:
+            check_split_by_node(inner_loader(self.loader), highest, is_start=not self._manager.current_step())
+
+    def describe_left(self, planned: int) -> str:
+        """Describe the data that loops of `planned` draws have left in the queue, if there is any."""
+        place, world_size = self._ledger.place, self._world_size()
+        total = self._total or planned * world_size
+        done = place.within.position - num_positions(place.within.holes)
+        left, size = place.lag * total + place.index * world_size - done, batch_size_of(self.loader)
+        if left <= 0:
+            return ""
+        return f"up to {left * size} samples ({left} batches)" if size else f"the samples of {left} batches"
+
+    # -- opening and closing ---------------------------------------------------------------------------
+
+    def follow(self, epoch: int) -> bool:
+        """Record the framework's epoch, and return whether a new one has begun."""
+        is_new = self._framework_epoch is not None and epoch > self._framework_epoch
+        self._framework_epoch = epoch
+        if is_new:
+            self._received = None
+        return is_new
+
+    def follow_script(self) -> None:
+        """Before any draw, give the first epoch the number that the script has passed to `set_epoch`."""
+        if self._ledger.head == Place(self._first_epoch):
+            self._first_epoch = max(self._first_epoch, sharding.announced_epoch(self.loader))
+            self.move_to(Place(self._first_epoch))
+
+    def read(self, count: int) -> tuple[Epoch, int | None]:
+        """Make the next `count` batches available. Return their epoch, and its length if that is known."""
+        epoch = self._epoch(self._ledger.head)
+        start = self._ledger.head
+        if self._deals and not start.within.position and self._dealer.is_new("order", start):
+            epoch = self._agree_on_order(start)
+        is_watched = isinstance(epoch, StreamedEpoch) and start.index < WATCHED_DRAWS
+        with self._positions.watching() if is_watched else nullcontext():
+            return epoch, epoch.length(start.within.position + count + 1)
+
+    def _agree_on_order(self, start: Place) -> Epoch:
+        """Return an epoch in the first rank's order. The ranks may have shuffled with different seeds."""
+        if isinstance(self.source, IndexedSource):
+            with self._driver.channel() as channel:
+                orders = channel.all_gather(self.source.order_of(start.epoch).encode())
+            if orders and self.source.adopt_order(start.epoch, orders[0].decode()):
+                self._open.pop(start.epoch).close()
+        return self._epoch(start)
+
+    def _epoch(self, place: Place) -> Epoch:
+        """Return the batches of an epoch, and run the samplers for it if they have not run yet."""
+        number, is_committed = place.epoch, place.epoch == self._ledger.place.epoch
+        first = self._ledger.place.first_needed if is_committed else 0
+        if number in self._open and self._open[number].seek(first):
+            return self._open[number]
+        for other in self._open.values():
+            other.close()
+        if self._received is not None and self._received[0] is not self.source:
+            self.source.load_state_dict(self._received[1])  # the peers use the loader that was built since
+        self._received = None
+        replaying = nullcontext if self.source.is_shared else self._driver.state.replaying
+        with replaying():
+            for _ in range(self._first_epoch if self._next_unseen is None else self._next_unseen, number):
+                self.source.skip_epoch(has_state=bool(self._positions.found))
+                self._replay(0, first)
+        self._next_unseen = number + 1
+        begun = self._begun.get(number, {}) if is_committed and self._ledger.place.within.position else {}
+        world_size = begun.get("world_size") or self._agreed_world_size or self._world_size()
+        with self._announcing(place), replaying() if begun else nullcontext(), self._positions.opening():
+            self._open[number] = epoch = self.source.open(number, world_size)
+            self._begun[number] = {
+                "world_size": world_size,
+                "batch_size": batch_size_of(self.loader),
+                "total": epoch.total,
+                "declared": epoch.declared,
+            }
+            if begun:
+                self._convert_position(begun, self._begun[number])
+                first = self._ledger.place.first_needed
+            epoch.seek(first)
+            epoch.length(first + 1)  # A stream begins, and skips its earlier batches, only when it is read.
+        self._total = epoch.total or epoch.declared or 0
+        return epoch
+
+    @contextmanager
+    def _announcing(self, place: Place) -> Iterator[None]:
+        """Make the samplers shuffle for the epoch of `place` within the context."""
+        with ExitStack() as stack:
+            if self._sets_epoch():
+                # This may be a peek before `manager.epochs`, in which the script sets the epoch itself.
+                for sampler in sharding.samplers_of(self.loader):
+                    if (
+                        self._is_plain
+                        and not self._dealer.has_committed
+                        and "epoch" in getattr(sampler, "__dict__", ())
+                    ):
+                        stack.enter_context(patched(sampler, epoch=sampler.epoch))
+                known = self._framework_epoch
+                sharding.set_epoch(self.loader, place.epoch if known is None else max(0, known - place.lag))
+            else:
+                stack.enter_context(sharding.lagging(self.loader, place.lag, place.loop))
+            yield
+
+    def _convert_position(self, saved: dict[str, Any], own: dict[str, Any]) -> None:
+        """Check a saved mid-epoch position against this replica's loader.
+
+        The position counts batches, so it is rescaled if the batch size has changed. If the batch size is the
+        same but the epoch has a different number of batches, `JobMismatch` is raised.
+        """
+        old, new = saved.get("batch_size"), own["batch_size"]
+        key = "declared" if None in (own["total"], saved.get("total")) else "total"
+        if not self.source.is_shared:
+            return
+        if old and new and old != new:
+            world_size = own["world_size"]
+            position = self._ledger.place.first_needed // world_size * old // new * world_size
+            logger.warning(
+                "the batch size of the data loader %r has changed from %d to %d in the middle of an epoch; "
+                "up to one step's samples may be repeated",
+                self._name,
+                old,
+                new,
+            )
+            index = self._ledger.place.index * old // new
+            self._ledger.move_to(replace(self._ledger.place, within=StreamPosition(position), index=index))
+        elif saved.get(key) not in (None, own[key]):
+            raise JobMismatch(
+                f"the data loader {self._name!r} has {own[key]} batches in the current epoch, "
+                f"but the state from a checkpoint or peer expects {saved[key]}; "
+                "give all replicas the same dataset and sampler"
+            )
+
+    def settle(self, number: int, position: int) -> None:
+        """Tell a lazily read sampler that the epoch `number` ends at `position`."""
+        epoch = self._open.get(number)
+        if isinstance(self.source, IndexedSource) and isinstance(epoch, IndexedEpoch):
+            self.source.settle(number, epoch, position)
+
+    def move_to(self, place: Place) -> None:
+        """Forget the draws of the running step, and close the epochs before `place`."""
+        self._ledger.move_to(place)
+        for number in [number for number in self._begun.keys() | self._open.keys() if number < place.epoch]:
+            self._begun.pop(number, None)
+            if number in self._open:
+                self._open.pop(number).close()
+            self.source.forget(place.epoch)
+
+    def stop_workers(self) -> None:
+        """Stop the workers of the open epochs, unless they are persistent."""
+        for epoch in self._open.values():
+            epoch.close()
+
+    def forget_peek(self) -> None:
+        """Open the epochs anew if the script may have called `set_epoch` since it looked at them."""
+        self.stop_workers()
+        if self.lanes or self._sets_epoch() or not sharding.epoch_takers(self.loader):
+            return
+        self._open.clear()
+        place = self._ledger.place
+        self.source.reseed(place.epoch + bool(place.within.position))
+        has_resumed = (
+            self._driver.current_step() and not self._dealer.has_committed
+        )  # Its random states follow a peek.
+        if isinstance(self.source, IndexedSource) and not has_resumed:
+            self.source.draw_worker_seed()
+
+    def look(self) -> Iterator[Any]:
+        """Yield the wrapped loader's own batches, without a step and without changing any random state."""
+        loader = inner_loader(self.loader)
+        randomness, batches = Randomness([loader, *sharding.samplers_of(loader)]), iterate_whole(loader)
+        states = randomness.get()
+        self._next_unseen = (self._next_unseen or self._first_epoch) + 1
+        while True:
+            with randomness.using(states):
+                found = [*islice(batches, 1)]
+            if not found:
+                return
+            yield found[0]
+
+    # -- the replicated state --------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the data position after the last committed step, and the RNG states used for shuffling."""
+        return {
+            "epoch": self._ledger.place.epoch,
+            "batches": msgspec.to_builtins(self._ledger.place.within),
+            "index": self._ledger.place.index,
+            "lag": self._ledger.place.lag,
+            "skipped": self._ledger.place.skipped_before,
+            "first_epoch": self._first_epoch,
+            "framework_epoch": self._framework_epoch,
+            "begun": dict(self._begun.get(self._ledger.place.epoch, {})),
+            **self._positions.state_dict(),
+            "order": {} if self.lanes else self.source.state_dict(),
+            "lanes": self.lanes and self.lanes.save(),
+        }
+
+    def load_state_dict(self, state: Any) -> None:
+        """Continue from the data position in a state that came from a peer or from a checkpoint."""
+        self._positions.load(state)
+        if "batches" not in state:
+            self.move_to(self._released_place(state))
+        else:
+            within = msgspec.convert(state["batches"], StreamPosition)
+            index = state.get(
+                "index", -(-within.position // (state["begun"].get("world_size") or self._world_size()))
+            )
+            self.move_to(Place(state["epoch"], within, state.get("lag", 0), index, state.get("skipped", 0)))
+            self._first_epoch, self._framework_epoch = state["first_epoch"], state["framework_epoch"]
+            self._begun[state["epoch"]] = dict(state["begun"] or self._begun.get(state["epoch"], {}))
+            if (
+                self._is_plain
+                and isinstance(self.source, IndexedSource)
+                and state["order"].keys() == {"starts", "now"}
+            ):
+                # Older releases read a sampler without a length as a stream.
+                self.source = StreamedSource(self.loader, self._replay, lambda _: iterate(self.loader), 1)
+            theirs, own = state["order"], self.source.state_dict()
+            # In a rehearsal, this replica may have shuffled an epoch before its peers did.
+            if theirs != own and (
+                not self._ledger.place.within.position or theirs.get("starts") != own.get("starts")
+            ):
+                self._open.clear()
+            self.source.load_state_dict(state["order"])
+        if self._ledger.place.within.position and bool(self.lanes) != bool(state.get("lanes")):
+            raise JobMismatch(
+                f"the loader {self._name!r} cannot begin or cease to use ftkit.Lanes in the middle of an "
+                "epoch; finish the epoch with the original loader"
+            )
+        if self.lanes:
+            self.lanes.load(state.get("lanes") or "{}")
+        self._received = self.source, self.source.state_dict()
+
+    def _released_place(self, state: Any) -> Place:
+        """Read the position in the data from a checkpoint of an older ftkit release.
+
+        Those releases counted samples, or batches per replica. This release counts the batches of all ranks.
+        """
+        if "position" in state:
+            if not isinstance(self.source, IndexedSource):
+                raise JobMismatch(
+                    f"the checkpoint stores the position of the loader {self._name!r} as a sample index, but "
+                    "that loader cannot be read by index; resume with the original map-style dataset"
+                )
+            return Place(self.source.resume_released(state, self._name))
+        read = int(state.get("read", 0))
+        if "length" in state and self.source.is_shared:  # each replica had read so many batches
+            read *= self._world_size()
+        return Place(int(state.get("epoch", 0)), StreamPosition(read), index=-(-read // self._world_size()))
