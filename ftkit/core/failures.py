@@ -26,7 +26,8 @@ def count_repeats(before: Departed | None, how: str, step: int) -> int:
 
     A member exits at `step` for the reason `how`. `before` is the record of its previous exit.
     """
-    if before is None or before.how != how or not is_script_failure(how):
+    # After the second colon, `how` quotes an error's message, which may vary.
+    if before is None or before.how.split(":")[:2] != how.split(":")[:2] or not is_script_failure(how):
         return 0
     return before.repeats + 1 if 0 <= step <= before.version.step else 0
 

@@ -14,7 +14,8 @@ import time
 from collections.abc import Iterable, Mapping
 from functools import partial
 
-from ftkit.errors import FINAL_EXIT
+from ftkit.core.failures import is_script_failure
+from ftkit.errors import FINAL_EXIT, SICK_EXIT
 from ftkit.etcd.ports import free_port
 from ftkit.launcher.group import Effect, GroupMachine, Phase, shell_code
 from ftkit.launcher.loop import LaunchContext, ProcessLoop, Starters
@@ -150,12 +151,18 @@ class Supervisor(ProcessLoop[GroupMachine]):
         """Keep the traceback of the rank that has failed first, and compare it with that of the start before.
 
         The keeper compares the failures of a member. The comparison here covers a script that fails before it
-        joins, and one that waits in vain for a group that will not return.
+        joins, and one that waits in vain for a group that was given up because of a bug.
         """
-        lines = self._tracebacks.get((group.name, rank), LastTraceback()).lines if code > 0 else ()
+        lines = (
+            self._tracebacks.get((group.name, rank), LastTraceback()).lines if 0 < code != SICK_EXIT else ()
+        )
         is_same = bool(lines) and lines[:-1] == self._raised.get(group, ())[:-1]  # A message may vary.
         is_idle = not any(self._status.trains(other.name) for other in self._groups)
-        is_hopeless = bool(self._failed) or not self._status.outcome(group.name).joined
+        exception = lines[-1].removeprefix("ftkit.errors.") if lines else ""
+        is_early_bug = (
+            is_script_failure(f"raised {exception}") and not self._status.outcome(group.name).joined
+        )
+        is_hopeless = is_early_bug or any(other.is_stuck for other in self._failed)
         group.is_stuck = is_same and is_idle and is_hopeless and not self._status.was_in_quorum(group.name)
         if code != FINAL_EXIT:  # That code may only report an earlier failure.
             self._raised[group] = lines

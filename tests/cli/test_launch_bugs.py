@@ -92,6 +92,18 @@ def test_launch_gives_up_on_a_slow_setup_that_always_raises(start: Start, script
 
 
 @pytest.mark.slow
+def test_launch_keeps_restarting_through_an_outage(start: Start, script: Path) -> None:
+    body = (
+        "from ftkit.errors import StorageError\nwith open(sys.argv[1], 'a') as file:\n    file.write('x')\n"
+    )
+    write(script, body + "if os.path.getsize(sys.argv[1]) < 7: raise StorageError('unreachable')")
+    run = start(
+        "launch", "--groups", 1, *NO_ETCD, *ALWAYS_HEALTHY, *FAST, "--", script, script.with_name("n")
+    )
+    assert run.wait() == 0
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [("launch", "--groups", 2), ("run", "--replicas-per-node", 2, "--nproc-per-node", 2)]
 )

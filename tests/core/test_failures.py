@@ -13,6 +13,7 @@ from ftkit.core.model import Departed, Version
         ("raised KeyError", "raised KeyError", 51, 0),
         ("raised KeyError", "raised KeyError", -1, 0),  # It lacks the state of a job that trains on.
         ("raised KeyError", "raised OSError", 50, 0),
+        ("gave up: 11 failures: 2 MiB are free", "gave up: 11 failures: 3 MiB are free", 50, 3),
         *((how, how, 50, 0) for how in ("SIGKILL", "left", "raised QuorumTimeout", "raised EtcdUnavailable")),
     ],
 )

@@ -49,6 +49,8 @@ class Job:
         self.num_places = 1
         self.num_steps = 0
         """The length of the script's loop; 0: it has no end."""
+        self.final_save_fails = False
+        """Whether the next writer that reaches the end of its loop dies there."""
         self.overshoot = 0
         """The number of extra steps that a replica attempts if it joined in the middle of training."""
         self.saved: tuple[Version, int] | None = None

@@ -138,6 +138,7 @@ def run(
         # In an empty etcd, the quorum that resumes may reuse an id. It commits nothing.
         job.checks.forgiving |= any(f.what == "resume in an emptied etcd" for f in schedule.faults)
     job.has_hangs = any(f.what in HANGS for f in schedule.faults)
+    job.final_save_fails = schedule.expect == "failed save"
     job.has_probes = any(f.what in REFUSALS for f in schedule.faults)
     if schedule.expect == "hang":
         job.only_hangs, job.max_retries = True, 2
@@ -176,6 +177,9 @@ def _play(job: Job, schedule: Schedule) -> None:
     _bound_quorums(job, schedule)
     if schedule.expect == "saved":
         job.directory.check_waiting()
+    elif schedule.expect == "failed save":
+        if sum(1 in lived.commits for lived in job.checks.lived.values()) > 1:
+            raise Violation("I11", "the job was trained again from step 0 after its final save had failed")
     elif schedule.expect == "outage":
         _no_step_lost(job)
     elif schedule.expect == "wipe":

@@ -192,6 +192,11 @@ def a_section_counts_only_after_a_complaint(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Member, "is_missed", lambda self: False)
 
 
+def only_the_writer_records_the_end(patch: pytest.MonkeyPatch) -> None:
+    """A writer that has died after its loop finds no trace of the end when it restarts."""
+    patch.setattr("ftkit.core.judge.unconfirmed_end", lambda seen: None)
+
+
 def a_refusal_is_a_proof_of_death(patch: pytest.MonkeyPatch) -> None:
     """The members give up the newest state as soon as its only holder refuses a connection."""
     reason = quorum.exit_reason
@@ -746,6 +751,11 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (a_proposal_compares_only_the_revision, "I2", lambda: [draw_any(961003881)]),
     (a_busy_holder_is_replaced_like_a_vanished_one, "I1", lambda: [draw_any(1301002730)]),
     (a_section_counts_only_after_a_complaint, "I1", lambda: [LONG_SECTION]),
+    (
+        only_the_writer_records_the_end,
+        "I11",
+        scripted(num_replicas=2, expected_replicas=2, num_steps=20, expect="failed save"),
+    ),
 ]
 
 

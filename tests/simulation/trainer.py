@@ -759,6 +759,10 @@ class Process:
         """End the script as `Engine.leave` does."""
         rank, plan = self.rank, self.rank.plan
         assert plan is not None, "it has trained"
+        if plan.replica_rank == 0 and self.replica.job.final_save_fails:
+            self.replica.job.final_save_fails = False
+            self.replica.crash()
+            return
         tells = (
             not self._num_discarded
             and rank.role.may_save
@@ -768,7 +772,9 @@ class Process:
         self.cut()
         rank.phase, rank.quorum = Phase.LEAVING, None
         since = rank.trains_since or 0
-        self.goodbye = ev.Goodbye(version=rank.held, finished=tells, trains_since=since)
+        self.goodbye = ev.Goodbye(
+            version=rank.held, finished=tells, reached_end=not self._num_discarded, trains_since=since
+        )
         self.world.say(self.name, "reaches the end of its script at %s", rank.version)
         self.tell(self.goodbye)
 

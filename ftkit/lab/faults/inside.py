@@ -85,7 +85,7 @@ class Saboteur:
         self._after(ProgressReporter, "committed", lambda *_: "loader")
         self._after(Timeline, "record", lambda event, *_: EVENTS.get(event, ""))
         self._after(CopyAhead, "_ask", self._copy)
-        self._after(ProgressReporter, "rehearses", lambda since: "rehearsal" if since else "")
+        self._after(ProgressReporter, "note_rehearsal", lambda since: "rehearsal" if since else "")
         self._after(Healer, "_use_group", lambda *_: "heal")
         self._after(Handover, "offer", lambda *_: "snapshot")
         self._after(Handover, "taken", lambda *_: "merge")

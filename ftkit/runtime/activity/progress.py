@@ -53,7 +53,7 @@ class ProgressReporter:
         """Record whether the script may be doing its own work, such as an evaluation, for the next write."""
         self._now.is_between_steps = is_between_steps
 
-    def rehearses(self, since: float) -> None:
+    def note_rehearsal(self, since: float) -> None:
         """Record the monotonic time at which a rehearsal has begun, or 0 when it has ended."""
         self._now.rehearses_since = since
         self._go_on()

@@ -77,7 +77,7 @@ class Rehearsal(Feature):
         members = tuple(QuorumMember(name, "", copy.version) for name in (*others, settings.replica_id))
         quorums.rehearse_in(Quorum(id=copy.quorum_id, members=members))
         self._began = time.monotonic()
-        quorums.progress.rehearses(self._began)
+        quorums.progress.note_rehearsal(self._began)
         logger.info("rehearsing step %d before joining, while the other replicas train", copy.version.step)
 
     def end(self) -> None:
@@ -85,7 +85,7 @@ class Rehearsal(Feature):
         quorums = self._quorums
         if quorums.rank.role is Role.REHEARSING:
             quorums.rehearse_in(None)
-            quorums.progress.rehearses(0.0)
+            quorums.progress.note_rehearsal(0.0)
             quorums.timer.take()  # The job has lost none of this time.
             quorums.record("rehearsed", seconds=time.monotonic() - self._began)
 
