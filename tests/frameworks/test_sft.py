@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 from ftkit.checkpoint.store import CheckpointStore
+from ftkit.cli.main import main
 from tests.deploy.hosts import Hosts
 from tests.deploy.recipes import RECIPES
 from tests.runtime import warm
@@ -27,16 +28,17 @@ PATIENCE_S = 600.0
 
 
 class Nodes:
-    """Two nodes of two ranks, as forked processes on this host."""
+    """Two nodes, as forked processes on this host."""
 
-    def __init__(self, folder, env):
+    def __init__(self, folder, env, ranks=2):
+        self._ranks = ranks
         self.folder, self.running, self._env, self._lives = folder, {}, env, [0, 0]
 
     def start(self, node, *arguments):
         """Run the recipe's `ftkit run` command, with the variables that Slurm gives to a task of an array."""
         (command,) = re.findall(r"^srun .* ftkit (run .*)", (RECIPES / "slurm.sbatch").read_text(), re.M)
         words = shlex.split(
-            command.replace("$SLURM_GPUS_ON_NODE", "2").replace('"$@"', shlex.join(arguments))
+            command.replace("$SLURM_GPUS_ON_NODE", str(self._ranks)).replace('"$@"', shlex.join(arguments))
         )
         slurm = {"JOB_ID": 8 + node, "ARRAY_JOB_ID": 7, "ARRAY_TASK_ID": node, "ARRAY_TASK_COUNT": 2}
         slurm["RESTART_COUNT"], self._lives[node] = self._lives[node], self._lives[node] + 1
@@ -60,7 +62,7 @@ class Nodes:
         process.wait()
 
     def steps(self, node):
-        path = self.folder / f"steps-{node}-1"
+        path = self.folder / f"steps-{node}-{self._ranks - 1}"
         return [*map(int, path.read_text().split())] if path.exists() else []
 
     def wait(self, condition):
@@ -119,11 +121,11 @@ def train_through_faults(nodes, *arguments):
             nodes.kill(node)
 
 
-def compare_with_torchrun(folder, *arguments):
+def compare_with_torchrun(folder, *arguments, ranks=4):
     import torch
     from transformers import AutoModelForCausalLM
 
-    command = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=4"]
+    command = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}"]
     command += ["--no-python", sys.executable]  # torchrun would add an option that the fork server lacks
     with fork(folder, "plain", [*command, SCRIPT, "plain", *arguments, "plain"], {}) as plain:
         assert plain.wait() == 0, logs(folder)
@@ -171,3 +173,26 @@ def test_a_pretrained_model_survives_the_loss_of_one_node_and_of_both(tmp_path):
         hosts.start_etcd()
         train_through_faults(Namespaces(hosts), model)
     compare_with_torchrun(tmp_path, model)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+@pytest.mark.filterwarnings("ignore")  # The libraries warn at import.
+def test_qlora_survives_both_losses_and_exports_the_adapter_of_torchrun(etcd_url, job, tmp_path):
+    import torch
+    from huggingface_hub import snapshot_download
+    from peft import PeftModel, get_peft_model_state_dict, load_peft_weights
+    from transformers import AutoModelForCausalLM
+
+    model = snapshot_download(
+        "distilbert/distilgpt2", allow_patterns=["*.json", "model.safetensors", "*.txt"]
+    )
+    nodes = Nodes(tmp_path, {"FTKIT_ETCD": etcd_url, "FTKIT_JOB": job}, ranks=1)
+    train_through_faults(nodes, model, "lora", "4-bit")
+    compare_with_torchrun(tmp_path, model, "lora", "4-bit", ranks=2)
+    assert (
+        main(["checkpoint", "export", str(tmp_path / "saved"), str(tmp_path / "adapter"), "--adapter"]) == 0
+    )
+    loaded = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(model), tmp_path / "adapter")
+    expected = load_peft_weights(str(tmp_path / "plain/final"))
+    torch.testing.assert_close(get_peft_model_state_dict(loaded), expected, check_dtype=False)
