@@ -130,12 +130,13 @@ class Job:
         sizes = [random.Random(index).randint(*FILE) for index in range(num_files)]
         self.total = sum(sizes)
         self._paths, self._fast_until = write_files(self.folder, kind, sizes), fast_until
-        self._settings = {"etcd": etcd, "job": self.folder.name, "min_replicas": 1, "checkpoint_every": 5}
+        self._settings = {"etcd": etcd, "job": self.folder.name, "min_replicas": 1}
         self.running: dict[int, Any] = {}
 
     def start(self, *replicas: int) -> None:
         """Start replicas, and wait until each has trained on some batches of its own."""
         settings = self._settings | {"checkpoint_dir": str(self.folder / "checkpoints")}
+        settings["checkpoint_every"] = 5 if (self.folder / "slow").exists() else 1000
         settings["expected_replicas"] = len(self.running) + len(replicas)
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(["torch._dynamo", "datasets", "webdataset", "ftkit.frameworks.plain"])

@@ -288,7 +288,8 @@ class Replica:
                 return
             if self._redirected_in != passes.step:
                 self._after_forward()
-            if not watch_backward(output, begun, passes.end_backward):
+            mutes = passes.is_muted and self._driver.in_step
+            if not watch_backward(output, begun, passes.end_backward, mutes):
                 passes.end_backward()  # the output has no tensor on which a backward pass could be seen
 
         # A heal may happen in `start`, so it must run before FSDP gathers the weights.

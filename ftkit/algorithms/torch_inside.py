@@ -44,15 +44,17 @@ def hook_gradients(parameters: Iterable[Any], arrived: Callable[[torch.Tensor], 
     return hooks
 
 
-def watch_backward(output: object, begun: Callable[[], None], ended: Callable[[], None]) -> bool:
+def watch_backward(
+    output: object, begun: Callable[[], None], ended: Callable[[], None], mutes: bool = False
+) -> bool:
     """Register two callbacks for the backward pass through the output of a forward pass.
 
     `begun` is called when the backward pass reaches the output. `ended` is called when the backward pass
     finishes without an error. Each is called once per pass. The result is False if no tensor in the output
-    can receive a gradient.
+    can receive a gradient. With `mutes`, the gradients of the output are replaced with zeros.
     """
     if torch.compiler.is_dynamo_compiling():
-        return _watch_uncompiled(output, begun, ended)
+        return _watch_uncompiled(output, begun, ended, mutes)
     find_tensors: Any = _find_tensors
     last = OUTSIDE
 
@@ -69,13 +71,13 @@ def watch_backward(output: object, begun: Callable[[], None], ended: Callable[[]
     found = [tensor for tensor in tensors if tensor.grad_fn is not None]
     for tensor in found:
         tensor.register_hook(on_gradient)
+        if mutes:
+            tensor.register_hook(lambda grad: None if grad is None else torch.zeros_like(grad))
     return bool(found)
 
 
 _torch: Any = torch
-_watch_uncompiled: Callable[[object, Callable[[], None], Callable[[], None]], bool] = _torch._disable_dynamo(
-    watch_backward
-)
+_watch_uncompiled: Callable[..., bool] = _torch._disable_dynamo(watch_backward)
 """A version of `watch_backward` that `torch.compile` calls without tracing.
 
 The wrapper adds overhead, so eager code does not use it.

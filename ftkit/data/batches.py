@@ -322,11 +322,12 @@ class Batches(LoaderProxy):
             draw.served,
             [at for span in spans for at in range(*span)],
             len(owners),
-            can_move=False,
+            in_lanes=True,
         )
         self._index = start.index
         self._stands_in = (self._driver.acts_for, self._feed.rank) not in draw.served
-        self._driver.passes.begin_batch(is_last=True, stands_in=self._stands_in)
+        # A rank may stand in for many steps, and a weight cannot single out a rank of a sharded group.
+        self._driver.passes.begin_batch(is_last=True, stands_in=self._stands_in, mutes=True)
         self._follow(0 if draw.is_last else None)
         return copy.copy(draw.batch)  # A repeated step needs the keys that the script pops.
 

@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 _OTHER_ORDER = (
     "the replicas divide the loader %r among themselves, but their first batches differ. Unless it draws or "
-    "augments samples at random, some are repeated and others lost; seed its shuffles (docs/porting.md)"
+    "augments samples at random, some are repeated and others lost; seed its shuffles (docs/data.md)"
 )
 
 _FAR = 2**40
@@ -65,21 +65,21 @@ class Dealer(Feed):
         positions: list[int],
         count: int,
         *,
-        can_move: bool = True,
+        in_lanes: bool = False,
     ) -> None:
         """Record that the ranks `served` take these positions, while the others of `count` ranks stand in."""
         if not self.ledger.deals:
             self._own_ranks = []
             self._first_hash = 0
         takers = [taker for taker, _ in served]
-        deal = Deal(start.epoch, takers, lambda i: [(positions[i], positions[i] + 1)], can_move=can_move)
+        deal = Deal(start.epoch, takers, lambda i: [(positions[i], positions[i] + 1)], can_move=not in_lanes)
         self.ledger.draw(after, deal)
         self._own_ranks += [rank for taker, rank in served if taker == self._driver.acts_for]
         weighted = bool(self._ranks) or any(len(deal.takers) < count for deal in self.ledger.deals)
         if (after.epoch > start.epoch or weighted) and self.is_new("weight" if weighted else "bind", start):
-            self._bind(weighted=weighted)
+            self._bind(weighted=weighted, in_lanes=in_lanes)
 
-    def _bind(self, *, weighted: bool) -> None:
+    def _bind(self, *, weighted: bool, in_lanes: bool) -> None:
         """Make sure that the current step is repeated if a replica dies during the step.
 
         This is used when no later step could train on the dead replica's batch, for example at the end of an
@@ -92,7 +92,9 @@ class Dealer(Feed):
         try:
             if weighted:
                 ranks = self._own_ranks
-                manager.set_weight(float(ranks.count(self.rank) if self._driver.copies > 1 else len(ranks)))
+                count = ranks.count(self.rank) if self._driver.copies > 1 else len(ranks)
+                # The fillers of lanes add nothing to a gradient, so a partly idle replica keeps its weight.
+                manager.set_weight(float(self.num_ranks if in_lanes and count else count))
             else:
                 self._driver.gather(0)
             if manager.members() != self._driver.step_members():

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from ftkit.data.lanes.archives import checked
 from ftkit.errors import ConfigError
+from ftkit.runtime.features.library_check import note_divided
 
 _SPLITTERS = ("split_by_node", "single_node_only", "split_by_worker", "check_empty")
 """The stages of WebDataset that divide the archives or check that division. Lanes replace them."""
@@ -78,6 +79,7 @@ def divide(source: Any) -> Division:
         )
         _refuse(is_cut, "a pipeline with with_epoch, slice, repeat(n) or nshards", "limit the steps instead")
         shuffles = first.seed is not None or any(_name(stage) in _SHUFFLES for stage in source.pipeline)
+        note_divided(first)
         ranks = sorted(range(len(first.urls)), key=first.urls.__getitem__)
         repeats = resamples or source.repetitions > 1
         return Division(partial(_archives, source), len(first.urls), shuffles, repeats, ranks)

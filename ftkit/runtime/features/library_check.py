@@ -43,7 +43,7 @@ _LEFTOVER = (
 )
 
 _divided: weakref.WeakSet[Any] = weakref.WeakSet()
-"""WebDataset's lists of archives that were found to differ between the replicas."""
+"""WebDataset's lists of archives that are in lanes, or were found to differ between the replicas."""
 
 
 class LibraryCheck(Feature):
@@ -79,7 +79,7 @@ _RULES: dict[str, Callable[[Any, LibraryCheck], object]] = {
         _splits_archives(it, {"split_by_node", "single_node_only"})
         and not any(s in _divided for s in _stages(it))
     ),
-    r"(webdataset|open_clip).* ResampledShards2?": lambda it, job: it.deterministic,
+    r"(webdataset|open_clip).* ResampledShards2?": lambda it, job: it.deterministic and it not in _divided,
     r"datasets.* IterableDataset": lambda it, job: it._distributed.world_size <= job.ranks,
     r"torchdata.* MultiNodeWeightedSampler": lambda it, job: it.world_size <= job.ranks,
     r"timm.* RepeatAugSampler": lambda it, job: it.num_replicas <= job.ranks,
@@ -110,6 +110,11 @@ def _ruled_classes(kind: type, inherited: str | None) -> Iterator[tuple[type, st
         yield from _ruled_classes(child, rule)
 
 
+def note_divided(archives: object) -> None:
+    """Record that lanes divide this first stage of a WebDataset pipeline."""
+    _divided.add(archives)
+
+
 def check_split_by_node(loader: Any, highest: Callable[[int], int], *, is_start: bool) -> None:
     """Compare the replicas' archives if a training loader uses WebDataset's `split_by_node`.
 
@@ -129,9 +134,8 @@ def check_split_by_node(loader: Any, highest: Callable[[int], int], *, is_start:
         elif is_start:
             raise ConfigError(
                 "all replicas have the same archives, and WebDataset's split_by_node divides them only "
-                "within one replica group, so all replicas would train on the same samples. Pass "
-                "urls[global_rank::world_size] and nodesplitter=None; see 'Data and loss libraries' in "
-                "docs/porting.md"
+                "within one replica group, so all replicas would train on the same samples. Give the "
+                "loader ftkit.Lanes(dataset) instead of the dataset (docs/data.md)"
             )
 
 

@@ -111,6 +111,10 @@ class Passes:
         """
         self.more_follow = False
         """Whether more batches follow in this step, so that the gradients are not averaged yet."""
+        self.is_muted = False
+        """Whether the forward passes run on a filler, and must add nothing to the gradients."""
+        self._real_batch_at = -1
+        """The value of `num_begun` when the latest real batch was drawn."""
         self.stands_in = False
         """Whether the current batch is a filler whose samples do not count.
 
@@ -206,11 +210,15 @@ class Passes:
         """
         self.shares_scale = True
 
-    def begin_batch(self, *, is_last: bool, stands_in: bool) -> None:
+    def begin_batch(self, *, is_last: bool, stands_in: bool, mutes: bool = False) -> None:
         """Record that a data loader has yielded a batch.
 
-        `stands_in` marks a filler batch whose samples do not count.
+        `stands_in` marks a filler batch whose samples do not count. With `mutes`, a filler gets no gradient,
+        unless a real batch still waits for its backward pass.
         """
+        if not stands_in:
+            self._real_batch_at = self.num_begun
+        self.is_muted = mutes and self._real_batch_at < self.num_begun
         self.num_batches += 1
         self.more_follow, self.stands_in = not is_last, stands_in
 
