@@ -120,11 +120,14 @@ def test_a_poisoned_batch_is_skipped_and_nobody_is_excluded(replicas: Replicas, 
         assert data != "ftkit" or results[0].num_skipped == 2
 
 
-@pytest.mark.parametrize(("data", "scales"), [(12, False), ("ftkit", True)])
-def test_own_data_or_a_scaler_does_not_hide_a_sick_replica(replicas: Replicas, data, scales) -> None:
-    results = job(replicas, sick(math.nan), num=2, data=data, scales=scales)
+@pytest.mark.parametrize(
+    ("data", "scales", "value"), [(12, False, math.nan), ("ftkit", True, math.nan), (12, True, 1e20)]
+)
+def test_own_data_or_a_scaler_does_not_hide_a_sick_replica(replicas: Replicas, data, scales, value) -> None:
+    """A scaler finds nothing wrong with 1e20, although the square overflows."""
+    results = job(replicas, sick(value), num=2, data=data, scales=scales)
     assert [one.error for one in results] == [ReplicaSick, None]
-    assert results[1].model.weight.isfinite().all()
+    assert results[1].model.weight.abs().max() < 2
 
 
 def test_the_last_holder_saves_its_state_instead_of_being_excluded(replicas: Replicas, tmp_path) -> None:
@@ -152,7 +155,7 @@ def test_a_replica_whose_local_updates_are_always_dropped_is_excluded(replicas: 
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
         try:
             with ftkit.DiLoCo(manager, model, optimizer, sync_every=2):
-                while manager.current_step() < 10:
+                while manager.current_step() < 15:
                     optimizer.zero_grad()
                     (model(X).square().mean() * (1 if i else math.nan)).backward()
                     optimizer.step()

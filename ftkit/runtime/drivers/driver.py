@@ -267,7 +267,7 @@ class StepDriver:
             )
         self.passes.note_averaged(tensor.numel() * average)
         call = Collective(self._step.collectives, tensor, average=average, codec=codec)
-        is_plain = type(call.tensor) is torch.Tensor and call.tensor.is_floating_point()
+        is_plain = type(call.tensor) is torch.Tensor and call.tensor.is_floating_point() and tensor.dim() > 0
         if (
             average
             and is_plain

@@ -18,7 +18,6 @@ import torch
 from ftkit.core.heal_routes import lenders
 from ftkit.core.model import BROKEN, Version
 from ftkit.core.rank import Fault, Phase
-from ftkit.core.triage import SICK_SCORE
 from ftkit.errors import Aborted, GroupError
 from ftkit.groups.ballots import ALL
 from ftkit.groups.quantized import Codec
@@ -42,6 +41,9 @@ _HOURS_S = 1e6
 
 A dead rank is still detected immediately.
 """
+
+_MOST_DROPS = 10
+"""The number of dropped updates in a row that exclude a replica. One bad sample causes two."""
 
 _ALONE_S = 10.0
 """After how many seconds a rank first warns that the other ranks of its group do not join its inner step."""
@@ -391,7 +393,7 @@ class Peers(Feature):
         The next `join` then raises `ReplicaSick`. This does nothing without `check_gradients`.
         """
         if (
-            num_dropped > SICK_SCORE
+            num_dropped >= _MOST_DROPS
             and len(self.members()) > 1
             and self._step.quorums.settings.check_gradients
         ):

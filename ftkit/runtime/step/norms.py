@@ -9,9 +9,6 @@ import torch
 
 from ftkit.runtime.state.host_copy import HostCopy
 
-_WHOLE, _SAMPLE = 1 << 16, 1 << 10
-"""By default, a CPU tensor with more than `_WHOLE` elements is measured on about `_SAMPLE` of them."""
-
 
 class Norms:
     """The norms of the current step's gradients, one for each backward pass that is averaged."""
@@ -31,7 +28,7 @@ class Norms:
         self.loss_scale = self.loss_scale or (lambda: 1.0)
 
     def begin(self, *, is_exact: bool = False) -> None:
-        """Forget the previous step. With `is_exact`, every element is read."""
+        """Forget the previous step. `is_exact` means that the norms decide whether this one commits."""
         self.is_exact = is_exact
         self._passes: list[list[tuple[float | HostCopy, int]]] = [[]]
 
@@ -41,13 +38,11 @@ class Norms:
         On a GPU, the result reaches the host ahead of that all-reduce, for which the step waits anyway.
         """
         flat = gradients if gradients.dim() == 1 else gradients.reshape(-1)
-        if flat.is_cpu and flat.numel() > _WHOLE and not (self.is_exact or self.loss_scale):
-            flat = flat[:: flat.numel() // _SAMPLE | 1]  # An even stride could read only one column.
-        if flat.is_cpu and flat.dtype is torch.float32:
-            norm: float | HostCopy = math.sqrt(flat.dot(flat).item())
-        else:
-            dtype = torch.promote_types(flat.dtype, torch.float32)
-            norm = HostCopy(torch.linalg.vector_norm(flat, dtype=dtype))
+        if flat.is_cpu and flat.dtype is torch.float32 and math.isfinite(squares := flat.dot(flat).item()):
+            norm: float | HostCopy = math.sqrt(squares)
+        else:  # A scaler would apply finite values whose squares overflow, so their norm must stay finite.
+            least = torch.float64 if self.is_exact and self.loss_scale else torch.float32
+            norm = HostCopy(torch.linalg.vector_norm(flat, dtype=torch.promote_types(flat.dtype, least)))
         self._passes[-1].append((norm, divided_by))
         if last:
             self._passes.append([])
