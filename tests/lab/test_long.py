@@ -99,3 +99,12 @@ def test_diverged_weights_are_detected(tmp_path: Path) -> None:
     assert not report["ok"]
     wrong = [o["name"] for o in report["verdict"]["outcomes"] if o["violations"]]
     assert "one state per version" in wrong
+
+
+def test_a_replica_with_bad_gradients_is_excluded_and_its_replacement_joins(tmp_path: Path) -> None:
+    """The checks also show that the members have stayed equal, and have used each sample once."""
+    check(
+        run(tmp_path, "--groups", 3, "--count", 2, "--every", 1, "--faults", "nan-gradients,huge-gradients"),
+        2,
+    )
+    assert sum("exit code 76" in log.read_text() for log in tmp_path.rglob("launch-*.log")) == 2
