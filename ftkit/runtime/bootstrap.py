@@ -234,6 +234,8 @@ class Bootstrap:
         Raises:
             Left: `interrupted` has returned True. This is a SystemExit with code 0.
         """
+        if self._joined:  # The job has refused this replica, or is past this training.
+            return SetupStatus(is_late=True)
         if self.setup is not None and not is_barrier:
             return self.setup
         self._num_barriers += is_barrier

@@ -52,3 +52,15 @@ def test_an_absent_replica_changes_no_rate(situation, modes, etcd_url, tmp_path)
         num_extra = len(rates) - len(planned)
         assert num_extra == 0 if is_planned else num_extra > 0
         assert rates == pytest.approx(planned + planned[-1:] * num_extra)
+
+
+REJOINS = ("shuffled_epochs_hold_each_sample_once", "accelerate_gan_loses_a_replica_between_its_updates")
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("name", REJOINS)
+def test_planned_epochs_give_ddps_weights_if_the_job_waits_for_the_victim(name, etcd_url, tmp_path):
+    situation = next(one for one in situations() if one.name == name)
+    found = harness.run_ftkit(situation, tmp_path / "ftkit", etcd_url, killed=True, planned_epochs=True)
+    harness.compare(situation, found, harness.run_oracle(situation, tmp_path / "oracle"))

@@ -342,3 +342,33 @@ def decay_over_the_prepared_length(run):
                 optimizer.zero_grad()
                 schedule.step()
     return {}
+
+
+@situation(kind="optimizers", layout="copies")
+def prepared_zero_redundancy_optimizer(run):
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    if run.ftkit:
+        torch.distributed.init_process_group("gloo")
+    net, place = mlp(), (1, 0) if run.ftkit else ()
+    optimizer = ZeroRedundancyOptimizer(net.parameters(), torch.optim.Adam, lr=0.01)
+    sampler, schedule = torch.utils.data.DistributedSampler(range(32), *place), decay(optimizer, 12)
+    loader = torch.utils.data.DataLoader(range(32), BATCH // run.size, sampler=sampler)
+    if run.ftkit:
+        manager = ftkit.Manager()
+        model, optimizer, loader, _ = ftkit.prepare(manager, net, optimizer, loader, schedule)
+    else:
+        model = nn.parallel.DistributedDataParallel(net)
+    for _ in manager.epochs(3) if run.ftkit else range(3):
+        for rows in loader:
+            step = schedule.last_epoch
+            run.reached("before_forward", step)
+            run.watch_backward(net, step)
+            optimizer.zero_grad()
+            mse(model(X[rows]), Y[rows]).backward()
+            optimizer.step()
+            schedule.step()
+            run.reached("after_step", step)
+    if run.ftkit:
+        manager.shutdown()
+    return dict(net.named_parameters())
