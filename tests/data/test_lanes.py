@@ -207,9 +207,19 @@ def test_the_streams_handler_skips_only_the_bad_sample_of_a_compressed_archive(t
         assert Rank(Lanes(stream)).train().trained == [*range(9), *range(10, 20)]
 
 
+@pytest.mark.slow
+@pytest.mark.extended
+def test_lanes_reach_workers_that_are_not_forked(tmp_path):
+    lanes = Lanes(stream_of(write_files(tmp_path, "tar", [9, 4])))
+    assert (
+        Rank(lanes, num_workers=1, multiprocessing_context="spawn").train().trained
+        == Rank(lanes).train().trained
+    )
+
+
 def test_a_lane_that_has_become_shorter_than_its_cursor_is_an_error():
     before = Rank(Lanes(lambda *_: range(50), 1)).train(20)
-    with pytest.raises(DataError, match=r"after 30 samples.*up to sample 40"):
+    with pytest.raises(DataError, match=r"(?s)after 30 samples.*up to sample 40"):
         Rank(Lanes(lambda *_: range(30), 1), after=before).train()
 
 
@@ -230,6 +240,8 @@ def test_what_cannot_be_divided_is_refused_at_setup(tmp_path):
     stream, archives = (stream_of(write_files(tmp_path, kind, [9, 9])) for kind in ("parquet", "tar"))
     with pytest.raises(ConfigError, match="stages of WebLoader"):
         laned_loader(wds.WebLoader(Lanes(archives)).shuffle(5))
+    with pytest.raises(ConfigError, match="through another object"):
+        laned_loader(DataLoader(Lanes(archives) + Lanes(stream), num_workers=1))
     for words, *arguments in [
         ("positive integer; got None", shuffled),
         ("at most 2", stream, 3),

@@ -8,7 +8,7 @@ from contextlib import nullcontext, suppress
 
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 import scripts.lanes
 from ftkit import Lanes, prepare
@@ -19,6 +19,11 @@ from tests.data.jobs import Crash, Script
 from tests.frameworks.conftest import cluster, plain_cluster
 
 __all__ = ["cluster", "plain_cluster", "replicas"]
+
+
+class Undeclared(IterableDataset):
+    def __iter__(self):
+        return iter(range(40))
 
 
 def numbers(num_lanes=4, total=40):
@@ -41,7 +46,7 @@ def test_a_peek_a_failed_step_and_a_resume_change_no_batch(tmp_path, planned, ca
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_stream_cannot_gain_or_lose_its_lanes_in_the_middle_of_an_epoch(tmp_path, order):
-    first, second = [numbers(), DataLoader(numbers().dataset + numbers().dataset, 2)][::order]
+    first, second = [numbers(), DataLoader(Undeclared(), 2)][::order]
     Script(first, stop=3, checkpoint_dir=str(tmp_path)).run()
     with pytest.raises(CheckpointMismatch, match="middle of an epoch"):
         Script(second, checkpoint_dir=str(tmp_path)).run()
@@ -49,7 +54,7 @@ def test_a_stream_cannot_gain_or_lose_its_lanes_in_the_middle_of_an_epoch(tmp_pa
 
 def test_the_log_says_once_what_an_undeclared_stream_costs(caplog):
     caplog.set_level("INFO", "ftkit")
-    Script(DataLoader(numbers().dataset + numbers().dataset, 20)).run()
+    Script(DataLoader(Undeclared(), 20)).run()
     assert caplog.text.count("not divided into lanes") == 1
 
 

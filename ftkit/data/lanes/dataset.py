@@ -63,6 +63,9 @@ class Lanes(IterableDataset[object]):
         self._transform = transform
         self._seed = seed
 
+    def set_epoch(self, epoch: int) -> None:
+        """Accept a script's usual call. The lanes always get the job's epoch."""
+
     def locate(self, epoch: int, number: int) -> tuple[int, int]:
         """Return which lane is begun after `number` others in an epoch, and the epoch of that lane."""
         passes, index = divmod(number, self.num_lanes)

@@ -92,8 +92,9 @@ class Reader:
                 reached += size
             yield Loaded()
         except Exception as error:
+            traceback.clear_frames(error.__traceback__)  # They keep the lane's files open.
             yield Loaded(
-                error=f"{self.lanes.name_of(place[0])} cannot be read after {reached} samples: {error!r}. "
+                error=f"{self.lanes.name_of(place[0])} cannot be read after {reached} samples. "
                 "Repair the data, or let the stream skip what is damaged; the job then continues at this "
                 f"place.\n\n{traceback.format_exc()}"
             )
@@ -119,7 +120,7 @@ class Reader:
                 stream.load_state_dict(decode(zlib.decompress(start.state)))
         iterator = iter(stream)
         point = pending = start
-        digests = []
+        digests: list[int] = []
         for position in count(start.position, block):
             if has_state and position > start.position and position // block % POINT_EVERY == 0:
                 has_state = bool(state := _state_of(stream))

@@ -20,6 +20,7 @@ from ftkit.data.lanes.reader import warn_once
 from ftkit.data.lanes.table import LaneTable, Offer, Owner, Report
 from ftkit.data.lanes.workers import Pool
 from ftkit.data.ledger import Place
+from ftkit.data.positions import parts_of
 from ftkit.data.proxy import inner_loader
 from ftkit.errors import ConfigError, JobMismatch
 
@@ -42,6 +43,12 @@ def laned_loader(loader: Any) -> Any:
     first, *later = vars(loader)["pipeline"] if type(loader).__name__ == "WebLoader" else [loader]
     inner = DataLoader(first, batch_size=None) if isinstance(first, Lanes) else inner_loader(first)
     if not isinstance(_dataset_of(inner), Lanes):
+        roots = [inner, *(part.dataset for part in parts_of(inner) if isinstance(part, DataLoader))]
+        if any(isinstance(part, Lanes) for root in roots for part in parts_of(root)):
+            raise ConfigError(
+                "the prepared loader reads ftkit.Lanes through another object, so the lanes cannot be "
+                "divided; give them to a DataLoader directly, and move the wrapper's work into `transform`"
+            )
         return None
     if later or type(inner).__iter__.__module__.partition(".")[0] not in ("torch", "torchdata"):
         raise ConfigError(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -47,6 +48,7 @@ class OpenLane:
     loaded: dict[int, Loaded] = field(default_factory=dict)
     replayed: int = 0
     """The position that the replay has reached, or 0 if that was reported already."""
+    served_at: float = 0.0
     end: Loaded | None = None
     serial: int = field(default_factory=itertools.count().__next__)
 
@@ -109,7 +111,8 @@ class Worker:
                 self._changed.wait_for(lambda: self._is_closed or self._hungry())
                 if self._is_closed:
                     return
-                lane = min(self._hungry(), key=lambda lane: (lane.seeks, lane.reached - lane.wanted))
+                lane = min(self._hungry(), key=lambda lane: lane.served_at)
+            lane.served_at = time.monotonic()
             self._load(lane)
 
     def _hungry(self) -> list[OpenLane]:
@@ -194,7 +197,7 @@ class Pool:
                 self.close()
         if not self._workers:
             reader = Reader(self._stream, loader.batch_size, loader.drop_last, loader.collate_fn)
-            self._workers = [Worker(loader, reader, number) for number in range(loader.num_workers + 1)]
+            self._workers = [Worker(loader, reader, number) for number in (*range(loader.num_workers), 0)]
         self.epoch, self._block = epoch, block
 
     def _open(self, key: int, cursor: Cursor, *, seeks: bool) -> None:
@@ -223,9 +226,9 @@ class Pool:
                 self._open(key, cursor, seeks=needs_all or (cursor.position > 0 and not is_short))
         if late := [self._lanes[key] for key in cursors if self._lanes[key].seeks]:
             late[0].worker.seek(late[0], waits=needs_all or len(late) == len(cursors))
-            if late[0].replayed:
-                self._on_progress(late[0].replayed // self._block, late[0].reached // self._block)
-                late[0].replayed = 0
+        for lane in [lane for lane in late if lane.replayed]:
+            self._on_progress(lane.replayed // self._block, lane.reached // self._block)
+            lane.replayed = 0
         found = [key for key in cursors if not self._lanes[key].seeks]
         return [] if needs_all and len(found) < len(cursors) else found
 
