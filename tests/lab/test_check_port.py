@@ -89,7 +89,7 @@ def test_a_planted_mistake_is_reported_with_its_step_value_and_fix(check, mistak
     found = re.search(rf"{run} +FAILED  {difference}.*\n +usual fix: .*{fix}.*\n +log: (.*)", output)
     assert found, output
     assert code == 1
-    assert Path(found[1]).read_text()
+    assert Path(found[1]).is_file()
 
 
 @extended

@@ -62,6 +62,13 @@ def test_the_repeated_update_of_a_gan_is_no_alarm():
     assert not alarms(make(**turns), make(Kind.ABSENCE, length=21, **turns))
 
 
+@pytest.mark.parametrize(("since", "rate", "fails"), [(20, "0", False), (20, "-1", True), (10, "0", True)])
+def test_an_unplanned_rate_is_allowed_only_as_the_end_of_a_schedule(since, rate, fails):
+    base = make(rates=lambda s: {"lr": "1"}, has_loader=lambda s: True)
+    run = make(Kind.ABSENCE, length=23, rates=lambda s: {"lr": rate if s >= since else "1"})
+    assert alarms(base, run) == [f"step {since}: lr is {rate} instead of 1"] * fails
+
+
 def test_growing_rounding_errors_are_no_difference_from_the_reference_but_a_jump_is():
     reference = make(Kind.REFERENCE, norms=lambda s: {"gradients": 1.0})
     assert not alarms(make(norms=lambda s: {"gradients": 1 + 1e-7 * 2**s}), reference)

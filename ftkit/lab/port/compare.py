@@ -59,13 +59,8 @@ def choose_fault(base: Run) -> Update:
 
 def judge(base: Run, run: Run, noisy: set[str]) -> list[Finding]:
     """Return the first difference of a run, or else its notes. `noisy` is the result of `unrepeatable`."""
-    found = [
-        *{
-            Kind.UNDISTURBED: _alone(base),
-            Kind.REFERENCE: _with_reference(base, run),
-            Kind.ABSENCE: _with_absence(base, run),
-        }.get(run.plan.kind, _exactly(base, run, noisy))
-    ]
+    others = {Kind.UNDISTURBED: _alone, Kind.REFERENCE: _with_reference, Kind.ABSENCE: _with_absence}
+    found = list(others[run.plan.kind](base, run) if run.plan.kind in others else _exactly(base, run, noisy))
     if run.error:
         step = max((update.step + 1 for update in run.updates.values()), default=max(run.plan.fault_step, 0))
         fix = f"a restarted replica enters the loop in the middle, and the writer changes; {_RATE}"
@@ -101,7 +96,8 @@ def _length(usual: Run, run: Run, fix: str) -> Iterator[Finding]:
         yield Finding(f"the number of optimizer steps is {ours} instead of {theirs}", fix)
 
 
-def _alone(base: Run) -> Iterator[Finding]:
+def _alone(base: Run, _: Run) -> Iterator[Finding]:
+    """Check the undisturbed run by itself."""
     updates = base.of_process(0)
     for first, second in zip(updates, base.of_process(base.plan.ranks), strict=False):
         for path in set(first.saved) & set(second.saved):
@@ -174,11 +170,12 @@ def _schedules(usual: list[Update], updates: list[Update]) -> Iterator[Finding]:
         planned = [rate for rate, _ in groupby(one.rates[name] for one in usual if name in one.rates)]
         rates = [(one.rates[name], one.step) for one in updates if name in one.rates]
         for number, (rate, steps) in enumerate(groupby(rates, lambda pair: pair[0])):
+            step = next(steps)[1]
+            expected = planned[min(number, len(planned) - 1)]
             # A scheduler sets one more rate after the last planned step.
-            is_final = number == len(planned) and float(rate) >= 0
-            if not is_final and planned[number : number + 1] != [rate]:
-                how = f"instead of {planned[number]}" if number < len(planned) else "after the schedule's end"
-                yield Finding(f"step {next(steps)[1]}: {name} is {rate} {how}", _PLANNED)
+            is_final = number == len(planned) and step > usual[-1].step and float(rate) >= 0
+            if rate != expected and not is_final:
+                yield Finding(f"step {step}: {name} is {rate} instead of {expected}", _PLANNED)
 
 
 def _with_reference(base: Run, reference: Run) -> Iterator[Finding]:

@@ -31,7 +31,7 @@ def summarize(registry: StateRegistry, *, has_framework: bool) -> Update:
     for path, value in _leaves(registry.save(), ""):
         name = path.removeprefix(objects)
         values = found.own if name.startswith(dicts) else found.state
-        if _OF_FTKIT.match(path):
+        if _OF_FTKIT.match(path) or path.partition(".")[0] in registry.positions:
             found.epoch += value if _EPOCH.fullmatch(path) else 0
         elif isinstance(value, torch.Tensor) and value.ndim:
             values[name] = f"#{checksums([value])[0]:x}"
