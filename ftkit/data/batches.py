@@ -340,7 +340,7 @@ class Batches(LoaderProxy):
             self._owes_note = False
             is_shared = self._epochs.source.is_shared
             cost = "each rank reads all of it" if is_shared else "a dead replica's batches are lost"
-            logger.info(_NO_LANES, self._name, cost)
+            logger.warning(_NO_LANES, self._name, cost)
         self._epochs.move_to(self._place)
 
     def _abort(self) -> None:

@@ -53,7 +53,6 @@ def test_a_stream_cannot_gain_or_lose_its_lanes_in_the_middle_of_an_epoch(tmp_pa
 
 
 def test_the_log_says_once_what_an_undeclared_stream_costs(caplog):
-    caplog.set_level("INFO", "ftkit")
     Script(DataLoader(Undeclared(), 20)).run()
     assert caplog.text.count("not divided into lanes") == 1
 
