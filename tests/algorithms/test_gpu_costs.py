@@ -63,7 +63,7 @@ class Net(nn.Module):
 def syncs_per_step(place: Place, settings: dict[str, Any], options: list[str], depth: int) -> list[int]:
     """Train with one bucket per layer, and return the number of host synchronizations in each step."""
     net = Net(options, depth).cuda()
-    batches = torch.rand(8, 4, WIDTH).add(place.group).cuda()
+    batches = torch.rand(9, 4, WIDTH).add(place.group).cuda()
     with manager(settings, digest_every=6, check_gradients="check_gradients" in options) as m:
         model: Any = net
         if place.ranks > 1:
@@ -107,11 +107,11 @@ def syncs_per_step(place: Place, settings: dict[str, Any], options: list[str], d
 
 
 def check(world: World, options: str, most: int) -> None:
-    """Compare 1 bucket with 8. The first two steps set up the job, and step 6 compares the states."""
+    """Compare 1 bucket with 8. The first three steps set up the job, and step 6 compares the states."""
     few, many = (world.run(syncs_per_step, options.split(), depth) for depth in (1, 8))
     print(f"{options}: {few[0]} with 1 layer, {many[0]} with 8")
     for with_few, with_many in zip(few, many, strict=True):
-        assert max(*with_many[2:6], *with_few[2:6], with_many[7]) <= most
+        assert max(*with_many[3:6], *with_few[3:6], *with_many[7:], *with_few[7:]) <= most
         assert abs(with_many[6] - with_few[6]) <= most  # A result that is ready needs no wait.
 
 
