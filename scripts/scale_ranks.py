@@ -17,7 +17,6 @@ import multiprocessing
 import os
 import resource
 import struct
-import threading
 import time
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
@@ -28,6 +27,7 @@ from ftkit.config import Settings
 from ftkit.core.heal_plan import plan
 from ftkit.core.model import FRESH, Quorum, QuorumMember, Record
 from ftkit.core.rank import Rank
+from ftkit.groups import ballots
 from ftkit.groups.ballots import BallotBox
 from ftkit.groups.link import StoreLink
 from ftkit.groups.store import RendezvousStore
@@ -38,9 +38,6 @@ PER_PROCESS = 64
 TIMEOUT_S = 300.0
 VOTES = 10
 
-_reading = threading.Lock()
-"""Lets one rank of a process read gloo's values at a time, because they take 8 MB for a thousand ranks."""
-
 
 def run_rank(store: str, size: int, rank: int) -> list[float]:
     """Meet the other ranks and vote. Return the times at which this rank began, had met, and had voted."""
@@ -50,10 +47,13 @@ def run_rank(store: str, size: int, rank: int) -> list[float]:
         votes.configure(store, "votes", rank, size, timeout_s=TIMEOUT_S)
         link.wait_all(began + TIMEOUT_S)
         link.set(str(rank), os.urandom(16) + struct.pack(f"{size}q", *range(size)))
-        with _reading:
-            for peer in range(size):
-                link.get(str(peer))
-            link.finish()
+        # The store sends every value to every rank. To spare this host, one rank per process unpacks them.
+        if rank % PER_PROCESS:
+            link._read_log = lambda compressed: None  # type: ignore[method-assign]
+        votes.highest([0])
+        for peer in range(1 if rank % PER_PROCESS else size):
+            link.get(str(peer))
+        link.finish()
         votes.highest([rank] * 3 * size)  # The greeting has three numbers per member.
         met = time.monotonic()
         for _ in range(VOTES):
@@ -63,7 +63,8 @@ def run_rank(store: str, size: int, rank: int) -> list[float]:
 
 def run_ranks(store: str, size: int, ranks: range) -> list[list[float]]:
     """Run some ranks on threads of this process."""
-    net._SLICE_S = 1.0  # A thousand threads that look for an abort 50 times a second would fill the cores.
+    # A thousand threads that wake up many times a second would fill the cores.
+    net._SLICE_S = ballots._BEAT_S = 1.0
     with ThreadPoolExecutor(len(ranks)) as pool:
         return list(pool.map(partial(run_rank, store, size), ranks))
 

@@ -7,6 +7,8 @@ a delta depends only on the change. The module has no side effects.
 from __future__ import annotations
 
 import hashlib
+from itertools import repeat
+from operator import itemgetter
 
 import msgspec
 from msgspec.structs import replace
@@ -32,12 +34,12 @@ class Delta(msgspec.Struct, frozen=True, kw_only=True, tag="delta"):
 
     def apply(self, previous: Quorum) -> Quorum | None:
         """Return the whole quorum, or None if it cannot be derived from `previous`."""
-        new = tuple.__new__  # Every keeper runs this for every member, and the constructor is much slower.
-        members = [
-            new(QuorumMember, (entry[0], entry[1], version))
-            for start, stop, version in self.kept
-            for entry in previous.members[start:stop]
-        ]
+        members: list[QuorumMember] = []
+        for start, stop, version in self.kept:
+            # Every keeper does this for every member, and a loop over the constructor is much slower.
+            part = previous.members[start:stop]
+            fields = zip(map(itemgetter(0), part), map(itemgetter(1), part), repeat(version))
+            members += map(tuple.__new__, repeat(QuorumMember), fields)
         for rank, entry in self.added:
             members[rank:rank] = [entry]
         quorum = replace(self.head, members=tuple(members))

@@ -6,6 +6,7 @@ The module has no side effects. Every replica computes the same plan from the sa
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from itertools import filterfalse
 
 import msgspec
 
@@ -62,15 +63,16 @@ def plan(
     if replica_id not in ids:
         raise KeyError(f"{replica_id} is not a member of quorum {quorum.id}")
     held = [s.version for s in quorum.members] if versions is None else versions
-    highest = max(held)
-    sources = [r for r, version in zip(ids, held, strict=True) if version == highest]
+    highest, sources = held[0], ids
+    if held.count(highest) < len(ids):  # After most deaths, the ranks of a large job can skip this.
+        highest = max(held)
+        sources = [r for r, version in zip(ids, held, strict=True) if version == highest]
     is_initial_sync = highest == FRESH and init_sync
     if is_initial_sync:
         sources = sources[:1]
-    elif highest > FRESH:
+    elif highest > FRESH and new:
         sources = [r for r in sources if r not in new] or sources
-    whole = set(sources)
-    healing = [r for r in ids if r not in whole]
+    healing = [] if sources is ids else list(filterfalse(set(sources).__contains__, ids))
     return Plan(
         quorum_id=quorum.id,
         replica_rank=ids.index(replica_id),

@@ -10,7 +10,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Mapping
 from functools import cached_property
-from itertools import chain
+from itertools import chain, groupby
+from operator import itemgetter
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -104,11 +105,12 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, dict
 
     def newest(self) -> Version:
         """Return the newest state version that any member had when the quorum was formed."""
-        return self._newest
+        return max(self.versions)
 
     @cached_property
-    def _newest(self) -> Version:
-        return max({entry.version for entry in self.members})
+    def versions(self) -> frozenset[Version]:
+        """The different versions that the members had when the quorum was formed."""
+        return frozenset(version for version, _ in groupby(self.members, itemgetter(2)))
 
     def entry(self, replica_id: str) -> QuorumMember | None:
         """Return this quorum's entry for a replica id, or None if the replica is not a member."""

@@ -26,10 +26,10 @@ The first replica writes at once. Each backup waits this much longer than the on
 """
 
 REST_S, REST_PER = 0.01, 32
-"""After deciding to wait, a proposer rests for `REST_S` seconds per `REST_PER` replicas without a ticket.
+"""After deciding to wait, a proposer rests for `REST_S` seconds per `REST_PER` replicas of the job.
 
-A decision examines all members, so one decision per ticket would take quadratic time. The rest shrinks to
-nothing as the last tickets arrive, and a small job never rests.
+A decision examines all members, so one decision per ticket would take quadratic time. The last ticket ends
+the rest, and a small job never rests.
 """
 
 
@@ -65,7 +65,7 @@ class Proposing:
         quorum's first step. Otherwise `at_work` is None. Several replicas may try to write the quorum, one
         after another. `place` is this replica's position in that order.
         """
-        rests = (len(seen.members) - len(seen.tickets_seen)) // REST_PER
+        rests = len(seen.members) // REST_PER if len(seen.tickets_seen) < len(seen.members) else 0
         if rests and now < (until := self._waited_at + rests * REST_S):
             return Wait(reason="", until=until)
         finished_at = None

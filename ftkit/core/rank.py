@@ -14,14 +14,13 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from enum import Enum, IntEnum
-from functools import cache
 
 from ftkit.core.dispute import Dispute
 from ftkit.core.drift import NOTHING, Drift, Held, without_drifted
 from ftkit.core.events import Want
 from ftkit.core.heal_plan import Plan, plan, without_healing
 from ftkit.core.loop import Loop
-from ftkit.core.model import BROKEN, FRESH, Quorum, Version, newest_quorums
+from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version, newest_quorums
 from ftkit.core.role import Role, RoleEvent
 from ftkit.core.vote import abstaining, ballot, tally
 
@@ -225,11 +224,8 @@ class Rank:
         """Whether all members announced at the end of the last step that they are leaving the job."""
         self._resumed = False
         self._own_failures = self._failures = 0
-        self._failed_with: list[tuple[str, str]] = []
-        """The members of the last failed quorum, kept to detect membership changes.
-
-        Each entry holds a replica id and an incarnation, which identifies one start of the replica.
-        """
+        self._failed_with: Sequence[QuorumMember] = ()
+        """The members of the last failed quorum, kept to detect membership changes."""
 
     # -- calls from any thread, at any time ------------------------------------------------------------
 
@@ -427,11 +423,11 @@ class Rank:
         """
         assert self.quorum is not None, "a quorum has failed"
         entries, newest = self.quorum.members, self.quorum.newest()
-        before, self._failed_with = self._failed_with, [entry[:2] for entry in entries]
+        before, self._failed_with = self._failed_with, entries
         if self.error_is_own or self.trains_since is None or self.version < newest:
             return False
-        has_changed = self._failures > 0 and before != self._failed_with
-        return self.has_waited or has_changed or any(entry.version < newest for entry in entries)
+        has_changed = self._failures > 0 and [s[:2] for s in before] != [s[:2] for s in entries]
+        return self.has_waited or has_changed or len(self.quorum.versions) > 1
 
     def want(
         self, *, offered: int, unreached: tuple[str, ...] = (), unsaved: bool = False, hot_spare: bool = False
@@ -487,11 +483,11 @@ class Rank:
         self.drift.found, self.drift.is_checked = bool(differ), False
         self.all_ask = last == -first > 0
         self.loop.met(numbers[:2])
-        versions = list(map(cache(Version), numbers[2::3], numbers[3::3]))  # most members have the same one
+        versions = [Version(*numbers[2:4])] * len(self.quorum.members)
+        if numbers[2:-3:3] != numbers[5::3] or numbers[3:-3:3] != numbers[6::3]:  # usually all are equal
+            versions = list(map(Version, numbers[2::3], numbers[3::3]))
         since = numbers[4::3]
-        new = {
-            entry.replica_id for entry, step in zip(self.quorum.members, since, strict=True) if step == _NEW
-        }
+        new = {self.quorum.members[at].replica_id for at, step in enumerate(since) if step == _NEW}
         made = plan(self.quorum, self.replica_id, versions=versions, new=new, init_sync=self._init_sync)
         self.plan = made
         if made.version < FRESH:

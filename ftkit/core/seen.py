@@ -240,9 +240,7 @@ class Seen(View):
 
 def _not_among(entries: dict[str, QuorumMember], others: dict[str, QuorumMember]) -> list[str]:
     """Return the replicas in `entries` that `others` lacks, or lists with another incarnation."""
-    return [
-        name for name, s in entries.items() if name not in others or others[name].incarnation != s.incarnation
-    ]
+    return [name for name, entry in entries.items() if others.get(name, (None, None))[1] != entry[1]]
 
 
 def _date(times: dict[str, float], name: str, holds: bool, now: float) -> None:

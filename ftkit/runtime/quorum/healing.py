@@ -362,11 +362,15 @@ class Healer:
     def _serve(self, name: str, state: object, *, forwards: bool = False) -> None:
         """Publish this rank's state or, with `forwards`, the whole state that it has just received (I5)."""
         transport = self._transport
-        if isinstance(transport, HTTPTransport):
-            publish = transport.forward if forwards else transport.publish
-            publish(name, state, snapshot=self._others_failed and self._state.beside_training)
+        options = (
+            {"snapshot": True}
+            if self._others_failed and self._state.beside_training and self.can_lend
+            else {}
+        )
+        if forwards and isinstance(transport, HTTPTransport):
+            transport.forward(name, state, **options)
         else:
-            transport.publish(name, state)
+            transport.publish(name, state, **options)
 
     def _await_downloads(self) -> None:
         """Serve until all members have the state. Loading it earlier might change the forwarded tensors."""
