@@ -17,7 +17,7 @@ from ftkit.data.dealer import Dealer
 from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of, has_order
 from ftkit.data.lanes.source import LanedSource, laned_loader
 from ftkit.data.ledger import Place
-from ftkit.data.positions import WATCHED_DRAWS, OwnPositions
+from ftkit.data.positions import OwnPositions
 from ftkit.data.proxy import inner_loader, patched
 from ftkit.data.randomness import Randomness
 from ftkit.data.replay import Replay
@@ -175,8 +175,7 @@ class Epochs:
         start = self._ledger.head
         if self._deals and not start.within.position and self._dealer.is_new("order", start):
             epoch = self._agree_on_order(start)
-        is_watched = isinstance(epoch, StreamedEpoch) and start.index < WATCHED_DRAWS
-        with self._positions.watching() if is_watched else nullcontext():
+        with self._positions.watching(start.index) if isinstance(epoch, StreamedEpoch) else nullcontext():
             return epoch, epoch.length(start.within.position + count + 1)
 
     def _agree_on_order(self, start: Place) -> Epoch:

@@ -27,8 +27,10 @@ logger = logging.getLogger(__name__)
 PENDING_STATE = "next_iter_state"
 """The attribute in which torchdata's loader keeps a loaded state. `stateful.py` handles that loader."""
 
-WATCHED_DRAWS = 256
-"""For how many draws of each epoch the states of a stream's parts are compared."""
+_SMALL = 1000
+"""A state of up to this many characters is compared in every draw. It may only count files."""
+_EARLY = 256
+"""A larger state is compared in this many draws of each epoch."""
 
 _LOADED = (
     "%s seems to have loaded its own position, and ftkit passes over the earlier batches of the loader %r "
@@ -55,10 +57,14 @@ def parts_of(loader: Any) -> list[Any]:
     return found
 
 
-def _state_of(part: Any) -> int:
+def _text_of(part: Any) -> str:
     with suppress(Exception):  # The method may need arguments or a running epoch.
-        return zlib.crc32(ascii(part.state_dict()).encode())
-    return 0
+        return ascii(part.state_dict())
+    return ""
+
+
+def _state_of(part: Any) -> int:
+    return zlib.crc32(_text_of(part).encode())
 
 
 def _moves(stream: Any) -> bool:
@@ -83,6 +89,7 @@ class OwnPositions:
         self.found: list[int] = []
         """The numbers of the parts that have a position. This is replicated state."""
         self._is_known = True
+        self._large: set[int] = set()
         self._at_start: list[int] = []
         """The hash of each part's state when the current epoch was opened."""
         self._saved: list[int] = []
@@ -110,11 +117,13 @@ class OwnPositions:
                 logger.warning(_LOADED, type(part).__name__, self._name)
 
     @contextmanager
-    def watching(self) -> Iterator[None]:
-        """Note the parts whose state changes within the context, in which the loader is read."""
-        before = {at: _state_of(part) for at, part in enumerate(self._parts) if at not in self.found}
+    def watching(self, index: int = 0) -> Iterator[None]:
+        """Note the parts whose state changes within the context, which reads for the draw `index`."""
+        left_out = {*self.found, *(self._large if index >= _EARLY else ())}
+        before = {at: _text_of(part) for at, part in enumerate(self._parts) if at not in left_out}
+        self._large |= {at for at, state in before.items() if len(state) > _SMALL}
         yield
-        self.found = self.found + [at for at, state in before.items() if _state_of(self._parts[at]) != state]
+        self.found = self.found + [at for at, state in before.items() if _text_of(self._parts[at]) != state]
 
     @contextmanager
     def not_loading(self) -> Iterator[None]:

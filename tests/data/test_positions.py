@@ -78,3 +78,13 @@ def test_a_position_that_the_script_loads_from_its_own_file_gets_a_warning(tmp_p
     stream.start = stream.at = saved.at * loads
     Script(DataLoader(stream, 2), checkpoint_dir=tmp_path).run()
     assert ("DATA IS SKIPPED" in caplog.text) == loads
+
+
+def test_a_position_that_changes_late_in_the_epoch_is_found():
+    stream = Seeking()
+    positions = OwnPositions(DataLoader(stream), "data")
+    with positions.watching(0):
+        pass
+    with positions.watching(10**6):
+        next(iter(stream))
+    assert positions.found == [0]
