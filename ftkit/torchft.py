@@ -371,7 +371,7 @@ class DistributedDataParallel(ddp.DistributedDataParallel):
         """Wrap a module."""
         super().__init__(manager, module, **{"find_unused_parameters": True} | options)
         if isinstance(manager, Manager):
-            self.process_group = ManagedProcessGroup(manager)
+            self.process_group = cast(Any, ManagedProcessGroup(manager))
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the group, because a copy does not take part in training."""

@@ -10,6 +10,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+from ftkit.config.settings import STATUS_PIPE, child_environment
 from ftkit.errors import ConfigError
 
 
@@ -30,10 +31,13 @@ def private_folder() -> Path:
 
 
 def host_secret() -> str:
-    """Return a random secret that all processes of this user on this host share."""
-    with (private_folder() / "secret").open("a+", encoding="ascii") as file:
+    """Return a secret that the ranks of one launcher share, or "" if they may not see the same files."""
+    if child_environment().keys().isdisjoint([STATUS_PIPE, "TORCHELASTIC_RUN_ID"]):
+        return ""  # Each rank may have a container of its own.
+    with suppress(OSError, ConfigError), (private_folder() / "secret").open("a+", encoding="ascii") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         if not file.seek(0, os.SEEK_END):
             file.write(secrets.token_hex(32))
         file.seek(0)
         return file.read()
+    return ""

@@ -16,8 +16,8 @@ from ftkit.core.model import Quorum
 from ftkit.etcd.channel import Compacted
 from ftkit.etcd.client import KV, Etcd, prefix_end
 from ftkit.etcd.keys import JobKeys, NewestCheckpoint, decode, is_delta
-from ftkit.etcd.records import decode_record
 from ftkit.etcd.watch import Watch, WatchEvent
+from ftkit.keeper.records import decode_record
 
 
 class ConfigSeen(NamedTuple):

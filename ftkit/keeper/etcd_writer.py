@@ -24,8 +24,8 @@ from ftkit.etcd.channel import LeaseLost
 from ftkit.etcd.client import KV, Delete, Etcd, Op, Put, Unchanged
 from ftkit.etcd.keys import JobKeys, NewestCheckpoint, Stats, decode, encode, is_delta, timeline_kept
 from ftkit.etcd.lease import LeaseKeeper
-from ftkit.etcd.records import decode_record, encode_record
 from ftkit.keeper.admission import Admission, Admitted
+from ftkit.keeper.records import decode_record, encode_record
 
 logger = logging.getLogger(__name__)
 

@@ -24,12 +24,12 @@ from torch.distributed.rendezvous import rendezvous
 from ftkit.config import Settings, agent_store, launch_pipe, own_run, restart_count
 from ftkit.config.addresses import Address
 from ftkit.config.private import host_secret
-from ftkit.config.sealing import seal, unseal
 from ftkit.errors import ConfigError, EtcdUnavailable, KeeperError, Left, Overtaken
 from ftkit.groups.store import RendezvousStore
 from ftkit.keeper.client import KeeperAddress, KeeperClient
 from ftkit.keeper.messages import AskSetup, Hello, Moved, SetupStatus, Welcome
 from ftkit.keeper.processes import pid_space
+from ftkit.keeper.sealing import seal, unseal
 from ftkit.runtime.alone import LoneKeeper
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.state.registry import StateRegistry, fingerprint

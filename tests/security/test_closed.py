@@ -17,15 +17,15 @@ import yaml
 from torch.testing._internal.two_tensor import TwoTensor
 
 from ftkit.config.private import private_folder
-from ftkit.config.sealing import seal, unseal
 from ftkit.core.model import Record
 from ftkit.errors import GroupError
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.etcd.keys import JobKeys, decode, encode
 from ftkit.etcd.login import login_file
-from ftkit.etcd.records import decode_record, encode_record
 from ftkit.groups.link import StoreLink
+from ftkit.keeper.records import decode_record, encode_record
+from ftkit.keeper.sealing import seal, unseal
 from tests.conftest import wait_until
 from tests.runtime.conftest import cluster
 from transport import HTTPTransport, MalformedState, StateMismatch
@@ -44,7 +44,7 @@ def test_a_sealed_value_opens_only_unchanged_and_with_its_secret_and_context():
     assert unseal("token", sealed, b"here") == b"a value"
     assert b"value" not in bytes.fromhex(sealed)
     changed = [sealed[:i] + f"{int(sealed[i], 16) ^ 1:x}" + sealed[i + 1 :] for i in range(len(sealed))]
-    cases = [("token", text, b"here") for text in (*changed, "", sealed[:-2])]
+    cases = [("token", text, b"here") for text in (*changed, "", "text", sealed[:32], sealed[:-2])]
     for case in (*cases, ("other", sealed, b"here"), ("token", sealed, b"there")):
         with pytest.raises(ValueError, match="not written with"):
             unseal(*case)
@@ -78,13 +78,15 @@ def test_what_a_joiner_sends_to_one_address_opens_no_other():
 @pytest.mark.parametrize("token", ["a long random token", pytest.param("", marks=pytest.mark.extended)])
 def test_a_job_heals_although_its_stores_hold_no_usable_key(cluster, etcd_url, job, token):
     c, keys = cluster(etcd_url), JobKeys(job)
-    c.env |= {"FTKIT_TOKEN": token} if token else {"LOCAL_WORLD_SIZE": "2"}
+    c.env |= {"FTKIT_TOKEN": token} if token else {"LOCAL_WORLD_SIZE": "2", "TORCHELASTIC_RUN_ID": job}
     first = c.start_ranks("trainer-0")
     c.wait(lambda: first[0].commits(), "the first group", first)
     second = c.start_ranks("trainer-1")
     c.wait(lambda: second[0].commits(n=2), "both groups", first + second)
     store = torch.distributed.TCPStore("127.0.0.1", int(c.env["MASTER_PORT"]), wait_for_workers=False)
-    assert b"127.0.0.1" not in bytes.fromhex(store.get(f"ftkit/{job}/0/0").decode())
+    key, secret = f"ftkit/{job}/0/0", token or (private_folder() / "secret").read_text()
+    assert secret
+    assert b"127.0.0.1" in unseal(secret, store.get(key).decode(), key.encode())
     if token:
         with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
             address = json.loads(etcd.get(keys.member_of("trainer-0")).value)["rendezvous"]

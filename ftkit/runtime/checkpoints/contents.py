@@ -168,7 +168,7 @@ class Contents:
 
     def destination(self, checkpoint: Checkpoint, switch: Switch) -> object:
         """Return the script's tensors that a stored state can be read into, or raise `JobMismatch`."""
-        if self.layout != tuple(checkpoint.info.get("layout", self.layout)):
+        if self.layout != tuple(checkpoint.info.get("layout", self.layout or ())):
             switch.check_names()
         return destination(switch.destination(), switch.stored.tree, switch.stored.tensors)
 

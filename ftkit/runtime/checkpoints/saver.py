@@ -23,8 +23,9 @@ from ftkit.core.model import BROKEN, Quorum, QuorumMember, Version
 from ftkit.errors import CheckpointError, GroupError, StorageError
 from ftkit.keeper.messages import CheckpointReport
 from ftkit.runtime.checkpoints.attempt import Assignment, Attempt, Directory, Outcome
-from ftkit.runtime.checkpoints.contents import DIRECTORY, INNER, Contents, Reason
+from ftkit.runtime.checkpoints.contents import DIRECTORY, Contents, Reason
 from ftkit.runtime.checkpoints.staging import Staging, prepare_memory
+from ftkit.runtime.checkpoints.switch import INNER
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 

@@ -11,9 +11,9 @@ import logging
 
 from msgspec.structs import replace
 
-from ftkit.config.sealing import seal, unseal
 from ftkit.core.model import Record
 from ftkit.etcd.keys import decode, encode
+from ftkit.keeper.sealing import seal, unseal
 
 logger = logging.getLogger(__name__)
 
