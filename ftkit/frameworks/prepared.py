@@ -8,7 +8,7 @@ works with both frameworks, and `plain.py` uses it for scripts without a framewo
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import takewhile
 from typing import Any, cast
@@ -35,6 +35,7 @@ from ftkit.frameworks.torch_inside import device_of
 from ftkit.frameworks.unprepared import OptimizerCheck
 from ftkit.manager import Manager, driver_of, loops_of
 from ftkit.runtime.drivers.pace import Batch
+from ftkit.runtime.state.objects import PlainDict
 from ftkit.runtime.state.optimizer_state import is_zero
 
 _NESTED = (
@@ -143,7 +144,7 @@ class Prepared:
 
         If one update is committed and another fails, these objects are restored before the batch is repeated.
         """
-        self._round = Round(self.manager, lambda: self.parts)
+        self._round = Round(self.manager, self._undone_parts)
         self._loops.on_iteration.append(self._round.begin)
         self._loops.on_step.append(self._end_iteration)
         OptimizerCheck(driver_of(self.manager))
@@ -169,6 +170,16 @@ class Prepared:
         driver_of(self.manager).add_feature(self.read_ahead)
         # A peer may be healed before the next batch, for example while the script reduces its loss.
         driver_of(self.manager).state.before_save.append(self._take_back)
+
+    def _undone_parts(self) -> list[Any]:
+        """Return `parts` and the other objects in `state`, such as an EMA. The loaders rewind any stream."""
+        objects = driver_of(self.manager).state.objects.by_name.values()
+        others = [
+            item
+            for item in objects
+            if isinstance(item, nn.Module) or not isinstance(item, Iterable | PlainDict)
+        ]
+        return [*{id(part): part for part in (*self.parts, *others)}.values()]
 
     def _save_epoch(self) -> dict[str, Any]:
         return {"ranks": self.manager.settings.group_world_size}

@@ -44,6 +44,7 @@ HEADS = {
     "momentum": lambda _, optimizer: optimizer.state.clear(),
     "prune": lambda net, _: prune.l1_unstructured(net[0], "weight", 1),
     "layer": replace_head,
+    "peek": lambda net, optimizer: optimizer.add_param_group({"params": net[1].weight}),
 }
 
 
@@ -55,6 +56,8 @@ def train_with_head(head, hook=None, **settings):
         if manager:
             model, optimizer, loader = ftkit.prepare(manager, net, optimizer, loader)
         for epoch in manager.epochs(3) if manager else range(3):
+            if head == "peek":
+                next(iter(loader))
             if epoch == 1:
                 torch.manual_seed(1)
                 HEADS[head](net, optimizer)
@@ -131,9 +134,11 @@ def train_in_turns(hook=None, count="iterations", skipped=(2, 3, 7), **settings)
     torch.manual_seed(0)
     models = nets = [nn.Linear(1, 1), nn.Linear(1, 1)]
     optimizers, stats, loader = [*map(sgd, nets)], {"seen": []}, DataLoader(DATA.repeat(8, 1))
+    average = nn.Linear(1, 1).requires_grad_(False)
     at = hook or (lambda *_: None)
     with ftkit.Manager(alone=True, state={"s": stats}, **settings) if hook else nullcontext() as manager:
         if manager:
+            manager.register_state({"average": average})
             models = ftkit.prepare(manager, *nets)
             loader, *optimizers = ftkit.prepare(manager, loader, *optimizers)
         batches = iter(loader)
@@ -146,8 +151,10 @@ def train_in_turns(hook=None, count="iterations", skipped=(2, 3, 7), **settings)
                 (models[turn](x) - nets[1 - turn].weight.detach() * step).square().mean().backward()
                 at(manager, f"turn {step}.{turn}")
                 optimizers[turn].step()
+                if not manager or optimizers[turn].committed:
+                    average.weight.lerp_(nets[turn].weight.detach(), 0.5)
             at(manager, f"end {step}")
-    return weights(*nets), stats
+    return weights(*nets, average), stats
 
 
 @pytest.mark.parametrize("point", ["never", "turn 1.0", "turn 1.1", "top 3", "turn 4.1", "top 7"])

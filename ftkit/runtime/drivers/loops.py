@@ -182,12 +182,12 @@ class Loops(Feature):
                     logger.warning(_REPEATS_END, self.epoch)
                 driver.choose_writer()
                 before = self._num_commits
-                if self._stage > Stage.START:
-                    self._begin_repeat()
-                try:
+                with ExitStack() as body:
+                    if self._stage > Stage.START:  # The head may go on after it has looked at a batch.
+                        body.enter_context(without_new_groups(driver.state, only_known=True))
+                        self._begin_repeat()
+                    body.callback(self._repeats.close)
                     yield self.epoch
-                finally:
-                    self._repeats.close()
                 has_position = driver.has_loader() or self._has_steps or driver.passes.has_framework
                 if self._num_commits > before and not has_position:
                     self.warn(_NO_POSITION)

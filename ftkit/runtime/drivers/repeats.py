@@ -10,10 +10,13 @@ import copy
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
+from typing import Any
 
 import torch
 
 from ftkit.runtime.state.digest import plain_tensors
+from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.tree import map_leaves, tensors_in
 
@@ -29,16 +32,29 @@ _TOO_LARGE = (
 
 
 @contextmanager
-def without_new_groups(state: StateRegistry) -> Iterator[None]:
-    """Ignore `add_param_group` within the block, because the received optimizers have these groups."""
-    optimizers = state.optimizers()
-    for optimizer in optimizers:
-        vars(optimizer)["add_param_group"] = lambda param_group: None
+def without_new_groups(state: StateRegistry, *, only_known: bool = False) -> Iterator[None]:
+    """Ignore `add_param_group` within the block, because the received optimizers have these groups.
+
+    With `only_known`, a group is added unless the optimizer has all of its parameters.
+    """
+
+    def add(optimizer: torch.optim.Optimizer, param_group: dict[str, Any]) -> None:
+        given = param_group["params"]
+        param_group["params"] = [given] if torch.is_tensor(given) else [*given]
+        new = set(tensors_in(param_group["params"]))
+        if only_known and not (new and new <= set(parameters_of(optimizer))):
+            type(optimizer).add_param_group(optimizer, param_group)
+
+    before = {optimizer: vars(optimizer).get("add_param_group") for optimizer in state.optimizers()}
+    for optimizer in before:
+        vars(optimizer)["add_param_group"] = partial(add, optimizer)
     try:
         yield
     finally:
-        for optimizer in optimizers:
+        for optimizer, outer in before.items():
             del optimizer.add_param_group
+            if outer is not None:
+                vars(optimizer)["add_param_group"] = outer
 
 
 @contextmanager
