@@ -147,7 +147,7 @@ class Prepared:
         self._round = Round(self.manager, self._undone_parts)
         self._loops.on_iteration.append(self._round.begin)
         self._loops.on_step.append(self._end_iteration)
-        OptimizerCheck(driver_of(self.manager))
+        self._loops.on_epoch.append(OptimizerCheck(driver_of(self.manager)).end_epoch)
         self._lengths: dict[str, int | None] = {}
         """The planned length of each loader in this epoch. A sampler may be slow to compute it."""
         self._loops.on_epoch.append(self._lengths.clear)

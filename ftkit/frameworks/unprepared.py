@@ -8,6 +8,7 @@ import weakref
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from ftkit.errors import ConfigError
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.state.optimizer_state import calls_closure_once, nested_optimizers, parameters_of
 
@@ -26,6 +27,8 @@ class OptimizerCheck:
     def __init__(self, driver: StepDriver) -> None:
         self._driver = weakref.ref(driver)
         self._seen: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
+        self._named: dict[int, str] = {}
+        """The class of each optimizer that has got a warning, by the job's step at that time."""
         handle = register_optimizer_step_pre_hook(self._before_update)
         weakref.finalize(driver, handle.remove)
 
@@ -44,3 +47,13 @@ class OptimizerCheck:
         is_ours = not set(parameters_of(optimizer)).isdisjoint(driver.state.declared_parameters())
         if is_ours and not (is_protected or driver.is_committing):
             logger.warning(_UNPREPARED, type(optimizer).__name__)
+            self._named[driver.current_step()] = type(optimizer).__name__
+
+    def end_epoch(self) -> None:
+        """Raise `ConfigError` if no prepared optimizer has stepped since an unprepared one did.
+
+        Until then, a warning must do, because the inner loop of meta-learning may have such an optimizer.
+        """
+        driver = self._driver()
+        if driver is not None and driver.in_step and (name := self._named.get(driver.current_step())):
+            raise ConfigError(_UNPREPARED % name)

@@ -180,7 +180,9 @@ def test_a_loop_over_updates_keeps_its_count_and_names_the_other_one(caplog):
 def test_an_optimizer_that_is_not_prepared_is_named(script, caplog, used):
     model, prepared, loader = ftkit.prepare(*script, DataLoader(DATA, 2))
     optimizer = {"prepared": prepared, "original": script[2], "new": torch.optim.Adam(model.parameters())}
-    run(model, optimizer[used], loader)
+    with nullcontext() if used == "prepared" else pytest.raises(ConfigError, match="not prepared"):
+        for _ in script[0].epochs(1):
+            run(model, optimizer[used], loader)
     sgd(nn.Linear(1, 1)).step()
     assert caplog.text.count("is not prepared itself") == (used != "prepared")
     assert ("Adam" in caplog.text) == (used == "new")
