@@ -822,7 +822,8 @@ class Rank:
         assert self.quorum is not None, "a step was voted on"
         self.version = Version(self.quorum.id, self.version.step + 1)
         self._last_step = self.version.step
-        self._own_failures = self._failures = 0
+        if not self.loop.place:  # Otherwise a failure of the iteration's next step may undo this one.
+            self._own_failures = self._failures = 0
         self._go_on()
 
     def broke(self, why: str) -> None:

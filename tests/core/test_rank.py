@@ -279,6 +279,22 @@ def test_a_rank_that_left_a_quorum_does_not_enter_its_planned_successor() -> Non
     assert rank.offer(quorum(9, after=8)), "but it may join those who have gone on"
 
 
+@pytest.mark.parametrize("place", [0, 1])
+def test_only_a_whole_iteration_ends_a_row_of_failures(place: int) -> None:
+    """A GAN whose critic commits and whose generator always fails would repeat one batch for ever."""
+    rank = Rank("a", max_retries=2)
+    for number in range(1, 4):
+        rank.offer(quorum(number, "a"))
+        greet(rank)
+        rank.begin()
+        rank.loop.end(place)
+        assert rank.conclude(rank.count(rank.ballot(ok=True, ready=None)))
+        rank.applied()
+        rank.fail("out of memory", own=True)
+        go_on(rank)
+    assert bool(rank.gave_up) == bool(place)
+
+
 def test_a_rank_gives_up_after_too_many_failures() -> None:
     rank = Rank("a", max_retries=2)
     for number in range(1, 4):
