@@ -22,7 +22,7 @@ from ftkit.core.heal_plan import Plan, plan, without_healing
 from ftkit.core.loop import Loop
 from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version, newest_quorums
 from ftkit.core.role import Role, RoleEvent
-from ftkit.core.vote import abstaining, ballot, tally
+from ftkit.core.vote import OTHER_POSITIONS, abstaining, ballot, tally
 
 LEAVE_S = 1.0
 """The seconds for which a leaving member keeps training while a quorum without it is prepared.
@@ -797,7 +797,9 @@ class Rank:
         if not verdict.commit:
             final = self.quorum.finished_at
             self.fail(verdict.why if final is None else f"the job has finished at step {final}")
-        return [int(not verdict.commit), verdict.next, -verdict.next, int(verdict.differ)]
+        # A joiner's position may differ because its whole state does, and only a heal would repair that.
+        may_differ = verdict.why == OTHER_POSITIONS and self.has_joiner and self.drift.every > 0
+        return [int(not verdict.commit), verdict.next, -verdict.next, int(verdict.differ or may_differ)]
 
     def conclude(self, outcome: Sequence[int]) -> bool:
         """Return whether the step is committed, so that the caller must apply the optimizer update.

@@ -12,6 +12,8 @@ import msgspec
 LOWEST = -(2**63)
 """The number that has no effect on a MAX all-reduce."""
 
+OTHER_POSITIONS = "the members are at different positions in their data"
+
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a commit vote. All members derive the same result from the all-reduced votes."""
@@ -68,7 +70,7 @@ def tally(reduced: Sequence[int], *, participants: int, min_replicas: int) -> Ve
     elif participants < min_replicas:
         why = f"{participants} participants, at least {min_replicas} are needed"
     elif taken_max != -taken_min:
-        why = "the members are at different positions in their data"
+        why = OTHER_POSITIONS
     elif digest_max != -digest_min:
         why, differ = "the members hold different states", True
     following = next_max if next_max == -next_min else quorum_max

@@ -295,6 +295,15 @@ def test_only_a_whole_iteration_ends_a_row_of_failures(place: int) -> None:
     assert bool(rank.gave_up) == bool(place)
 
 
+@pytest.mark.parametrize("has_joiner", [False, True])
+def test_other_data_positions_after_a_join_make_the_members_compare_states(has_joiner: bool) -> None:
+    """Otherwise most steps would fail until the next periodic comparison."""
+    rank = voting(digest_every=50)
+    rank.has_joiner = has_joiner
+    assert not rank.conclude(rank.count([0, 7, -7, 99, -99, 7, -7, 0, 0, 2, -1]))
+    assert rank.drift.found == has_joiner
+
+
 def test_a_rank_gives_up_after_too_many_failures() -> None:
     rank = Rank("a", max_retries=2)
     for number in range(1, 4):
