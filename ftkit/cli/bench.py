@@ -91,6 +91,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     steady.add_argument(
         "--unsharded", action="store_true", help="give each rank the whole model, as DDP does"
     )
+    steady.add_argument("--check-gradients", action="store_true", help="turn on that setting of ftkit")
     sizes_of_model = "medium: 16.8 MB of gradients (default tiny, with several ranks medium)"
     steady.add_argument("--model", choices=("tiny", "medium"), help=sizes_of_model)
     steady.add_argument("--steps", type=int, metavar="N", help="steps per block (default 100, medium 20)")

@@ -30,9 +30,14 @@ def measure(args: Namespace, _: Progress) -> Row:
     with scratch() as folder, Embedded() as etcd:
         words = ("ftkit.lab.bench.steady_worker", folder)
         flags = {"groups": groups, "ranks": ranks, "shards": shards, "steps": steps, "pairs": pairs, **size}
+        options = [
+            "--etcd",
+            etcd.endpoints[0],
+            *["--check-gradients"] * getattr(args, "check_gradients", False),
+        ]
         with (
             launch(*words, 1, groups * ranks, kind="torch", **flags) as torch_alone,
-            launch(*words, groups, ranks, "--etcd", etcd.endpoints[0], kind="ftkit", **flags) as with_ftkit,
+            launch(*words, groups, ranks, *options, kind="ftkit", **flags) as with_ftkit,
         ):
             with_ftkit.wait(limit_s)
             torch_alone.wait(limit_s)
