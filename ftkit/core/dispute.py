@@ -97,7 +97,7 @@ class Dispute:
             self.forget_clashes()
             failures = 0
         is_due = failures > 2 * self._max_retries or self._num_clashes > self._max_retries
-        own = self._opinion if failures > self._max_retries else self._clashed_on
+        own = self._opinion ^ self._clashed_on
         return [is_due, *(own * (entry.replica_id == replica_id) for entry in quorum.members)]
 
     def met(

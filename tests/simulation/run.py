@@ -342,16 +342,23 @@ def draw_wrong(seed: int) -> Schedule:
     """Draw a schedule in which the first replica or a batch is wrong, while votes split and replicas join."""
     rng, ailment = random.Random(f"wrong {seed}"), AILMENTS[seed % len(AILMENTS)]
     num = rng.choice((2, 3, 3, 4))
-    faults = [Fault(1.5, "crash", 0)] if ailment in DISAGREEMENTS else []
+    faults = [Fault(5.0, "crash", 0)] if ailment in DISAGREEMENTS else []
     kinds = ["split votes", "bad collectives", "join", "kill keeper", "slow watches"]
     for _ in range(rng.randint(0, 3)):
-        faults.append(Fault(rng.uniform(1.6, 5.0), rng.choice(kinds), rng.randrange(num), 1.0))
+        faults.append(
+            Fault(
+                rng.uniform(1.6, 10.0 if ailment in DISAGREEMENTS else 5.0),
+                rng.choice(kinds),
+                rng.randrange(num),
+                1.0,
+            )
+        )
     return Schedule(
         seed=seed,
         num_replicas=num,
         expected_replicas=num,
         num_ranks=rng.choice((1, 2)),
-        window=18.0,
+        window=24.0 if ailment in DISAGREEMENTS else 18.0,
         faults=tuple(sorted(faults)),
         ailment=ailment,
     )
