@@ -77,6 +77,7 @@ def test_a_member_lost_between_steps_costs_the_others_at_most_one_step(
     replicas: Replicas, in_step: bool
 ) -> None:
     gone = threading.Event()
+    survivors = threading.Barrier(2, timeout=DEADLINE_S)
 
     def run(manager: ftkit.Manager, i: int) -> list[float]:
         all_there = False
@@ -91,6 +92,7 @@ def test_a_member_lost_between_steps_costs_the_others_at_most_one_step(
             return []
         if in_step:
             manager.start_step()
+        survivors.wait()  # A late replica would begin its step in the next quorum, and commit it.
         if i == 0:
             threading.Timer(0.2, gone.set).start()
         # the third replica never sends its value
