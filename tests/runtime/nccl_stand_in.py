@@ -204,3 +204,4 @@ def install(put: Callable[[Any, str, Any], None] = setattr) -> None:
     put(dist, "is_nccl_available", lambda: True)
     put(torch.cuda, "set_device", lambda _: None)
     put(torch.cuda, "current_device", lambda: 0)
+    put(torch.cuda, "get_device_properties", lambda _: mock.Mock(uuid=f"GPU of process {os.getpid()}"))
