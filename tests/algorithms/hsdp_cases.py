@@ -271,8 +271,9 @@ class SignalsBackwardEnd(torch.autograd.Function):
 def lose_a_group(
     place: Place, settings: dict[str, Any], folder: Path, weighted: bool
 ) -> tuple[bool, list[bool]]:
-    """Kill group 1 in the second joint backward pass, once all groups have entered it.
+    """Kill group 1 in the third joint backward pass, once all groups have entered it.
 
+    In the first two steps after a join, no bucket leaves before the members have compared their sizes.
     A weighted step cannot be salvaged, because the total weight includes all groups.
     Return whether `.grad` holds this group's local gradients, and the outcomes of the steps.
     """
@@ -289,7 +290,7 @@ def lose_a_group(
         def look(parameter: torch.Tensor) -> None:
             if not place.group:
                 (folder / f"{m.current_step()}.{place.rank}").touch()
-            elif together:
+            elif together >= 2:
                 for rank in range(place.ranks):
                     wait_until((folder / f"{m.current_step()}.{rank}").exists)
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -298,7 +299,7 @@ def lose_a_group(
 
         for parameter in model.parameters():
             parameter.register_post_accumulate_grad_hook(look)
-        intact, together = False, False
+        intact, together = False, 0
         alone = 0
         while alone < 3:
             steps.zero_grad()
@@ -311,8 +312,8 @@ def lose_a_group(
             ftkit.clip_grad_norm_(m, model.parameters(), 1e9, error_if_nonfinite=True)
             steps.step()
             committed.append(steps.committed)
-            alone += together and m.num_participants() == 1
-            together = together or m.num_participants() == place.groups
+            alone += together > 0 and m.num_participants() == 1
+            together += m.num_participants() == place.groups
         return intact, committed
 
 

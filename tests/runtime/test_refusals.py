@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 import threading
 import time
@@ -97,7 +98,9 @@ def test_sigterm_before_joining_exits_gracefully(cluster: MakeCluster) -> None:
     """A preemption notice may arrive while etcd is down, with a grace period shorter than `timeout`."""
     c = cluster("http://127.0.0.1:9")
     group = c.start("trainer-0")
-    c.wait(lambda: "127.0.0.1:9" in group.stderr(), "the keeper to say that there is no etcd", [group])
+    # The hint that comes earlier is logged while the manager is still being created.
+    said = re.compile(r"keeper of .*127\.0\.0\.1:9")
+    c.wait(lambda: said.search(group.stderr()), "the keeper to say that there is no etcd", [group])
     group.process.terminate()
     assert group.process.wait(20) == 0, group.stderr()[-2000:]
 
