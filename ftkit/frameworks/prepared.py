@@ -38,6 +38,11 @@ from ftkit.runtime.drivers.pace import Batch
 from ftkit.runtime.state.objects import PlainDict
 from ftkit.runtime.state.optimizer_state import is_zero
 
+_UNCOUNTED_OVERRUN = (
+    "this epoch takes more steps than the planned %d, because replicas are or were absent. Outside of "
+    "epochs(), ftkit does not know where the plan ends, so a scheduler may pass that end. Set "
+    "planned_epochs=True (--planned-epochs) to end each epoch after len(loader) steps"
+)
 _NESTED = (
     "the script has begun another iteration over a prepared loader inside its training loop, which has ended "
     "the epoch. To look at a batch there, call next(iter(loader)) under torch.no_grad()"
@@ -315,11 +320,14 @@ class Prepared:
         if begins:
             self._round.begin()
         announce(batches.index)
-        if name not in self._lengths:
+        if name not in self._lengths or not batches.index:
             self._lengths[name] = length_of(batches)
         later = self._loops.later_epochs
-        if later is not None and (planned := self._lengths[name]):
+        planned = self._lengths[name]
+        if planned and later is not None:
             self._loops.note_batch(Batch(batches.index + 1, planned, batches.is_at_end, later))
+        elif planned and batches.index >= planned and not self._loops.is_running:
+            self._loops.warn(_UNCOUNTED_OVERRUN, planned)
         self.read_ahead.note_draw()
         return batch
 

@@ -68,6 +68,29 @@ def test_a_schedule_waits_at_its_last_planned_rate(kind, source, caplog):
     assert caplog.text.count("Set planned_epochs=True") == 1
 
 
+@pytest.mark.parametrize("is_planned", [False, True])
+def test_a_longer_epoch_in_a_loop_over_range_warns_once(is_planned, caplog):
+    """ftkit cannot hold a scheduler there, because it does not know the number of epochs."""
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with ftkit.Manager(alone=True, planned_epochs=is_planned) as manager:
+        model, optimizer, loader = ftkit.prepare(manager, model, optimizer, DataLoader(DATA))
+        for _ in range(3):
+            for x in loader:
+                model(x).mean().backward()
+                optimizer.step()
+        assert manager.current_step() == (12 if is_planned else 24)
+    assert caplog.text.count("Set planned_epochs=True") == (not is_planned)
+
+
+def test_a_finished_job_says_why_the_variables_of_its_loop_are_missing(tmp_path, caplog):
+    """The advice must work: a dict in the state has the values of the first run."""
+    first = train("each epoch", checkpoint_dir=tmp_path)
+    assert "skipping the loop" not in caplog.text
+    assert train("each epoch", checkpoint_dir=tmp_path) == first
+    assert "already completed its 3 epochs. Variables that only the loop sets" in caplog.text
+
+
 def test_a_schedule_over_epochs_does_not_wait():
     assert train("each epoch")[0] == pytest.approx([0.1] * 8 + [0.01] * 8 + [0.001] * 8)
 

@@ -65,6 +65,11 @@ _READ_EARLY = (
     "current_step() was last read before this replica joined, and the job was already at step %d. If the "
     "loop counts from that value, use `for step in manager.steps(n)`, or call manager.join() first"
 )
+_COMPLETE = (
+    "skipping the loop, because the job has already completed its %d %s. Variables that only the loop sets, "
+    "such as the last loss, do not exist; keep them in a dict in Manager(state=...). To train again, pass a "
+    "higher number or use another checkpoint_dir"
+)
 _FINISHED = (
     "skipping the loop, because the loaded state is from a run that broke out of the loop early and then "
     "finished. To continue training, pass a number above %d"
@@ -277,6 +282,8 @@ class Loops(Feature):
                 self._finished = 0
             elif position() < limit:
                 logger.warning(_FINISHED, self._finished)
+            if 0 < limit <= position() and not self._num_commits:
+                self.warn(_COMPLETE, limit, kind)
         self._running.append(kind)
         try:
             yield not self._finished
