@@ -27,6 +27,7 @@ from ftkit.data.lanes.source import LanedSource
 from ftkit.data.ledger import Deal, Place
 from ftkit.data.loader import Iteration
 from ftkit.data.proxy import LoaderProxy, length_of
+from ftkit.data.sharding import has_indices
 from ftkit.data.streamed import StreamedEpoch
 from ftkit.manager import Manager, driver_of
 from ftkit.runtime.activity.timer import Use
@@ -39,6 +40,10 @@ Follow = Callable[[int | None], None]
 _NO_LANES = (
     "the stream of the loader %r is not divided into lanes, so %s, and a replica that joins or resumes "
     "replays the epoch from its start. ftkit.Lanes avoids both (docs/data.md)"
+)
+_NO_LENGTH = (
+    "the sampler of the loader %r has no length, so %s, and a replica that joins or resumes loads the "
+    "epoch's earlier samples. Give the sampler a __len__, even if it is endless (docs/data.md)"
 )
 _UNPLANNED = "lanes have no length, so planned_epochs has no effect on the loader %r; limit the steps instead"
 
@@ -114,7 +119,9 @@ class Batches(LoaderProxy):
         self._is_exhausted = False
         self._planned: int | None = None
         """The number of draws after which the current loop ends, or None if it ends with the data."""
-        self._owes_note = isinstance(getattr(loader, "dataset", loader), IterableDataset)
+        self._note = _NO_LANES if isinstance(getattr(loader, "dataset", loader), IterableDataset) else ""
+        if is_plain and has_indices(loader) and length_of(loader) is None:
+            self._note = _NO_LENGTH
         manager.on_commit(self._commit)
         manager.on_abort(self._abort)
         self._driver.on_quorum(self._agree)
@@ -336,11 +343,11 @@ class Batches(LoaderProxy):
     def _commit(self) -> None:
         if self._epochs.lanes:
             self._epochs.lanes.settle(self._place, self._manager.members())
-        elif self._owes_note and self._ledger.num_votes:
-            self._owes_note = False
+        elif self._note and self._ledger.num_votes:
             is_shared = self._epochs.source.is_shared
             cost = "each rank reads all of it" if is_shared else "a dead replica's batches are lost"
-            logger.warning(_NO_LANES, self._name, cost)
+            logger.warning(self._note, self._name, cost)
+            self._note = ""
         self._epochs.move_to(self._place)
 
     def _abort(self) -> None:

@@ -96,7 +96,7 @@ class Epochs:
         self.loader, inner = loader, inner_loader(loader)
         self._positions = OwnPositions(inner, self._name)
         self.source: IndexedSource | StreamedSource
-        if split is None and has_order(inner, is_plain=self._is_plain):
+        if split is None and has_order(inner):
             self.source = IndexedSource(loader, self._replay, is_plain=self._is_plain)
         elif self._is_plain or self.lanes:
             self.source = StreamedSource(loader, self._replay, lambda _: iterate(loader), planned)
@@ -353,7 +353,7 @@ class Epochs:
                 and isinstance(self.source, IndexedSource)
                 and state["order"].keys() == {"starts", "now"}
             ):
-                # Older releases read a sampler without a length as a stream.
+                # The job began with a sampler without a length, and keeps that order.
                 self.source = StreamedSource(self.loader, self._replay, lambda _: iterate(self.loader), 1)
             theirs, own = state["order"], self.source.state_dict()
             # In a rehearsal, this replica may have shuffled an epoch before its peers did.

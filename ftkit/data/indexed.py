@@ -6,7 +6,6 @@ The loader's samplers determine the `Order` of each epoch, and the `Prefetcher` 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
 from itertools import count, islice
 from typing import Any
 
@@ -52,15 +51,16 @@ class IndexedEpoch:
         self._source.finish(self)
 
 
-def has_order(loader: Any, *, is_plain: bool) -> bool:
-    """Return whether a loader yields one batch for each batch of a sampler that ftkit can run itself."""
+def has_order(loader: Any) -> bool:
+    """Return whether a loader yields one batch for each batch of a sampler that ftkit can run itself.
+
+    A sampler without a length is read as a stream. Its released order depends on how far it has been read,
+    and on the random numbers that the dataset draws, so it cannot be computed without loading the samples.
+    """
     if not sharding.has_indices(loader):
         return False
-    samplers = sharding.samplers_of(loader)
-    if (length := length_of(samplers[0])) is not None:
-        return length == length_of(loader)
-    is_simple = _is_from_library(loader) and not any(isinstance(one, Iterator) for one in samplers)
-    return is_plain and is_simple and sharding.sharder_of(loader) is None
+    length = length_of(sharding.samplers_of(loader)[0])
+    return length is not None and length == length_of(loader)
 
 
 class IndexedSource:

@@ -109,7 +109,9 @@ ENDLESS = {
 
 
 @pytest.mark.parametrize("kind", ENDLESS)
-def test_an_endless_sampler_resumes_without_loading_earlier_samples(tmp_path, tiny_chunks, kind):
+def test_an_endless_sampler_resumes_and_with_a_length_loads_no_earlier_samples(
+    tmp_path, tiny_chunks, caplog, kind
+):
     random.seed(0)
     expected, seen = [*itertools.islice(ENDLESS[kind](), 500)], []
     for seed, stop in enumerate((15, 20)):
@@ -119,7 +121,22 @@ def test_an_endless_sampler_resumes_without_loading_earlier_samples(tmp_path, ti
             DataLoader(data, 25, sampler=ENDLESS[kind]()), stop=stop, checkpoint_dir=tmp_path
         ).run()
     assert seen == expected
-    assert data.num_read == 125
+    is_stream = kind == "without a length"
+    assert data.num_read == (525 if is_stream else 125)
+    assert caplog.text.count("Give the sampler a __len__") == 2 * is_stream
+
+
+@pytest.mark.parametrize("augments", [False, True])
+def test_a_sampler_without_a_length_keeps_its_released_order_after_a_break(augments):
+    """Release bb7f926 gives these orders."""
+
+    class Data:
+        def __getitem__(self, index):
+            return index + int(augments and random.random())
+
+    random.seed(0)
+    seen = Script(DataLoader(Data(), 2, sampler=Endless())).run(wrap=lambda it: itertools.islice(it, 2))
+    assert seen == ([24, 48, 32, 31, 13, 32, 6, 39] if augments else [24, 48, 26, 2, 31, 25, 19, 30])
 
 
 def test_each_rank_of_an_endless_distributed_sampler_counts_its_own_epochs():
@@ -131,22 +148,22 @@ def test_each_rank_of_an_endless_distributed_sampler_counts_its_own_epochs():
         assert job.step() == [batch.tolist() for batch in expected]
 
 
-def test_an_endless_sampler_does_not_repeat_itself_after_a_break(tiny_chunks):
-    seen = Script(DataLoader(range(50), 8, sampler=Endless())).run(wrap=lambda it: itertools.islice(it, 5))
+@pytest.mark.parametrize("kind", [Endless, WithLength])
+def test_an_endless_sampler_does_not_repeat_itself_after_a_break(tiny_chunks, kind):
+    seen = Script(DataLoader(range(50), 8, sampler=kind())).run(wrap=lambda it: itertools.islice(it, 5))
     assert len({tuple(seen[at : at + 8]) for at in range(0, 80, 8)}) == 10
 
 
-def test_a_position_from_when_an_endless_sampler_counted_as_a_stream_resumes(tmp_path, monkeypatch):
+@pytest.mark.parametrize("kind", [Endless, WithLength])
+def test_a_position_from_when_an_endless_sampler_counted_as_a_stream_resumes(tmp_path, kind):
     random.seed(0)
     expected = [*itertools.islice(Endless(), 12)]
     random.seed(0)
-    with monkeypatch.context() as released:
-        released.setattr("ftkit.data.epochs.has_order", lambda *_, **__: False)
-        script = Script(DataLoader(range(50), 2, sampler=Endless()), stop=3, checkpoint_dir=tmp_path)
-        assert isinstance(script.loader.batches._epochs.source, StreamedSource)
-        seen = script.run()
+    script = Script(DataLoader(range(50), 2, sampler=Endless()), stop=3, checkpoint_dir=tmp_path)
+    assert isinstance(script.loader.batches._epochs.source, StreamedSource)
+    seen = script.run()
     random.seed(1)
-    seen += Script(DataLoader(range(50), 2, sampler=Endless()), stop=6, checkpoint_dir=tmp_path).run()
+    seen += Script(DataLoader(range(50), 2, sampler=kind()), stop=6, checkpoint_dir=tmp_path).run()
     assert seen == expected
 
 
