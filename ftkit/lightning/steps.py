@@ -135,6 +135,8 @@ class Steps(CommonStrategy):
 
     def backward(self, closure_loss: torch.Tensor, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         """Run the backward pass, which averages the gradients unless more passes follow in this step."""
+        if self.manager is not None:  # `training_step` need not call `forward`, whose hooks would do this.
+            driver_of(self.manager).passes.mute_filler(closure_loss)
         with self._replica.no_sync() if self._replica is not None and self._accumulates else nullcontext():
             return super().backward(closure_loss, optimizer, *args, **kwargs)
 

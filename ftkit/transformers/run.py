@@ -191,6 +191,7 @@ class Run:
         After the last micro-batch of a step, the replicas agree on whether the step succeeded. If it failed,
         this method repeats it until it succeeds.
         """
+        self._driver.passes.turn_to_next_batch()
         if not self._trainer.accelerator.sync_gradients:
             with self._replica.no_sync():
                 return method(*args, **kwargs)
@@ -217,6 +218,7 @@ class Run:
             trainer.accelerator.sync_gradients = is_last = index == len(samples) - 1
             if index == 0:
                 trainer.control = handler.on_step_begin(args, trainer.state, trainer.control)
+            self._driver.passes.turn_to_next_batch()
             with nullcontext() if is_last else self._replica.no_sync():
                 loss = loss + training_step(trainer.model_wrapped, inputs, num_tokens)
             if not is_last:

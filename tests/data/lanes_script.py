@@ -9,7 +9,9 @@ import json
 import os
 import signal
 import sys
+import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import torch
 from torch import nn
@@ -24,14 +26,21 @@ SIZES, EPOCHS = [21, 8, 30, 13, 17, 25, 6], 2
 
 
 class Model(nn.Module):
-    def __init__(self, die_at):
+    def __init__(self, die_at, pause_at=-1):
         super().__init__()
         self.uses, self.die_at = nn.Parameter(torch.zeros(sum(SIZES))), die_at
+        self.watch = SimpleNamespace(pause_at=pause_at, resumed_with=None)  # No adapter restores it.
 
     def forward(self, cls):
         self.die_at -= 1
         if self.die_at == 0:
             os.kill(os.getpid(), signal.SIGKILL)
+        self.watch.pause_at -= 1
+        if self.watch.pause_at == 0:
+            print(json.dumps({"paused": True}), file=sys.__stdout__, flush=True)
+            threading.Event().wait()
+        if self.watch.resumed_with is None:
+            self.watch.resumed_with = self.uses.sum().item()
         return {"loss": self.uses[cls].sum()}
 
 
@@ -102,6 +111,7 @@ def with_lightning(model, loader, args):
     module = Module()
     module.model = model
     options = {"max_epochs": EPOCHS, "reload_dataloaders_every_n_epochs": 1, "default_root_dir": args.folder}
+    options["accumulate_grad_batches"] = args.accumulate
     lightning.Trainer(strategy=FtkitStrategy(), devices=args.ranks, **options).fit(module)
 
 
@@ -118,6 +128,7 @@ def with_transformers(model, loader, args):
         str(args.folder),
         per_device_train_batch_size=loader.batch_size,
         dataloader_num_workers=loader.num_workers,
+        gradient_accumulation_steps=args.accumulate,
         max_steps=500,
         report_to="none",
         use_cpu=True,
@@ -132,6 +143,8 @@ def main():
     parser.add_argument("--until")
     parser.add_argument("--folder", type=Path)
     parser.add_argument("--die-at", type=int, default=-1)
+    parser.add_argument("--pause-at", type=int, default=-1)
+    parser.add_argument("--accumulate", type=int, default=1)
     parser.add_argument("--lanes", type=int)
     parser.add_argument("--workers", type=int, default=0)
     parser.add_argument("--twins", type=int, default=1)
@@ -141,11 +154,12 @@ def main():
     if args.ranks > 1:
         os.environ |= {"LOCAL_RANK": os.environ["RANK"], "LOCAL_WORLD_SIZE": "2"}
     sys.stdout = sys.stderr  # the test parses stdout
-    model = Model(args.die_at)
+    model = Model(args.die_at, args.pause_at)
     lanes = ftkit.Lanes(stream_of(sorted(map(str, args.folder.glob("part-*")))), args.lanes)
     globals()[f"with_{args.framework}"](model, DataLoader(lanes, 3, num_workers=args.workers), args)
     uses = model.uses.full_tensor() if args.shard else model.uses
-    print(json.dumps({"done": True, "uses": uses.tolist()}), file=sys.__stdout__, flush=True)
+    found = {"done": True, "uses": uses.tolist(), "resumed_with": model.watch.resumed_with}
+    print(json.dumps(found), file=sys.__stdout__, flush=True)
 
 
 if __name__ == "__main__":

@@ -75,6 +75,24 @@ def test_the_batch_of_a_named_replica_is_skipped_and_counted(replicas, bad, skip
 
 
 @pytest.mark.slow
+def test_a_batch_stays_skipped_after_its_owners_death_and_a_resume(replicas, job, tmp_path):
+    def run(manager, rank):
+        script = Script(numbers(), manager=manager, fails=[0], stop=1)
+        with suppress(Crash), manager:
+            for batch in script.loader:
+                if script.fails:
+                    script.loader.batches._feed.skip_batches_of(["r1"])
+                script.train(batch)
+                if rank == 1:
+                    raise Crash
+        return script.seen
+
+    survivor, dead = replicas(2, run, min_replicas=1, expected_replicas=2, checkpoint_dir=tmp_path)
+    resumed = Script(numbers(), job=job, checkpoint_dir=tmp_path).run(1)
+    assert sorted(survivor + dead + resumed) == sorted({*range(40)} - {1, 5})
+
+
+@pytest.mark.slow
 def test_a_batch_that_one_replica_always_leaves_out_is_skipped_by_all(replicas):
     def run(manager, rank):
         script = Script(numbers(), manager=manager)
@@ -161,6 +179,31 @@ def test_each_sample_is_trained_once_per_epoch_through_a_death_and_a_join(cluste
     for found in job.wait_end(running + start("trainer-1"), 180):
         assert found["uses"] == [lanes_script.EPOCHS] * sum(lanes_script.SIZES)
     assert "for the whole job" not in running[0].stderr()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    ("framework", "kind", "before", "after"), [("transformers", "parquet", 2, 3), ("lightning", "tar", 3, 2)]
+)
+def test_accumulated_steps_train_each_sample_once_through_a_total_loss_and_another_size(
+    cluster, etcd_url, tmp_path, framework, kind, before, after
+):
+    scripts.lanes.write_files(tmp_path, kind, lanes_script.SIZES)
+    job = cluster(etcd_url, lease_ttl=30, checkpoint_dir=tmp_path / "saved", checkpoint_every=2)
+    job.trainer, job.loaded = lanes_script.__file__, (*job.loaded, "lightning")
+
+    def start(size, *more):
+        words = framework, "--folder", tmp_path, "--accumulate", 3, *more
+        return [job.start(f"trainer-{i}", *words, expected_replicas=size) for i in range(size)]
+
+    lost = start(before, "--pause-at", 11)
+    job.wait(lambda: all(one.rows() for one in lost), "the fourth step", lost, 180)
+    job.wait(lambda: any(tmp_path.glob("saved/*/manifest.json")), "a checkpoint", lost)
+    job.end()
+    for found in job.wait_end(start(after), 180):
+        assert found["resumed_with"] > 0
+        assert found["uses"] == [lanes_script.EPOCHS] * sum(lanes_script.SIZES)
 
 
 @pytest.mark.slow

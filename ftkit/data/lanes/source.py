@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 from ftkit.data.lanes.dataset import Lanes
 from ftkit.data.lanes.reader import warn_once
-from ftkit.data.lanes.table import LaneTable, Offer, Owner, Report
+from ftkit.data.lanes.table import LaneTable, Offer, Owner, Report, Spot
 from ftkit.data.lanes.workers import Pool
 from ftkit.data.ledger import Place
 from ftkit.data.positions import parts_of
@@ -99,21 +99,13 @@ class LanedSource:
         self._draws: dict[tuple[int, int], Draw] = {}
         """The step's draws by epoch and index. A draw that repeats a peek must not exchange reports again."""
         self._is_running = False
-        self._places: dict[tuple[int, int], object] = {}
-        """This rank's batches since the last commit, by their epoch and position in the ledger."""
-        self._skipped: set[object] = set()
-        """The batches that this rank passes over when their turn comes again."""
+        self._spots: dict[tuple[int, int], Spot] = {}
+        """The batches of all ranks since the last commit, by their epoch and position in the ledger."""
 
     def deal(self, start: Place, owners: Sequence[Owner], me: Owner) -> Draw:
         """Make the draw at the ledger's place `start`. All ranks must call this together."""
-        for (epoch, at), place in () if self._draws else self._places.items():
-            if epoch == start.epoch and start.within.skipping([(at, at + 1)]) == start.within:
-                self._skipped.add(place)  # The ledger has skipped this batch of a failed step.
         key = start.epoch, start.index
         self._draws[key] = draw = self._draws.get(key) or self._draw(start, owners, me)
-        if me in draw.served:
-            spans, _ = start.within.take(draw.served.index(me) + 1, None)
-            self._places[start.epoch, spans[-1][1] - 1] = draw.place
         return draw
 
     def _committed_table(self, epoch: int) -> LaneTable:
@@ -134,26 +126,34 @@ class LanedSource:
         self._pool.begin(start.epoch, table.block)
         if table.num_lanes < len(owners) and not table.repeats:
             warn_once(_FEW_LANES, table.num_lanes)
+        skips = tuple(  # The ledger has skipped these batches of a failed step.
+            spot
+            for (epoch, at), spot in (() if before else self._spots.items())
+            if epoch == start.epoch and start.within.skipping([(at, at + 1)]) == start.within
+        )
         # The gradient of a filler would count if a real batch followed it in the same step.
         offers, silent, (batch, place) = self._agree(
-            table, owners, me, abstains=bool(before and not before.place)
+            table, owners, me, skips, abstains=bool(before and not before.place)
         )
+        spans, _ = start.within.take(len(offers), None)
+        for at, offer in zip((at for span in spans for at in range(*span)), offers, strict=True):
+            self._spots[start.epoch, at] = table.cursors[offer.key].spot
         served = [table.take(offer) for offer in offers] + silent
         if offers and all(offer.is_last for offer in offers):  # The remaining lanes may be empty.
-            self._agree(table, owners, me, abstains=False)
+            self._agree(table, owners, me, (), abstains=False)
         if served and place is None:
             batch = copy.deepcopy(self._pool.filler(me))
         is_last = table.has_ended or (not offers and len(self._draws) >= _MOST_LOST_DRAWS)
         return Draw(table, served, is_last, batch, place)
 
     def _agree(
-        self, table: LaneTable, owners: Sequence[Owner], me: Owner, *, abstains: bool
+        self, table: LaneTable, owners: Sequence[Owner], me: Owner, skips: tuple[Spot, ...], *, abstains: bool
     ) -> tuple[list[Offer], list[Owner], tuple[Any, object]]:
         """Return the offers for the next draw, the ranks that have not reported, and this rank's batch."""
         while True:
             own, offered = self._report(table, me, table.assign(owners), abstains=abstains)
             abstains = False
-            answers = self._exchange(msgspec.msgpack.encode(own))
+            answers = self._exchange(msgspec.msgpack.encode(replace(own, skips=skips)))
             if answers is None:
                 return [], list(owners), offered
             reports = [msgspec.msgpack.decode(answer, type=Report) for answer in answers]
@@ -181,11 +181,10 @@ class LanedSource:
             return replace(report, seeks=bool(cursors)), (None, None)
         cursor = cursors[key := table.due(ready)]
         loaded, is_last = self._pool.load(key, cursor.position, table.following(cursor))
-        place = self._pool.epoch, cursor.number, cursor.position
         offer = Offer(key, is_last, None if loaded.point == cursor.point else loaded.point)
-        if not loaded.point or place in self._skipped:
+        if not loaded.point or cursor.spot in table.skipped:
             return replace(report, offer=offer, is_void=True), (None, None)
-        return replace(report, offer=offer), (loaded.batch, place)
+        return replace(report, offer=offer), (loaded.batch, cursor.spot)
 
     def settle(self, place: Place, voters: Collection[str]) -> None:
         """End the step, after which the ledger is at `place`. A failed step has no voters."""
@@ -196,7 +195,7 @@ class LanedSource:
                 self._pool.keep(draw.batch)
             self._pool.release(draw.table.cursors)
         if voters:
-            self._places = {}
+            self._spots = {}
         self._draws = {}
 
     def close(self) -> None:
@@ -210,6 +209,6 @@ class LanedSource:
     def load(self, saved: str) -> None:
         """Continue from the cursors of a peer or of a checkpoint."""
         if saved != self.save():
-            self._places = {}
+            self._spots = {}
         self._committed = msgspec.json.decode(saved, type=dict[int, LaneTable])
         self._draws = {}

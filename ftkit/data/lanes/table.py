@@ -16,6 +16,8 @@ from msgspec.structs import replace
 
 Owner = tuple[str, int]
 """A replica's id, and a rank within that replica."""
+Spot = tuple[int, int]
+"""A batch of an epoch: the `number` and the `position` of its cursor."""
 
 _TRAINED_PER_REPLAYED = 25
 """Without a membership change, lanes move only while this many batches were dealt for each replayed one."""
@@ -46,6 +48,11 @@ class Cursor(Struct, frozen=True, array_like=True):
     point: Point = Point()
 
     @property
+    def spot(self) -> Spot:
+        """Identifies the next batch, whoever owns the lane."""
+        return self.number, self.position
+
+    @property
     def replay(self) -> int:
         """The number of samples that a new owner reads and discards."""
         return self.position - self.point.position
@@ -74,6 +81,8 @@ class Report(Struct, frozen=True, array_like=True):
     """Whether the offer is passed over, because its batch is skipped or its lane is empty."""
     seeks: bool = False
     """Whether the process makes no offer although it has a lane."""
+    skips: tuple[Spot, ...] = ()
+    """The skipped batches of a failed step. A replica that has joined since does not know them."""
 
 
 class LaneTable(Struct):
@@ -98,6 +107,8 @@ class LaneTable(Struct):
     """The cursors by key, beginning with the one that has waited longest. Older cursors have lower keys."""
     drawn: dict[int, Cursor] = {}
     """The earlier values of the cursors that have advanced in the running step."""
+    skipped: tuple[Spot, ...] = ()
+    """The batches that any owner passes over."""
 
     def copy(self) -> LaneTable:
         """Return a table that a step can change without changing this one."""
@@ -192,6 +203,10 @@ class LaneTable(Struct):
         A running job does not wait for a rank that seeks. A job that starts or resumes waits for all ranks.
         """
         self.width = min(report.width for report in reports)
+        skips = {spot for report in reports for spot in report.skips}
+        if skips and not skips.issubset(self.skipped):
+            self.skipped = tuple(sorted(skips.union(self.skipped)))
+            return None
         void = {report.offer.key: report.offer for report in reports if report.offer and report.is_void}
         for offer in void.values():
             self.take(offer)

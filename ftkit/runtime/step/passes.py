@@ -115,6 +115,10 @@ class Passes:
         """Whether the forward passes run on a filler, and must add nothing to the gradients."""
         self._real_batch_at = -1
         """The value of `num_begun` when the latest real batch was drawn."""
+        self._fillers: list[bool] = []
+        """For each batch that `turn_to_next_batch` has not reached, whether it must get no gradient."""
+        self.shares: dict[str, tuple[int, bool]] = {}
+        """For each loader of this step, this rank's weight, and whether the ranks' weights differ."""
         self.stands_in = False
         """Whether the current batch is a filler whose samples do not count.
 
@@ -221,6 +225,23 @@ class Passes:
         self.is_muted = mutes and self._real_batch_at < self.num_begun
         self.num_batches += 1
         self.more_follow, self.stands_in = not is_last, stands_in
+        if mutes:
+            self._fillers.append(stands_in)
+
+    def turn_to_next_batch(self) -> None:
+        """Record that a loop which has drawn the step's batches ahead now trains on the next of them."""
+        if self._fillers:
+            self.is_muted = self.stands_in = self._fillers.pop(0)
+
+    def mute_filler(self, loss: torch.Tensor) -> None:
+        """Record that `loss` covers the batches drawn so far, and give it no gradient if they are muted."""
+        self._real_batch_at = -1
+        if self.is_muted:
+            loss.register_hook(torch.zeros_like)  # type: ignore[no-untyped-call]
+
+    def note_share(self, loader: str, weight: int, *, is_uneven: bool) -> None:
+        """Record the weight that this rank's batches from one loader have in this step."""
+        self.shares[loader] = weight, is_uneven
 
     def begin_forward(self, *, accumulates: bool) -> None:
         """Record a training forward pass; `accumulates` means that the script has disabled averaging."""
