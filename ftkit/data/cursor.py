@@ -276,7 +276,7 @@ class Cursor(Feed):
             total=self.stream.total,
         )
         self.draws.append(drawn)
-        self._read_ahead.note_draw()
+        self._read_ahead.note_draw(self._name, ends=self._loop is not None or self.stream.total is not None)
         key = self._driver.passes.step, len(self.draws)
         self.ledger.draw(start.drawn(drawn.after), Deal(0, takers, drawn.of_replica))
         if (drawn.short or self._global_batch_size is not None) and key != self._weighed:
@@ -507,10 +507,12 @@ class Cursor(Feed):
 
     def state_dict(self) -> dict[str, object]:
         """Return the position in the data, with the dataset length, `shuffle`, `seed` and `batch_size`."""
+        state = self.stream.state_dict(self.place, self.batch_size)
         if self._manager.settings.planned_epochs:
-            return self._state_with_loop()
-        # torch's distributed checkpoints cannot load into a state with more keys than they have stored.
-        return self.stream.state_dict(self.place, self.batch_size)
+            # torch's distributed checkpoints cannot load into a state with more keys than they have stored,
+            # so the place in the script's loop shares a key.
+            state["batch_size"] = self.batch_size, self.ledger.place.loop, self.ledger.place.index
+        return state
 
     def _state_with_loop(self) -> dict[str, object]:
         place = self.ledger.place
@@ -522,6 +524,8 @@ class Cursor(Feed):
     def load_state_dict(self, state: Any) -> None:
         """Load a saved data position. Raise `JobMismatch` if a peer's dataset or shuffling differs."""
         within = self.stream.place_of(state, self._name, self._driver.state.edits)
+        if isinstance(state.get("batch_size"), tuple | list):
+            state = state | dict(zip(("batch_size", "loop", "index"), state["batch_size"], strict=True))
         # Older releases did not count the draws.
         loop, offset = (
             (0, within.position) if self.stream.total else divmod(within.position, self.stream.length)

@@ -75,26 +75,31 @@ class Dealer(Feed):
         deal = Deal(start.epoch, takers, lambda i: [(positions[i], positions[i] + 1)], can_move=not in_lanes)
         self.ledger.draw(after, deal)
         self._own_ranks += [rank for taker, rank in served if taker == self._driver.acts_for]
-        weighted = bool(self._ranks) or any(len(deal.takers) < count for deal in self.ledger.deals)
-        if (after.epoch > start.epoch or weighted) and self.is_new("weight" if weighted else "bind", start):
-            self._bind(weighted=weighted, in_lanes=in_lanes)
+        own = self._own_ranks.count(self.rank) if self._driver.copies > 1 else len(self._own_ranks)
+        # The fillers of lanes add nothing to a gradient, so a partly idle replica keeps its weight.
+        weight = self.num_ranks if in_lanes and own else own
+        is_uneven = bool(self._ranks) or any(len(deal.takers) < count for deal in self.ledger.deals)
+        self._driver.passes.note_share(self._name, weight, is_uneven=is_uneven)
+        if self.is_new("deal", start) and (after.epoch > start.epoch or self._is_weighted()):
+            self._bind()
 
-    def _bind(self, *, weighted: bool, in_lanes: bool) -> None:
+    def _is_weighted(self) -> bool:
+        return any(is_uneven for _, is_uneven in self._driver.passes.shares.values())
+
+    def _bind(self) -> None:
         """Make sure that the current step is repeated if a replica dies during the step.
 
         This is used when no later step could train on the dead replica's batch, for example at the end of an
         epoch.
 
-        Set `weighted` if the replicas have unequal numbers of batches. Each replica's gradients are then
-        weighted by its number of batches. Ranks that hold copies of the model each have their own weight.
+        If the replicas have unequal numbers of batches, each replica's gradients are weighted by its number.
+        Ranks that hold copies of the model each have their own weight. With several loaders, the largest
+        number counts, so that a filler from one of them does not cancel a real batch from another.
         """
         manager = self._manager
         try:
-            if weighted:
-                ranks = self._own_ranks
-                count = ranks.count(self.rank) if self._driver.copies > 1 else len(ranks)
-                # The fillers of lanes add nothing to a gradient, so a partly idle replica keeps its weight.
-                manager.set_weight(float(self.num_ranks if in_lanes and count else count))
+            if self._is_weighted():
+                manager.set_weight(float(max(weight for weight, _ in self._driver.passes.shares.values())))
             else:
                 self._driver.gather(0)
             if manager.members() != self._driver.step_members():
@@ -114,7 +119,7 @@ class Dealer(Feed):
 
     def put_back(self) -> None:
         """Forget the running step's draws. If they have set a weight that no longer holds, fail the step."""
-        has_wrong_weight = len(self.ledger.deals) > 1 and any(kind == "weight" for kind, *_ in self._asked)
+        has_wrong_weight = len(self.ledger.deals) > 1 and self._is_weighted()
         self.ledger.put_back()
         if has_wrong_weight:
             self._driver.give_step_up("the script has read the data without training on it")

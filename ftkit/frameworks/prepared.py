@@ -328,7 +328,7 @@ class Prepared:
             self._loops.note_batch(Batch(batches.index + 1, planned, batches.is_at_end, later))
         elif planned and batches.index >= planned and not self._loops.is_running:
             self._loops.warn(_UNCOUNTED_OVERRUN, planned)
-        self.read_ahead.note_draw()
+        self.read_ahead.note_draw(name, ends=later is not None and self._lengths[name] is not None)
         return batch
 
     # -- a checkpoint ------------------------------------------------------------------------------------

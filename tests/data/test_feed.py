@@ -4,6 +4,7 @@ import dataclasses
 
 import pytest
 import torch
+import torch.distributed.checkpoint as dcp
 from torch.utils.data import DataLoader, DistributedSampler
 
 import ftkit
@@ -80,3 +81,34 @@ def test_half_of_the_replicas_train_two_passes_in_four_planned_epochs(
     seen = Script(make, stop=stop, **settings).run(4, head=head)
     assert seen + Script(make, fails=[7, 11], **settings).run(4, head=head) == expected
     assert " 32 samples" in caplog.messages[-1]
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+@pytest.mark.parametrize(("saves", "loads"), [(False, True), (True, True), (True, False)])
+def test_a_strict_load_accepts_a_position_with_or_without_planned_epochs(tmp_path, monkeypatch, saves, loads):
+    monkeypatch.setattr(ftkit.Manager, "planned_replicas", lambda _: 2)
+    first = Script(ftkits, stop=6, planned_epochs=saves, checkpoint_dir=tmp_path / "own")
+    first.run()
+    dcp.save({"data": first.loader}, checkpoint_id=tmp_path / "dcp", no_dist=True)
+    with ftkit.Manager(alone=True, planned_epochs=loads) as manager:
+        loader = ftkits(manager)
+        dcp.load({"data": loader}, checkpoint_id=tmp_path / "dcp", no_dist=True)
+        place = loader._cursor.ledger.place
+        assert (place.within.position, place.loop, place.index) == ((12, 1, 2) if saves else (12, 0, 3))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_filler_from_one_loader_does_not_cancel_the_batch_from_another(replicas, order):
+    """The weights are those of DDP, which pads the shorter loader with its first sample."""
+
+    def run(manager, rank):
+        model = torch.nn.Embedding.from_pretrained(torch.zeros(3, 1), freeze=False)
+        parts = model, torch.optim.SGD(model.parameters(), 1), DataLoader([0]), DataLoader([1, 2])
+        wrapped, optimizer, *loaders = ftkit.prepare(manager, *parts)
+        for batches in zip(*loaders[::order], strict=True):
+            wrapped(torch.cat(batches)).sum().backward()
+            optimizer.step()
+        return model.weight.flatten().tolist()
+
+    assert replicas(2, run) == [[-1, -0.5, -0.5]] * 2

@@ -142,3 +142,40 @@ def test_a_wrapper_that_reads_ahead_of_ftkits_own_loader_is_refused():
     script = Script(lambda manager: ftkit.DataLoader(manager, DATA, 2, epochs=1))
     with pytest.raises(ConfigError, match="prepare the wrapper"), script.manager:
         [*map(script.train, Ahead(script.loader))]
+
+
+def cycle(loader):
+    while True:
+        yield from loader
+
+
+ENDLESS = {
+    "sampler": lambda _: DataLoader(DATA, 2, sampler=itertools.cycle(range(8))),
+    "lanes": lambda _: DataLoader(ftkit.Lanes(lambda *_: range(8), 1, repeat=True), 2),
+    "cycled": LOADERS["shuffled"],
+    "ftkit": lambda manager: ftkit.DataLoader(manager, DATA, 2, epochs=None),
+}
+
+
+@pytest.mark.parametrize("kind", ENDLESS)
+def test_a_wrapper_that_reads_ahead_of_endless_data_is_refused(kind):
+    script = Script(ENDLESS[kind])
+    batches = iter(Ahead(cycle(script.loader)))
+    with pytest.raises(ConfigError, match="prepare the wrapper"), script.manager:
+        [script.train(next(batches)) for _ in script.manager.steps(9)]
+    assert len(script.seen) == 4
+
+
+@pytest.mark.parametrize("kind", ENDLESS)
+def test_looks_before_an_endless_loop_are_not_taken_for_a_wrapper(kind):
+    script = Script(ENDLESS[kind])
+    other = ftkit.prepare(script.manager, DataLoader(DATA, 2))
+    with script.manager:
+        peek(script.loader)
+        batches = cycle(script.loader)
+        for step in script.manager.steps(6):
+            batch = next(batches)
+            if step == 0:
+                peek(other)
+            script.train(batch)
+    assert len(script.seen) == 12
