@@ -75,7 +75,7 @@ def combine(reports: Collection[Report]) -> Report:
     """Return the report of several ranks together."""
     norms, limits, data, scales = zip(*reports, strict=True)
     totals = [math.hypot(*of_pass) for of_pass in zip_longest(*norms, fillvalue=0.0)]
-    scale = max((one for one in scales if one is not None), default=None)
+    scale = None if None in scales else max(scales)  # An overflow is harmless only if all ranks skip it.
     return Report(totals, math.hypot(*limits), max(data), scale)
 
 

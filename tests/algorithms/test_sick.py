@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import defaultdict
 from dataclasses import dataclass, field
 
@@ -12,6 +13,10 @@ from torch import nn
 
 import ftkit
 from ftkit.checkpoint.store import CheckpointStore
+from ftkit.cli.connect import open_etcd
+from ftkit.dashboard.job import read
+from ftkit.dashboard.report import report
+from ftkit.dashboard.text import render
 from ftkit.errors import ReplicaSick, StepFailed
 
 from .conftest import Replicas
@@ -39,7 +44,7 @@ class Result:
 
 
 def job(
-    replicas: Replicas, factor, *, num=3, data="ftkit", scales=False, passes=1, **settings
+    replicas: Replicas, factor, *, num=3, data="ftkit", scales=False, passes=1, clips=False, **settings
 ) -> list[Result]:
     """Train for one epoch. `factor(replica, step, samples)` multiplies a replica's gradients."""
 
@@ -61,6 +66,8 @@ def job(
                 for _ in range(passes):
                     loss = model(X[ids]).square().mean() / passes
                     scaler.scale(loss * factor(i, step, ids.tolist())).backward()
+                if clips:
+                    nn.utils.clip_grad_norm_(model.parameters(), 1e3, error_if_nonfinite=True)
                 scaler.step(optimizer)
                 scaler.update()
                 found.num_failed += not optimizer.committed
@@ -164,3 +171,52 @@ def test_a_replica_whose_local_updates_are_always_dropped_is_excluded(replicas: 
         return bool(model.weight.isfinite().all())
 
     assert replicas(2, run, min_replicas=1, expected_replicas=2, check_gradients=True) == [None, True]
+
+
+@pytest.mark.parametrize("value", [math.nan, 1e30])
+def test_a_script_that_refuses_non_finite_averages_survives_a_sick_peer(replicas: Replicas, value) -> None:
+    """Its check precedes the vote, so it would raise on all replicas. The square of 1e30 overflows."""
+    results = job(replicas, sick(value), num=2, clips=True)
+    assert [one.error for one in results] == [ReplicaSick, None]
+    assert samples(results) == list(range(LENGTH))
+    torch.testing.assert_close(results[1].model.weight, plain_torch(results))
+
+
+def test_torchs_scaler_skips_an_overflow_in_the_first_step(replicas: Replicas) -> None:
+    """ftkit notices that scaler only after it has averaged zeros in place of the overflow."""
+
+    def run(manager: ftkit.Manager, i: int) -> tuple[float, float]:
+        model = net()
+        model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), 0.01))
+        scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
+        for _ in manager.steps(1):
+            optimizer.zero_grad()
+            scaler.scale(model(X).square().mean() * (1 if i else math.inf)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        return scaler.get_scale(), model.module.weight.mean().item()
+
+    assert replicas(2, run, check_gradients=True) == [(4.0, 1.0)] * 2
+
+
+def test_the_status_of_a_running_job_names_the_replica(replicas: Replicas) -> None:
+    """The count passes through the meter, the keeper and etcd into the report that the metrics use too."""
+
+    def run(manager: ftkit.Manager, i: int) -> list[str]:
+        model = net()
+        model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), 0.01))
+        for step in manager.steps(600):
+            optimizer.zero_grad()
+            (model(X).mean() * (math.nan if i == 1 and step == 2 else 1)).backward()
+            optimizer.step()
+            with open_etcd(manager.settings) as etcd:
+                keys = read(etcd, manager.settings.job)
+            text = render(report(keys, manager.settings.policy(), now=time.monotonic(), wall=time.time()))
+            rows = [line for line in text.splitlines() if "steps with bad gradients: 1" in line]
+            if manager.average_metrics({"shown": float(bool(rows))})["shown"] == 1:
+                break
+            time.sleep(0.1)
+        return rows
+
+    (row,), _ = replicas(2, run)
+    assert "r1" in row.split()

@@ -61,8 +61,12 @@ class GradientCheck(Feature):
     def on_begin(self) -> None:
         """Move the batches if the step repeats a suspect one."""
         step, triage = self._step, self._triage
-        step.passes.norms.begin(is_exact=triage.is_on)
-        self._is_muted = self._name in triage.muted(step.begun_by)
+        if not (triage.is_on or self._is_muted):
+            return
+        muted = triage.muted(step.begun_by)
+        # Only the averages show whether a muted replica still spoils its peers' passes.
+        step.passes.norms.begin(is_exact=triage.is_on, withholds=triage.is_on and not muted)
+        self._is_muted = self._name in muted
         step.arrange(triage.takers(step.begun_by), is_muted=self._is_muted)
 
     def ballot(self) -> Numbers:
@@ -97,7 +101,8 @@ class GradientCheck(Feature):
         quorums, encode, decode = self._quorums, msgspec.msgpack.encode, msgspec.msgpack.decode
         answers = {feature.can_move() for feature in quorums.features}
         data = Data.FIXED if False in answers else Data.MOVABLE if True in answers else Data.UNKNOWN
-        scale = self._step.passes.norms.loss_scale
+        norms = self._step.passes.norms
+        scale = None if norms.withholds else norms.loss_scale  # torch's scaler is noticed within a step.
         own = self._own._replace(data=data, loss_scale=scale() if scale else None)
         try:
             planes = [
@@ -141,7 +146,8 @@ class GradientCheck(Feature):
         """Remember a committed step's norms, or count its time as lost if the scaler skips its update."""
         self._num_skips = self._num_skips + 1 if finding.overflows else 0
         if not finding.overflows:
-            self._recent.add(self._own.norms if self._triage.is_on else ())
+            if self._triage.is_on:
+                self._recent.add(self._own.norms)
             return
         self._quorums.timer.discard()
         if self._num_skips >= _SKIPS and self._num_skips.bit_count() == 1:

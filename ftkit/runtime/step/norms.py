@@ -27,9 +27,15 @@ class Norms:
         """Record a scaler whose scale ftkit cannot read. All its overflows count as ordinary."""
         self.loss_scale = self.loss_scale or (lambda: 1.0)
 
-    def begin(self, *, is_exact: bool = False) -> None:
+    def begin(self, *, is_exact: bool = False, withholds: bool = False) -> None:
         """Forget the previous step. `is_exact` means that the norms decide whether this one commits."""
         self.is_exact = is_exact
+        self.withholds = withholds and not self.loss_scale
+        """Whether zeros are averaged in place of a tensor whose norm is not finite.
+
+        The vote refuses that step anyway (I20), but a script that checks the averages would raise before the
+        vote, on all replicas. A scaler must see its overflows.
+        """
         self._passes: list[list[tuple[float | HostCopy, int]]] = [[]]
 
     def add(self, gradients: torch.Tensor, *, divided_by: int = 1, last: bool = True) -> None:
@@ -42,7 +48,10 @@ class Norms:
             norm: float | HostCopy = math.sqrt(squares)
         else:  # A scaler would apply finite values whose squares overflow, so their norm must stay finite.
             least = torch.float64 if self.is_exact and self.loss_scale else torch.float32
-            norm = HostCopy(torch.linalg.vector_norm(flat, dtype=torch.promote_types(flat.dtype, least)))
+            measured = torch.linalg.vector_norm(flat, dtype=torch.promote_types(flat.dtype, least))
+            norm = HostCopy(measured)
+            if self.withholds and divided_by and not (flat.is_cpu and measured < math.inf):
+                gradients.masked_fill_(~(measured < math.inf), 0)
         self._passes[-1].append((norm, divided_by))
         if last:
             self._passes.append([])
@@ -50,7 +59,7 @@ class Norms:
     def add_shared(self, tensor: torch.Tensor) -> None:
         """Check that a tensor is finite before it enters the peers' passes and spoils their gradients."""
         if self.is_exact and tensor.is_floating_point():
-            self.add(tensor.detach(), divided_by=0)  # Zero times infinity is NaN.
+            self.add(tensor.detach(), divided_by=0)  # Zero times infinity is NaN. The tensor stays as it is.
 
     def read(self) -> list[float]:
         """Return the norm of each pass."""
