@@ -24,9 +24,9 @@ EPOCH = ("--text-bytes", 12_000, "--epochs", 1)
 
 @pytest.fixture
 def train(tmp_path: Path, etcd_url: str, job: str):
-    def run(*arguments: object, groups: int = 3, ranks: int = 1) -> Running:
+    def run(*arguments: object, groups: int = 3, ranks: int = 1, script: Path = SCRIPT) -> Running:
         words = ["launch", "--groups", groups, "--nproc-per-group", ranks, "--etcd", etcd_url, "--job", job]
-        words += ["--check-gradients", "--", SCRIPT, *arguments]
+        words += ["--check-gradients", "--", script, *arguments]
         running = Running([str(word) for word in words], tmp_path, clean_environment())
         try:
             running.wait(700)
@@ -80,6 +80,16 @@ def test_a_framework_trains_on_without_its_sick_replica(train, framework) -> Non
     assert "ReplicaSick: trainer-1" in text, text
     assert "[trainer-0] finite: True" in text
     assert "skipping" not in text
+
+
+@extended
+@pytest.mark.parametrize("layout", ["copies", "sharded"])
+def test_a_joiner_leaves_if_one_of_its_ranks_averages_another_size(train, layout) -> None:
+    """gloo would abort the healthy group. In a sharded group, the first rank sees no difference itself."""
+    text = train(layout, groups=2, ranks=2, script=SCRIPT.with_name("joiner_script.py")).text
+    assert "5 to 3000 elements" in text, text
+    assert "trainer-0 must leave" in text, text
+    assert "[trainer-1/0] has trained on" in text, text
 
 
 @pytest.mark.long

@@ -15,14 +15,18 @@ class FeatureBallot:
     """
 
     def __init__(self, features: Sequence[Feature]) -> None:
-        self._parts = [(feature, part) for feature in features if (part := feature.ballot()) is not None]
+        self._parts: list[tuple[Feature, Numbers, int]] = []
+        """Each feature, its numbers, and where these begin in `across`."""
         self.across: list[int] = []
         """The integers for the first round."""
         self.position = 0
         """The sum of the features' data positions."""
         self.digest = 0
         """The combination of the features' hashes."""
-        for _, part in self._parts:
+        for feature in features:
+            if (part := feature.ballot()) is None:
+                continue
+            self._parts.append((feature, part, len(self.across)))
             self.across += part.job
             self.across += part.plane
             self.position += part.position
@@ -31,17 +35,19 @@ class FeatureBallot:
     def within(self, across: Sequence[int]) -> list[int]:
         """Return the integers for the second round, given the result of the first."""
         found: list[int] = []
-        at = 0
-        for _, part in self._parts:
-            found += across[at : at + len(part.job)]
+        for _, part, at in self._parts:
+            if part.job:
+                found += across[at : at + len(part.job)]
             found += part.group
-            at += len(part.job) + len(part.plane)
         return found
 
     def results(self, across: Sequence[int], within: Sequence[int]) -> Iterator[tuple[Feature, Numbers]]:
         """Yield each feature with its part of the results of both rounds."""
-        first = second = 0
-        for feature, (job, plane, group, position, _) in self._parts:
+        second = 0
+        for feature, (job, plane, group, position, _), first in self._parts:
             plane_at, group_at = first + len(job), second + len(job)
-            of_job, first, second = within[second:group_at], plane_at + len(plane), group_at + len(group)
-            yield feature, Numbers(of_job, across[plane_at:first], within[group_at:second], position)
+            of_job, second = within[second:group_at], group_at + len(group)
+            yield (
+                feature,
+                Numbers(of_job, across[plane_at : plane_at + len(plane)], within[group_at:second], position),
+            )

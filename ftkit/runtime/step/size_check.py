@@ -7,6 +7,7 @@ another branch. `core/sequence.py` decides when the members compare their all-re
 from __future__ import annotations
 
 import logging
+from functools import lru_cache
 from zlib import crc32
 
 from ftkit.core.sequence import Predictor
@@ -19,6 +20,12 @@ logger = logging.getLogger(__name__)
 
 class Clash(GroupError):
     """The members were about to start different all-reduces."""
+
+
+@lru_cache(maxsize=4096)
+def _signature(*properties: object) -> int:
+    """Return a hash that is equal in all processes."""
+    return crc32(repr(properties).encode())
 
 
 class SizeCheck:
@@ -41,8 +48,8 @@ class SizeCheck:
             self._votes = self._quorums.connections.votes
             self._predictor = Predictor()
         # The parts have different sizes if the groups shard differently.
-        size = [number for number, _ in call.parts] or call.tensor.numel()
-        signature = crc32(f"{size} {call.tensor.dtype} {call.codec} {call.held} {call.last}".encode())
+        size = tuple(number for number, _ in call.parts) if call.parts else call.tensor.numel()
+        signature = _signature(size, call.tensor.dtype, call.codec, call.held, call.last)
         self._predictor.add(call.index, signature)
         if self._predictor.unconfirmed and (call.last or not call.held):
             self._compare(call)

@@ -537,11 +537,12 @@ class TrainingStep:
         agreed = outcome + ballot.within(across)
         if self._connections.group_votes is not None:
             agreed = self._agree(agreed)
-        results = list(ballot.results(across, agreed[len(outcome) :]))
-        agreed[0] = agreed[0] or not all(feature.approves(numbers) for feature, numbers in results)
+        results = dict(ballot.results(across, agreed[len(outcome) :]))
+        for feature in self._features.using("approves"):
+            agreed[0] = agreed[0] or (feature in results and not feature.approves(results[feature]))
         committed = self.rank.conclude(agreed[: len(outcome)])
         if committed:
-            for feature, numbers in results:
+            for feature, numbers in results.items():
                 feature.committed(numbers)
         else:
             self.rank.dispute.lost_step(
