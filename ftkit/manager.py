@@ -413,7 +413,7 @@ class Manager(DeprecatedManagerNames):
         Before the loop, the first call waits for the planned replicas, for at most `join_timeout`. A replica
         that starts into a running job gets False there, although it may become the writer later.
         """
-        self._engine.lone_exit.check()
+        self._loops.note_writer_query()
         if self.settings.group_rank == 0 and self._writes_before_loop():
             return True
         self._driver.finish_update()
@@ -432,7 +432,7 @@ class Manager(DeprecatedManagerNames):
         if self.settings.group_world_size == 1:
             return self.is_checkpoint_writer()
         self._driver.finish_update()
-        self._engine.lone_exit.check()
+        self._loops.note_writer_query()
         # Ranks learn of an exclusion at different times, but must all agree.
         return self._driver.saves or self._writes_before_loop() or self._engine.succession.includes_group()
 

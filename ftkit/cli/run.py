@@ -23,13 +23,17 @@ import zlib
 from collections.abc import Mapping
 from functools import partial
 
+import msgspec
+
+from ftkit.cli.connect import open_etcd
 from ftkit.cli.launch import COMMON, STANDBY_DELAY_S, add_program, add_standby, program
 from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, child_environment, is_set
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
 from ftkit.config.run import LAUNCH_TIME, RUN_TIME, run_of
 from ftkit.config.values import whole, without_secrets
-from ftkit.errors import ConfigError
+from ftkit.errors import FINAL_EXIT, LEFT_EXIT, ConfigError, FtkitError
+from ftkit.etcd.keys import JobKeys, decode, encode
 from ftkit.etcd.ports import free_port
 from ftkit.launcher.links import FirstNode, Hello, OtherNode, Rendezvous
 from ftkit.launcher.loop import launch_context
@@ -157,7 +161,28 @@ def run(args: argparse.Namespace) -> int:
             return shared | torchrun_variables(local_rank, me.nproc, host, port, node=me.node, nodes=me.nodes)
 
         machine = NodeMachine(name, me, port=port, give_up_at=time.monotonic() + settings.quorum_timeout)
-        return Runner(context, argv, environment, machine, links).run()
+        code = Runner(context, argv, environment, machine, links).run()
+        is_late_failure = machine.outcome.finished and code not in (0, LEFT_EXIT, FINAL_EXIT)
+        if is_late_failure and me.node == 0 and not settings.alone:
+            try:
+                _record_late_failure(settings, code)
+            except FtkitError as error:
+                say(f"could not record this failure, so a restart may report success: {error}")
+        return code
+
+
+def _record_late_failure(settings: Settings, code: int) -> None:
+    """Correct the record of a group that has failed after `shutdown()`, when its keeper was gone.
+
+    The restart then raises `FailedAfterTraining`, instead of exiting with 0.
+    """
+    from ftkit.etcd.client import Put, Unchanged  # This import loads grpc, so it is deferred.
+
+    key = JobKeys(settings.job).departed_of(settings.replica_id)
+    with open_etcd(settings) as etcd:
+        if (entry := etcd.get(key)) and (departed := decode("departed", key, entry.value)):
+            failed = msgspec.structs.replace(departed, how=f"gave up: exit {code} after shutdown")
+            etcd.txn([Unchanged(key, entry.mod_revision)], [Put(key, encode(failed), entry.lease)])
 
 
 def _own_node(args: argparse.Namespace, place: Placement) -> Hello:

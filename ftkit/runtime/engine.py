@@ -533,7 +533,8 @@ class Engine:
         is_complete = self.loops.is_complete or self.driver.data_has_ended()
         if self.checkpoints is not None:  # The writer resumes at the end, unless it needs its peers.
             return ended and is_complete and self.settings.min_replicas > 1
-        return self.driver.committed and (ended or (is_complete and has_crashed()))
+        is_over = is_complete or (self.loops.has_stopped_early and not self.step.signalled)
+        return self.driver.committed and (ended or (is_over and has_crashed()))
 
     def _before_exit(self, *, ended: bool) -> None:
         """Let the features act before an orderly exit, for example to write a checkpoint."""

@@ -28,6 +28,7 @@ ENDS = {
     "counted": "train(manager.steps(3))\n" + SAVE,
     "own loop": "train(range(3))\n" + SAVE,
     "shut down": "train(range(3))\nmanager.shutdown()\n" + SAVE,
+    "break": "for step in manager.steps(9):\n    train([step])\n    if step == 2: break\n" + SAVE,
     "all fail": "train(manager.steps(3))\nopen('missing/final.pt', 'w')",
 }
 
@@ -47,7 +48,10 @@ def job(etcd_url: str, fork_server: None) -> tuple[str, ...]:
     [
         pytest.param("counted", 2, False, marks=pytest.mark.slow),
         *(pytest.param(end, 2, False, marks=pytest.mark.extended) for end in list(ENDS)[1:]),
-        pytest.param("counted", 1, False, marks=pytest.mark.extended),
+        *(
+            pytest.param(end, 1, False, marks=pytest.mark.extended)
+            for end in ("counted", "break", "shut down")
+        ),
         pytest.param("counted", 2, True, marks=pytest.mark.extended),
     ],
 )
@@ -116,3 +120,23 @@ def test_an_excluded_replica_stays_out_while_the_other_one_finishes(
     run = start(*command, *NO_ETCD, "--", script)
     assert run.wait() == SICK_EXIT
     assert sorted(line.split()[-1] for line in run.out) == ["ends", "starts", "starts"]
+
+
+@pytest.mark.extended
+def test_a_restart_of_run_does_not_hide_a_failure_after_shutdown(start: Start, script: Path, job) -> None:
+    """The scheduler reports the exit code of the last start."""
+    write(script, TRAINS + ENDS["shut down"])
+    for code in (1, FINAL_EXIT):
+        run = start("run", *job, "--replica-id", "a", "--", script)
+        assert run.wait(100) == code, run.text
+
+
+@pytest.mark.extended
+def test_a_save_after_an_exception_in_the_loop_is_not_the_end(start: Start, script: Path, job) -> None:
+    """An exception closes the loop's generator just as a `break` does."""
+    loop = "try:\n    for step in manager.steps(9):\n        train([step])\n        1 / (2 - step)\n"
+    write(script, TRAINS + loop + "finally:\n    manager.is_checkpoint_writer()")
+    for _ in range(2):
+        run = start("run", *job, "--replica-id", "a", "--", script)
+        assert run.wait(100) == 1
+        assert "trained 0" in run.text

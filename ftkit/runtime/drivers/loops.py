@@ -23,6 +23,7 @@ from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.iterations import Iterations
 from ftkit.runtime.drivers.pace import Batch, Pace, steps_left
 from ftkit.runtime.drivers.repeats import undone, without_new_groups
+from ftkit.runtime.exit_code import has_crashed
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.joining.lone_exit import LoneExit
 from ftkit.runtime.state.loop_state import LoopState
@@ -128,6 +129,8 @@ class Loops(Feature):
         self._has_steps = self._read_early = self._has_left_data = self._saved_after_break = False
         self._left_alone_at: int | None = None
         self._completed_at: int | None = None
+        self._left_at: int | None = None
+        self._stopped_at: int | None = None
         self._warned: set[str] = set()
         self._dry_loop = ""
         """The name of the data loop whose body runs without any effect; see `runs_dry`."""
@@ -151,6 +154,20 @@ class Loops(Feature):
     def is_complete(self) -> bool:
         """Whether a loop has run to its end, and the script has not trained since."""
         return not self._running and self._completed_at == self._driver.current_step()
+
+    @property
+    def has_stopped_early(self) -> bool:
+        """Whether the script has left its loop, has asked whether it should save, and has not trained since.
+
+        An exception closes the loop just as a `break` does, so only that question tells them apart.
+        """
+        return not self._running and self._stopped_at == self._num_commits
+
+    def note_writer_query(self) -> None:
+        """Record that the script asks whether it should save, and stop it if it has left its loop alone."""
+        self._lone_exit.check()
+        if not (self._running or has_crashed()):
+            self._stopped_at = self._left_at
 
     @property
     def has_left_alone(self) -> bool:
@@ -272,7 +289,7 @@ class Loops(Feature):
         driver.passes.note_loop()
         self._watch.is_managed = True
         if is_outermost:
-            self._completed_at = self._left_alone_at = None
+            self._completed_at = self._left_alone_at = self._stopped_at = None
             self._lone_exit.close()
             if self._limit and self._stage is Stage.END:  # The script has broken out of an earlier loop.
                 self._end_epoch()
@@ -288,6 +305,7 @@ class Loops(Feature):
         try:
             yield not self._finished
         except GeneratorExit:
+            self._left_at = self._num_commits if is_outermost and driver.role.may_decide else None
             if is_outermost and not driver.role.may_decide:
                 self._left_alone_at = self._num_commits
             elif driver.lacks_averages and not driver.closed:
