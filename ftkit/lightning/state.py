@@ -202,8 +202,8 @@ class SharedState:
         if state is None:
             return
         epoch = trainer.current_epoch
-        if self.owes_validation:  # a step has begun, so it is too late for that validation
-            progress.end_epoch(state["loops"])
+        # A state from a validation or from the end of a fit is still in its old epoch, but a step has begun.
+        progress.end_epoch(state["loops"])
         progress.load_progress(trainer, state["loops"])
         if self.is_behind:
             if trainer.current_epoch != epoch:
