@@ -57,6 +57,8 @@ class Ready(msgspec.Struct, frozen=True, kw_only=True):
     record: Record
     running: Quorum | None = None
     run: Run = Run()
+    num_started: int = 0
+    """How many groups have started, if the script's setup has waited in vain for the others. Otherwise 0."""
 
 
 class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):

@@ -151,6 +151,9 @@ class Member:
             self._previous_exit = self.seen.departed.get(self.replica_id, self._previous_exit)
         elif isinstance(event, ev.Ready):
             self.record, self._run_of = event.record, event.run
+            if 0 < event.num_started < self.policy.expected_replicas:  # I12: nobody is awaited twice
+                policy = msgspec.structs.replace(self.policy, expected_replicas=event.num_started)
+                self._proposing = Proposing(self.replica_id, policy)
             if event.running is not None:
                 self._run(event.running)
                 self._yields = now + self.policy.takeover_after  # the group may have had no keeper for long

@@ -294,7 +294,8 @@ class Keeper:
             self._liveness.add(hello.rank, hello.pid)
         if self._group.complete:
             self._tell_waiting(f"waiting for etcd at {self._etcd.channel.where}")
-            self._core.join(self._group.ready(), self._admission())
+            ready = msgspec.structs.replace(self._group.ready(), num_started=self._setup.num_started)
+            self._core.join(ready, self._admission())
         else:
             missing = ", ".join(str(r) for r in self._group.missing()[:8])
             self._tell_waiting(f"waiting for rank {missing} of this replica group")

@@ -37,6 +37,8 @@ class Setup:
         self._present: set[str] = set()
         self._changed_at = time.monotonic()
         self._writes = False
+        self.num_started = 0
+        """How many groups had started when the wait for the others timed out, or 0 if it did not."""
 
     def ask(self, question: AskSetup, answer: Callable[[SetupStatus], None]) -> None:
         """Call `answer` once etcd has answered. The rank asks again for as long as it has to wait."""
@@ -72,10 +74,13 @@ class Setup:
             self._present = {name, *found}
             self._changed_at = time.monotonic()
         missing = question.planned_replicas - len(self._present)
-        if missing > 0 and time.monotonic() < self._changed_at + self._settings.policy().start_timeout:
+        overdue_s = time.monotonic() - self._changed_at - self._settings.policy().start_timeout
+        if missing > 0 and overdue_s < 0:
             return SetupStatus(waits_for=f"{missing} more replica(s) to start")
+        self.num_started = len(self._present) if missing > 0 else 0
         claim = self._etcd.get(writer)
-        if claim is None and name == min(self._present):
+        # The first group's script may be frozen, while its keeper renews the lease.
+        if claim is None and (name == min(self._present) or overdue_s > self._settings.lease_ttl):
             self._etcd.txn([Unchanged(writer, 0)], [Put(writer, name.encode(), lease)])
             claim = self._etcd.get(writer)
         if claim is None:
