@@ -7,11 +7,11 @@ from typing import Any
 import torch
 from torch.distributed.device_mesh import DeviceMesh
 
-from ftkit.frameworks.prepared import planned_place
+from ftkit.frameworks.prepared import place_of, planned_place
 from ftkit.lightning.checkpoints import UnreadableCheckpoint
 from ftkit.lightning.options import Options, check_processes
 from ftkit.lightning.place import device_at
-from ftkit.manager import Manager
+from ftkit.manager import Manager, is_main_process
 
 Base: Any = object
 """Stands for the next base class, a strategy of the Lightning package that the script turns out to use."""
@@ -58,6 +58,14 @@ class CommonStrategy(Base):  # type: ignore[misc]  # see above
         """
         rank, size = (0, 1) if self.manager is None else planned_place(self.manager, self.tensor_parallel)
         return {"num_replicas": size, "rank": rank}
+
+    def _take_place(self, manager: Manager) -> None:
+        """Set the rank and the world size. Before the join, rank 0 goes to the writer of the setup."""
+        self.global_rank, self.world_size = place_of(manager)
+        ranks = manager.settings.group_world_size
+        if not manager.quorum_id and self.world_size > ranks:
+            writes = is_main_process(manager, has_rank_zero=self.global_rank == 0)
+            self.global_rank = 0 if writes else self.global_rank or ranks
 
     def _choose_device(self, manager: Manager) -> None:
         """Check `devices` and `num_nodes`, and choose the device and the backend of this process."""

@@ -14,8 +14,8 @@ import logging
 import sys
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
-from functools import cached_property, lru_cache
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cached_property, lru_cache, partialmethod
 from typing import Any
 
 import torch
@@ -25,7 +25,7 @@ from ftkit.algorithms.gather import all_gather
 from ftkit.algorithms.hsdp import shard
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.frameworks.numbers import gather, reduce
-from ftkit.frameworks.prepared import Prepared, is_sharded, place_of, place_to_save
+from ftkit.frameworks.prepared import Prepared, is_sharded, place_to_save
 from ftkit.lightning import create_parallel, first_of
 from ftkit.lightning.checkpoints import is_confirmed, make_atomic
 from ftkit.lightning.common import CommonStrategy
@@ -33,7 +33,7 @@ from ftkit.lightning.loose_metrics import connect_metrics, disconnect_metrics
 from ftkit.lightning.objects import broadcast
 from ftkit.lightning.options import refuse_group
 from ftkit.lightning.parallel import FabricWithinGroup
-from ftkit.lightning.place import tell_rank
+from ftkit.lightning.place import host_lock, tell_rank
 from ftkit.lightning.ranks import (
     RanksOfGroup,
     load_whole_model,
@@ -95,6 +95,7 @@ def _fabric() -> Any:
 def _strategy_of(package: Any, shard: bool | None) -> Any:
     """Return the strategy's class. If `shard` is None, Fabric's `ModelParallelStrategy` shards."""
     strategies = importlib.import_module(f"{package.__name__}.strategies")
+    package.Fabric.rank_zero_first = partialmethod(_rank_zero_first, package.Fabric.rank_zero_first)
     if shard is None:
         bases = (_GroupStrategy, FabricWithinGroup, strategies.ModelParallelStrategy)
         # Fabric's class has no checkpoint plugin, and moves a model only after sharding it.
@@ -102,6 +103,24 @@ def _strategy_of(package: Any, shard: bool | None) -> Any:
         return type("ModelParallelStrategy", bases, members)
     ours = _ShardedStrategy if shard else _ReplicaStrategy
     return type("FtkitStrategy", (ours, strategies.Strategy), {})
+
+
+@contextmanager
+def _rank_zero_first(fabric: Any, original: Any, local: bool = False) -> Iterator[None]:
+    """Replace `Fabric.rank_zero_first`, which bypasses the strategy and waits only within a replica."""
+    strategy = fabric.strategy
+    if not isinstance(strategy, _ReplicaStrategy) or driver_of(strategy.manager).closed:
+        with original(fabric, local):
+            yield
+        return
+    is_first = strategy.is_global_zero
+    if not is_first:
+        strategy.barrier()
+    with host_lock(strategy.manager.settings.job) if local else nullcontext():
+        yield
+    if is_first:
+        strategy.barrier()
+    strategy.barrier()
 
 
 class _ReplicaStrategy(CommonStrategy):
@@ -159,7 +178,7 @@ class _ReplicaStrategy(CommonStrategy):
         self._update_rank()
 
     def _update_rank(self) -> None:
-        self.global_rank, self.world_size = place_of(self.manager)
+        self._take_place(self.manager)
         self.local_rank = self.global_rank  # `fabric.print` checks the local rank
         tell_rank(self.global_rank)
 

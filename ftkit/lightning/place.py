@@ -6,7 +6,8 @@ import fcntl
 import os
 import tempfile
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -36,13 +37,18 @@ def one_at_a_time(trainer: Any, job: str, prepare_data: Callable[[], None]) -> N
     """
     owners = (trainer.lightning_module, trainer.datamodule)
     hooks = [type(owner).prepare_data for owner in owners if hasattr(type(owner), "prepare_data")]
-    if all(hook.__qualname__ == "DataHooks.prepare_data" for hook in hooks):
+    is_default = all(hook.__qualname__ == "DataHooks.prepare_data" for hook in hooks)
+    with nullcontext() if is_default else host_lock(job):
         prepare_data()
-        return
+
+
+@contextmanager
+def host_lock(job: str) -> Iterator[None]:
+    """Let the job's processes on this host run the block one after another."""
     path = Path(tempfile.gettempdir(), f"ftkit-prepare-{os.getuid()}-{zlib.crc32(job.encode()):08x}.lock")
     descriptor = os.open(path, os.O_CREAT | os.O_RDWR | os.O_NOFOLLOW, 0o600)
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX)  # unlike flock, a child process does not inherit this lock
-        prepare_data()
+        yield
     finally:
         os.close(descriptor)

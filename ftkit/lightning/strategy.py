@@ -14,7 +14,7 @@ from ftkit.core.role import Role
 from ftkit.data.proxy import patched
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.numbers import gather
-from ftkit.frameworks.prepared import is_sharded, place_of, place_to_save
+from ftkit.frameworks.prepared import is_sharded, place_to_save
 from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.trainings import settings_of_training
 from ftkit.lightning import lightning_inside as inside
@@ -126,11 +126,11 @@ class ReplicaStrategy(Steps, Collectives):
             driver_of(manager).replicate_ranks()
         if before is not None:
             manager.load_state_dict(before)
+        self._choose_device(manager)
+        self._update_rank()  # this may wait for the peers, so ftkit's handler must still be installed
         self._on_sigterm = signal.getsignal(signal.SIGTERM)
         if self._on_sigterm is not found:  # Lightning is about to record the handler that it restores later
             signal.signal(signal.SIGTERM, found)
-        self._choose_device(manager)
-        self._update_rank()
         hooks = inside.intercepted(
             trainer,
             prepare_data=self._prepare_data,
@@ -177,7 +177,7 @@ class ReplicaStrategy(Steps, Collectives):
     def _update_rank(self) -> None:
         assert self.manager is not None, "a fit is running"
         wrote = self.is_global_zero
-        self.global_rank, self.world_size = place_of(self.manager)
+        self._take_place(self.manager)
         if self._is_outdated:
             self.global_rank = max(1, self.global_rank)  # it would write results of a past epoch
         tell_rank(self.global_rank)

@@ -1,12 +1,14 @@
 """Scripts create folders and download data on one rank before their loop, while the others wait."""
 
 import threading
-from concurrent.futures import ThreadPoolExecutor
+import time
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 
 import pytest
 
 import ftkit
+from tests.timing import limit
 
 pytestmark = pytest.mark.slow
 
@@ -17,7 +19,7 @@ def start(etcd_url, job, fork_server):
 
         def create(name, **more):
             settings = {"etcd": etcd_url, "job": job, "expected_replicas": 2, "handle_sigterm": False}
-            return stack.enter_context(ftkit.Manager(replica_id=name, **settings, **more))
+            return stack.enter_context(ftkit.Manager(replica_id=name, **settings | more))
 
         yield create
 
@@ -64,6 +66,78 @@ def test_a_writer_that_exits_during_the_setup_repeats_it_after_its_restart(start
         assert not waiting.done()
         again.barrier()
     assert not second.is_checkpoint_writer()
+
+
+@pytest.mark.timing
+def test_the_first_quorum_does_not_wait_again_for_a_replica_that_has_missed_the_setup(start):
+    """It still waits for a replica that has taken part in the setup."""
+    first, second = (start(name, join_timeout=8, expected_replicas=3) for name in "ab")
+    with ThreadPoolExecutor() as pool:
+        [*pool.map(ftkit.Manager.barrier, (first, second))]
+        joining = pool.submit(first.join)
+        assert not wait([joining], 0.5).done
+        began = time.monotonic()
+        second.join()
+        assert time.monotonic() - began < limit(2.0)
+        joining.result()
+        [*pool.map(ftkit.Manager.shutdown, (first, second))]
+
+
+def test_a_first_replica_that_freezes_before_its_claim_does_not_stop_the_others(start):
+    """Its keeper lives on, so its key does not expire."""
+    with pytest.raises(SystemExit):
+        start("a")._engine.bootstrap.meet(lambda: True)  # It asks only once.
+    assert start("b", join_timeout=0.2).is_checkpoint_writer()
+
+
+@pytest.mark.filterwarnings("default")  # Lightning issues warnings
+@pytest.mark.parametrize("names", [("a", "b"), ("node-1", "node-2")])
+@pytest.mark.parametrize("kind", ["trainer", "fabric", "fabric on each host"])
+def test_lightning_has_one_rank_zero_before_the_loop_and_waits_for_it(kind, names, etcd_url, job):
+    """By their names, both of these replicas would have rank 0, or neither."""
+    lightning = pytest.importorskip("lightning")
+    from lightning.pytorch.demos.boring_classes import BoringModel
+
+    from ftkit.lightning import FtkitStrategy, fabric, place
+
+    order, passed = [], threading.Event()
+
+    def download(rank):
+        if rank == 0:
+            passed.wait(0.5)
+        order.append(rank == 0)
+        passed.set()
+
+    class Module(BoringModel):
+        def setup(self, stage):
+            if self.trainer.is_global_zero:
+                download(self.global_rank)
+            self.trainer.strategy.barrier("download")
+            if not self.trainer.is_global_zero:
+                download(self.global_rank)
+            self.trainer.strategy.barrier()
+            both.wait(60)
+            raise InterruptedError
+
+    def script(name):
+        settings = {"etcd": etcd_url, "job": job, "expected_replicas": 2, "handle_sigterm": False}
+        strategy = (FtkitStrategy if kind == "trainer" else fabric.FtkitStrategy)(replica_id=name, **settings)
+        if kind == "trainer":
+            with pytest.raises(InterruptedError):
+                lightning.Trainer(accelerator="cpu", strategy=strategy, barebones=True).fit(Module())
+            return
+        own = lightning.Fabric(accelerator="cpu", strategy=strategy)
+        own.launch()
+        stack.callback(strategy.teardown)
+        with own.rank_zero_first(local=kind != "fabric"):
+            download(own.global_rank)
+
+    both = threading.Barrier(2)
+    with ExitStack() as stack, ThreadPoolExecutor() as pool:
+        stack.callback(place.tell_rank, 0)
+        [*pool.map(script, names)]
+    with lightning.Fabric(accelerator="cpu").rank_zero_first():  # Other strategies keep Fabric's method.
+        assert order == [True, False]
 
 
 def test_a_replica_that_never_starts_delays_the_setup_only_by_join_timeout(start):
