@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import re
 import subprocess
@@ -14,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from ftkit.cli.main import main
+from tests.conftest import install_apart
 
 pytestmark = pytest.mark.usefixtures("fork_server")
 
@@ -61,12 +61,16 @@ def test_the_first_script_over_steps_learns_in_one_process(tmp_path: Path) -> No
 def test_the_first_scripts_pass_the_check_of_a_port(number: int, tmp_path: Path, monkeypatch) -> None:
     """The check compares the sum of the losses too, because it is in the state."""
     script = snippets(FIRST)[number]
-    if importlib.util.find_spec("tensorboard") is None:
-        script = script.replace("torch.utils.tensorboard import", "unittest.mock import Mock as")
-        script = script.replace('"runs/first"', "")
+    if "tensorboard" in script:  # In the shared environment, it would change Lightning's default logger.
+        packages = install_apart(tmp_path / "packages", "tensorboard==2.22.0", "absl-py==2.5.1")
+        monkeypatch.setenv("PYTHONPATH", packages, prepend=os.pathsep)
     (tmp_path / "train.py").write_text(script, encoding="utf-8")
     monkeypatch.chdir(tmp_path)
     assert main(["check-port", "--steps", "60", "--", "train.py"]) == 0
+    if "tensorboard" in script:  # Each run opens one file, and another one whenever its writer changes.
+        logged = [path.read_bytes().count(b"loss") for path in (tmp_path / "runs" / "first").iterdir()]
+        assert max(logged) == 3
+        assert min(logged) > 0
 
 
 def test_the_first_diff_shows_the_two_examples() -> None:
