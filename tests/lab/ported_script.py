@@ -8,6 +8,7 @@ import os
 import random
 import sys
 
+import numpy as np
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
@@ -75,6 +76,14 @@ def train(batch, rate=None):
                 shadow[number] = 0.99 * shadow[number] + 0.01 * weight.data
 
 
+def draw(size):
+    if has("numpy"):
+        return np.random.randint(len(points), size=size).tolist()
+    if has("random"):
+        return random.choices(range(len(points)), k=size)
+    return torch.randint(len(points), (size,))
+
+
 def over_steps():
     if has("seed-before-loop"):
         manager.seed(1)
@@ -82,10 +91,10 @@ def over_steps():
         if not (has("seed-before-loop") or has("same-seed")):
             manager.seed(step)
         if step == 0:
-            torch.rand(7)  # as an evaluation on random batches would
+            draw(7)  # as an evaluation on random batches would
         rate = 0.01 / (1 + count) if has("private-counter") else None
         rate = 0.01 * manager.data_parallel_size() if has("rate-from-live-size") else rate
-        train(points[torch.randint(len(points), (4,))], rate)
+        train(points[draw(4)], rate)
 
 
 def over_epochs():

@@ -44,13 +44,14 @@ def check(tmp_path, monkeypatch, capsys, fork_server):
         pytest.param(REFERENCE, "", marks=slow, id="epochs"),
         pytest.param((*REFERENCE, "--steps", 20), "workers", marks=extended, id="workers"),
         pytest.param((), "steps", marks=extended, id="steps"),
+        pytest.param((), "steps numpy", marks=extended, id="numpy"),
         pytest.param((), "whole-passes", marks=extended, id="whole-passes"),
         pytest.param(("--nproc-per-group", 2), "", marks=extended, id="two-ranks"),
         pytest.param(("--groups", 3), "", marks=extended, id="three-groups"),
     ],
 )
 def test_a_correct_port_passes_although_it_draws_random_numbers(check, tmp_path, flags, variant):
-    code, output = check(*flags, "--", SCRIPT, variant)
+    code, output = check(*flags, "--", SCRIPT, *variant.split())
     assert code == 0, output
     assert len(re.findall(r" ok +\d+ steps", output)) == 4 + ("--reference" in flags)
     assert "not compared" not in output
@@ -62,6 +63,8 @@ RATE = r"step \d+: the learning rate of AdamW's group 0 \(109 weights\) is"
 MISTAKES = {
     "unguarded-ema": ("kill and rejoin", r"step \d+: ema.0.weight differs", "optimizer.committed"),
     "steps seed-before-loop": ("absent replica", r"step \d+: .* repeats its earlier batches", "manager.seed"),
+    "steps numpy seed-before-loop": ("absent replica", ".* repeats its earlier batches", "manager.seed"),
+    "steps random seed-before-loop": ("absent replica", ".* repeats its earlier batches", "manager.seed"),
     "steps same-seed": ("absent replica", "step 0: all replicas train on the same batches", "manager.seed"),
     "steps private-counter": ("total loss", f"{RATE} 0.01 instead of", "manager.steps"),
     "steps rate-from-live-size": ("absent replica", f"{RATE} 0.01 ", "planned_replicas"),

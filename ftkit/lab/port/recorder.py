@@ -8,10 +8,14 @@ from __future__ import annotations
 
 import ctypes
 import math
+import random
+import sys
 import threading
 import zlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
+from types import ModuleType
+from typing import Any
 
 import msgspec
 import torch
@@ -20,7 +24,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from ftkit.lab.port.records import Kind, Plan, Update
-from ftkit.lab.port.torch_inside import control_loaders, seed_from
+from ftkit.lab.port.torch_inside import control_loaders, seed_from, surround
 from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.tree import tensors_in
@@ -36,6 +40,8 @@ class Recorder:
         self._log = log
         self._depth = 0
         """How many `step` calls are running. An optimizer may contain other optimizers."""
+        self._seeded: dict[ModuleType, object] = {}
+        """The states of `random` and `numpy.random` after their last seeds, or None if replaced since."""
 
     def install(self) -> None:
         """Add the hooks, which are never removed."""
@@ -47,6 +53,22 @@ class Recorder:
         if self.plan.kind is not Kind.ABSENCE:
             seed_from(self.update.process)
             control_loaders(self._on_batch)
+        else:
+            self._follow_seeds(random, random.getstate, "setstate")
+            if numpy := sys.modules.get("numpy"):
+                self._follow_seeds(numpy.random, lambda: numpy.random.get_state()[1].tolist(), "set_state")
+
+    def _follow_seeds(self, module: ModuleType, get_state: Callable[[], object], setter: str) -> None:
+        """Record the seeds of a generator that has nothing like `torch.initial_seed`."""
+
+        def record(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+            original(*args, **kwargs)
+            self._seeded[module] = get_state() if original.__name__ == "seed" else None
+
+        for name in ("seed", setter):
+            surround(module, name, record)
+        # A loader may pickle this function as its `worker_init_fn`.
+        module.seed.__module__, module.seed.__qualname__ = module.__name__, "seed"
 
     def begin(self, index: int) -> None:
         """Begin the record of the update `index`, or begin it again after a fault."""
@@ -99,6 +121,9 @@ class Recorder:
             # This run tests the script's own seeds. Equal seeds now give equal batches, even if one process
             # has drawn more numbers than the other, for example in an evaluation.
             torch.manual_seed(zlib.crc32(str(torch.initial_seed()).encode()))
+            for module, state in self._seeded.copy().items():
+                if state is not None:
+                    module.seed(zlib.crc32(str(state).encode()))
         self.begin(update.index + 1)
 
 
