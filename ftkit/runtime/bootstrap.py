@@ -29,7 +29,6 @@ from ftkit.groups.store import RendezvousStore
 from ftkit.keeper.client import KeeperAddress, KeeperClient
 from ftkit.keeper.messages import AskSetup, Hello, Moved, SetupStatus, Welcome
 from ftkit.keeper.processes import pid_space
-from ftkit.keeper.sealing import seal, unseal
 from ftkit.runtime.alone import LoneKeeper
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.state.registry import StateRegistry, fingerprint
@@ -160,15 +159,15 @@ class Bootstrap:
         They are the addresses of the sidecar process (the keeper) and of the rendezvous store. Return the
         keeper's address.
         """
+        from ftkit.runtime.group_secrets import receive, send  # A group of one rank needs no cryptography.
+
         settings = self._settings
         if settings.master_addr is None or settings.master_port is None:
             raise ConfigError(
                 f"a replica group of {settings.group_world_size} ranks needs MASTER_ADDR and MASTER_PORT: "
                 "start it with torchrun, or with `ftkit launch --nproc-per-group`"
             )
-        url = f"tcp://{settings.master_addr}:{settings.master_port}"
-        if agent_store():
-            url = "env://"
+        url = "env://" if agent_store() else f"tcp://{settings.master_addr}:{settings.master_port}"
         found = rendezvous(url, settings.group_rank, settings.group_world_size)
         store, _, _ = next(found)
         self._group_store = store
@@ -176,10 +175,16 @@ class Bootstrap:
         # Anyone can read torch's store, and both addresses contain a secret.
         secret = settings.token or (host_secret() if settings.is_on_one_host else "")
         if address is not None:
-            store.set(key, seal(secret, msgspec.json.encode((self.group_store, address)), key.encode()))
+            send(
+                store,
+                key,
+                secret,
+                msgspec.json.encode((self.group_store, address)),
+                settings.group_world_size,
+            )
             return address
         try:
-            shared = unseal(secret, store.get(key).decode(), key.encode())
+            shared = receive(store, key, secret, settings.group_rank)
         except ValueError:
             raise ConfigError(
                 f"rank {settings.group_rank} of {settings.replica_id} cannot read what rank 0 has sent; give "

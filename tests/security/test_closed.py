@@ -7,6 +7,7 @@ import os
 import time
 import urllib.error
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -26,6 +27,7 @@ from ftkit.etcd.login import login_file
 from ftkit.groups.link import StoreLink
 from ftkit.keeper.records import decode_record, encode_record
 from ftkit.keeper.sealing import seal, unseal
+from ftkit.runtime.group_secrets import receive, send
 from tests.conftest import wait_until
 from tests.runtime.conftest import cluster
 from transport import HTTPTransport, MalformedState, StateMismatch
@@ -58,6 +60,36 @@ def test_a_record_counts_only_as_a_holder_of_the_token_wrote_it():
     assert decode_record("members/b", value, "token") is None
     for other in (encode(RECORD), encode_record("members/a", RECORD, "guess"), value.replace(b"t:2", b"t:3")):
         assert decode_record("members/a", other, "token") is None
+
+
+def test_ranks_without_a_secret_leave_nothing_readable_in_a_store_that_they_reuse():
+    store, written = torch.distributed.HashStore(), []
+
+    class Watched:
+        get, delete_key = store.get, store.delete_key
+
+        def set(self, key, value):
+            written.extend(value.split())
+            store.set(key, value)
+
+    for value in (b"first", b"after a restart"):
+        with ThreadPoolExecutor() as pool:
+            pool.submit(send, Watched(), "key", "", value, 3)
+            assert list(pool.map(lambda rank: receive(Watched(), "key", "", rank), (1, 2))) == [value] * 2
+    for text in written:
+        assert b"first" not in bytes.fromhex(text)
+        for secret in ("", *written):
+            with pytest.raises(ValueError, match="not written with"):
+                unseal(secret, text, b"key")
+
+
+@pytest.mark.parametrize(("first", "other"), [("token", ""), ("", "token"), ("token", "another")])
+def test_ranks_with_different_tokens_get_an_error_and_none_waits(first, other):
+    store = torch.distributed.HashStore()
+    with ThreadPoolExecutor() as pool:
+        received = pool.submit(receive, store, "key", other, 1)
+        send(store, "key", first, b"value", 2)
+    assert isinstance(received.exception(), ValueError)
 
 
 def test_what_a_joiner_sends_to_one_address_opens_no_other():
