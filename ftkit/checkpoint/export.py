@@ -43,6 +43,8 @@ class Model:
     """
     others: set[str] = field(default_factory=set)
     """The keys whose values are not dense tensors, and thus do not fit in a safetensors file."""
+    sharded_subclasses: set[str] = field(default_factory=set)
+    """The keys whose shards only their own class could merge."""
 
 
 def find_models(manifest: Manifest) -> dict[str, Model]:
@@ -57,6 +59,8 @@ def find_models(manifest: Manifest) -> dict[str, Model]:
             for key, node in items.items():
                 if _is_tensor(node):
                     model.weights.setdefault(key, (rank, state.tensors[node[1]]))
+                elif _is_subclass(node):
+                    model.sharded_subclasses.add(key)
                 else:
                     model.others.add(key)
     return models
@@ -71,11 +75,14 @@ def _is_tensor(node: object) -> bool:
     return isinstance(node, list) and node[:1] == ["T"]
 
 
+def _is_subclass(node: object) -> bool:
+    return isinstance(node, list) and node[:2] == [composite.TAG, composite.SUBCLASS]
+
+
 def _unwrapped(items: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
     """Replace each unsharded tensor subclass with its inner tensors, under keys such as `weight.scale`."""
     for key, node in items.items():
-        is_subclass = isinstance(node, list) and node[:2] == [composite.TAG, composite.SUBCLASS]
-        if is_subclass and "sharding" not in node[2]:
+        if _is_subclass(node) and "sharding" not in node[2]:
             yield from _unwrapped({f"{key}.{name}": part for name, part in node[3].items()})
         else:
             yield key, node
@@ -91,7 +98,7 @@ def _state_dicts(node: Any, path: str) -> Iterator[tuple[str, dict[str, Any], bo
     if "param_groups" in items:
         return  # This is an optimizer.
     is_module = isinstance(node, list) and node[:1] == ["od"] and node[1] is not None  # It has `_metadata`.
-    tensors = [_is_tensor(item) for item in items.values()]
+    tensors = [_is_tensor(item) or _is_subclass(item) for item in items.values()]
     if any(tensors) and (is_module or all(tensors)) and all(isinstance(key, str) for key in items):
         yield path, items, is_module
         return
@@ -153,6 +160,12 @@ def export(reader: Reader, model: Model, path: Path, *, keep_prefixes: bool = Fa
 
     Only one tensor is in memory at a time. Tied weights are written under each of their keys.
     """
+    if model.sharded_subclasses:
+        raise CheckpointError(
+            f"cannot export the model, because {min(model.sharded_subclasses)} is a sharded tensor subclass. "
+            "Resume with the same sharding, and gather and save the model in the script. For a PEFT model, "
+            "use --adapter"
+        )
     keys = list(model.weights)
     names = dict(zip(keys, keys if keep_prefixes else plain_keys(keys), strict=True))
     entries = {key: entry for key, (_, entry) in model.weights.items()}

@@ -186,13 +186,19 @@ class _Matcher:
             self.targets[index].finish = partial(composite.Unwrapped, recipes)
             return
         value = self.instances.get(path, value)
-        if not isinstance(value, torch.Tensor) or not is_wrapper(value):
+        own, parts = composite.take_apart(value, kind, path) if is_wrapper(value) else ({}, {})
+        if (sharding := dict(details).get("sharding")) != own.get("sharding"):
+            raise StateMismatch(
+                path,
+                "a tensor subclass cannot be resharded, so the destination needs an instance with the "
+                f"source's sharding ({sharding or 'none'}), but has {own.get('sharding', 'none')}",
+            )
+        if not isinstance(value, torch.Tensor) or not parts:
             raise StateMismatch(
                 path,
                 f"the source has a {details['type']}, but the destination does not; "
                 "create one in the destination before fetching",
             )
-        own, parts = composite.take_apart(value, kind, path)
         if own != details or parts.keys() != nodes.keys():
             raise StateMismatch(path, f"the source has {details}, but the destination has {own}")
         recipe, contexts = recipe_of(value), [repr(one.context) for one in recipes if one]
