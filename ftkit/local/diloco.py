@@ -33,7 +33,8 @@ from ftkit.local.round_thread import RoundThread
 from ftkit.local.rounds import FragmentRound, Place
 from ftkit.manager import Manager, driver_of, train_locally
 from ftkit.runtime.activity.timer import Use
-from ftkit.runtime.checkpoints.switch import LOCAL
+from ftkit.runtime.checkpoints.switch import DATA_RESTARTS, LOCAL
+from ftkit.runtime.features.restore_check import StateProbe
 from ftkit.runtime.state.registry import can_be_sent, reshard
 
 logger = logging.getLogger(__name__)
@@ -134,6 +135,11 @@ class DiLoCo:
         self._allocator = SampleAllocator(manager.replica_id, len(fragments), self._wait_for_round)
         self._round = FragmentRound(self._global, self._schedule, self._allocator, bucket=bucket, codec=codec)
         self._peers = train_locally(manager, self._allocator)
+        is_restored = self._peers.checkpoints is not None or not manager.settings.alone
+        self._probe = StateProbe(
+            self._peers.inner[1] if is_restored and self._peers.inner is not None else dict,
+            lambda: [list(optimizer.state.values()) for optimizer in self._inner],
+        )
         self._timer, self._meter = self._driver.passes.timer, self._peers.meter
         self._meter.train_locally(holds_up=fragment_sync_delay is not None)
         self._timed = [module for module in modules if not isinstance(module, torch.jit.ScriptModule)]
@@ -201,6 +207,7 @@ class DiLoCo:
             raise
         self._adopt()
         self._global.take_rest(self._whole_model())
+        self._probe.at(self.local_step)
         self._driver.start_timer()
         self._hooks = [optimizer.register_step_pre_hook(self._before_step) for optimizer in self._inner]
         self._hooks.append(self._inner[-1].register_step_post_hook(self._after_step))
@@ -240,12 +247,20 @@ class DiLoCo:
             self._round_thread.check()
 
     def _after_step(self, *_: object) -> None:
+        # The script may create its loader after the resume, so only the first step shows that it has none.
+        if (
+            self.local_step == self._resumed_at
+            and not self._allocator.in_use
+            and self._allocator.place.position
+        ):
+            logger.warning(DATA_RESTARTS)
         self.local_step += 1
         self._round.since += 1
         self._allocator.end_step()
         self._peers.note_inner_step()
         self._meter.end_inner_step()
         self._follow_schedule()
+        self._probe.at(self.local_step)
         if self._rounds.end_step() or self._round.since >= self._due:
             self._look_in()
         self._timer.open_gap()

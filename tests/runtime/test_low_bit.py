@@ -9,11 +9,14 @@ import pytest
 import safetensors.torch
 import torch
 from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.testing._internal.two_tensor import TwoTensor
 
 import ftkit
 from ftkit.cli.main import main
-from ftkit.errors import ConfigError, JobMismatch
+from ftkit.errors import CheckpointMismatch, ConfigError, JobMismatch
+from ftkit.runtime.state.optimizer_state import materialize_optimizer_state
 from ftkit.runtime.state.registry import StateRegistry
 from transport import StateMismatch, decode, encode
 from transport.state.match import Examples
@@ -140,8 +143,12 @@ class Opaque(TwoTensor):
     def __tensor_flatten__(self):
         return ["a", "b"], enum.Enum("Layout", "ROWS").ROWS
 
+    @staticmethod
+    def __tensor_unflatten__(parts, *_):
+        return Opaque(parts["a"], parts["b"])
 
-def train_with_state(folder, value, steps, *, is_lazy=True):
+
+def train_with_state(folder, value, steps, *, is_lazy=True, is_local=False):
     """Train with an optimizer that keeps `value` in its state, and return what it holds at the end."""
     model = nn.Linear(64, 2)
     optimizer = torch.optim.SGD(model.parameters())
@@ -151,15 +158,23 @@ def train_with_state(folder, value, steps, *, is_lazy=True):
 
     optimizer.register_step_post_hook(keep) if is_lazy else keep()
     with ftkit.Manager(alone=True, checkpoint_dir=str(folder)) as manager:
-        train(*ftkit.prepare(manager, model, optimizer), manager.steps(steps))
+        if is_local:
+            manager.register_state({"optimizer": optimizer})
+            with ftkit.LocalSGD(manager, model, optimizer, sync_every=1) as local:
+                train(model, optimizer, range(local.local_step, steps))
+        else:
+            train(*ftkit.prepare(manager, model, optimizer), manager.steps(steps))
     return optimizer.state[model.bias]["kept"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "is_lazy"), [(TwoTensor, True), (Opaque, False)])
-def test_a_subclass_of_the_script_resumes(tmp_path, kind, is_lazy):
-    train_with_state(tmp_path, kind(torch.ones(2), torch.ones(2) * 2), 3, is_lazy=is_lazy)
-    found = train_with_state(tmp_path, kind(torch.zeros(2), torch.zeros(2)), 4, is_lazy=is_lazy)
+@pytest.mark.parametrize("is_local", [False, True])
+def test_a_subclass_of_the_script_resumes(tmp_path, kind, is_lazy, is_local):
+    train_with_state(tmp_path, kind(torch.ones(2), torch.ones(2) * 2), 3, is_lazy=is_lazy, is_local=is_local)
+    found = train_with_state(
+        tmp_path, kind(torch.zeros(2), torch.zeros(2)), 4, is_lazy=is_lazy, is_local=is_local
+    )
     assert found.b.tolist() == [2, 2]
 
 
@@ -167,9 +182,10 @@ def test_a_subclass_of_the_script_resumes(tmp_path, kind, is_lazy):
 @pytest.mark.parametrize(
     "value", [object(), Opaque(torch.ones(2), torch.ones(2))], ids=["object", "subclass"]
 )
-def test_a_state_that_could_not_be_restored_is_refused_in_the_first_steps(tmp_path, value):
+@pytest.mark.parametrize("is_local", [False, True])
+def test_a_state_that_could_not_be_restored_is_refused_in_the_first_steps(tmp_path, value, is_local):
     with pytest.raises(ConfigError, match=f"could not restore.*{type(value).__name__}"):
-        train_with_state(tmp_path, value, 3)
+        train_with_state(tmp_path, value, 3, is_local=is_local)
 
 
 @pytest.mark.slow
@@ -183,3 +199,49 @@ def test_the_state_is_checked_again_after_a_resume(tmp_path):
     run(5, "text")
     with pytest.raises(ConfigError, match="kept/value"):
         run(9, tmp_path)
+
+
+@pytest.fixture
+def mesh():
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    yield torch.distributed.init_device_mesh("cpu", (1,))
+    torch.distributed.destroy_process_group()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("others", [{}, {"bias": torch.ones(2)}])
+def test_a_sharded_subclass_is_neither_resharded_nor_left_out_of_an_export(tmp_path, mesh, capsys, others):
+    def run(placement, steps):
+        weight, model = TwoTensor(torch.ones(2), torch.ones(2)), nn.Linear(64, 2)
+        base = {"weight": DTensor.from_local(weight, mesh, [placement]) if placement else weight, **others}
+        with ftkit.Manager(alone=True, checkpoint_dir=saved, state={"base": base}) as manager:
+            train(*ftkit.prepare(manager, model, torch.optim.SGD(model.parameters())), manager.steps(steps))
+
+    saved = str(tmp_path / "saved")
+    run(Shard(0), 1)
+    for placement in (Replicate(), None):
+        with pytest.raises(CheckpointMismatch, match=r"base/weight.*cannot be resharded"):
+            run(placement, 2)
+    run(Shard(0), 2)
+    assert main(["checkpoint", "export", saved, str(tmp_path / "out"), "--model", "base"]) == 1
+    assert "weight is a sharded tensor subclass" in capsys.readouterr().err
+    assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.slow
+def test_a_sharded_low_bit_inner_optimizer_is_refused_with_advice_that_lets_it_resume(tmp_path, mesh):
+    def run(folder, steps, setup):
+        model, optimizer = build("torchao 8-bit", 0)
+        optimizer = type(optimizer)(fully_shard(model[1], mesh=mesh).parameters(), lr=0.01)
+        setup(optimizer)
+        with (
+            ftkit.Manager(alone=True, checkpoint_dir=str(folder), state={"optimizer": optimizer}) as manager,
+            ftkit.LocalSGD(manager, model, optimizer, sync_every=1) as local,
+        ):
+            return local.local_step, train(model, optimizer, range(local.local_step, steps))
+
+    with pytest.raises(ConfigError, match="Create the optimizer's state"):
+        run(tmp_path / "a", 3, lambda _: None)
+    run(tmp_path / "b", 3, materialize_optimizer_state)
+    found = run(tmp_path / "b", 5, materialize_optimizer_state)
+    torch.testing.assert_close(found, (3, train(*build("torchao 8-bit", 0), range(5))))

@@ -20,7 +20,17 @@ pytestmark = pytest.mark.slow
 DATA = torch.linspace(-1, 1, 16 * 5).view(16, 5).sin()
 
 
-def train(how, epochs, *, seed=0, dtype=torch.float32, names=("model", "optimizer"), **settings):
+def train(
+    how,
+    epochs,
+    *,
+    seed=0,
+    dtype=torch.float32,
+    names=("model", "optimizer"),
+    has_own_data=False,
+    repeated=0,
+    **settings,
+):
     """Train until an epoch, and return the weights and the number of batches of this call.
 
     With one replica, LocalSGD, and DiLoCo with an outer rate of 1, are plain training.
@@ -50,7 +60,10 @@ def train(how, epochs, *, seed=0, dtype=torch.float32, names=("model", "optimize
             local = kind(manager, [model[:3], model[3]] if "list" in how else model, optimizer, **options)
             train.local = stack.enter_context(local)
         batches = DATA.split(4) * epochs
-        if manager is not None:
+        if has_own_data and how == "ddp":
+            loader = ftkit.prepare(manager, torch.utils.data.DataLoader(DATA, 4))
+            batches = (batch for _ in manager.epochs(epochs) for batch in loader)
+        elif manager is not None and not has_own_data:
             batches = ftkit.DataLoader(manager, DATA, 4, epochs=epochs, shuffle=False, group_world_size=1)
         count = 0
         for batch in batches:
@@ -60,7 +73,7 @@ def train(how, epochs, *, seed=0, dtype=torch.float32, names=("model", "optimize
             count += 1
             if how in ("ddp", "plain"):
                 schedule.step()
-        assert how != "ddp" or manager.current_step() == 4 * epochs
+        assert how != "ddp" or manager.current_step() == 4 * epochs + repeated
         whole = (getattr(p, "full_tensor", p.detach)() for p in model.parameters())
         return torch.cat([p.flatten() for p in whole]).tolist(), count
 
@@ -94,6 +107,16 @@ def test_a_bfloat16_model_continues_without_being_in_the_local_state(tmp_path, f
     options = {"dtype": torch.bfloat16, "names": ["optimizer"]}
     train(first, 2, checkpoint_dir=str(tmp_path / "a"), **options)
     assert resume(tmp_path, then, 3, **options) == (train("plain", 3, **options)[0], 4)
+
+
+@pytest.mark.parametrize("own_first", [False, True])
+@pytest.mark.parametrize("own_then", [False, True])
+@pytest.mark.parametrize(("first", "then"), [("ddp", "DiLoCo"), ("DiLoCo", "ddp")])
+def test_a_switch_warns_exactly_if_the_data_starts_again(tmp_path, caplog, first, then, own_first, own_then):
+    restarts = own_first or own_then
+    train(first, 1, has_own_data=own_first, checkpoint_dir=str(tmp_path / "a"))
+    assert resume(tmp_path, then, 2, has_own_data=own_then, repeated=4 * restarts)[1] == 4 + 4 * restarts
+    assert caplog.text.count("the position in the data is not restored") == restarts
 
 
 def test_each_parameter_keeps_its_outer_momentum_in_other_fragments(tmp_path):

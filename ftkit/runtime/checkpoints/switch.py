@@ -40,6 +40,11 @@ INNER: Final = "ftkit inner state"
 
 That state differs between the replicas. An example is the inner optimizer.
 """
+DATA_RESTARTS: Final = (
+    "the position in the data is not restored, so the data and its epochs start again unless the script "
+    "skips them. With LocalSGD or DiLoCo, the position carries over only if both scripts use "
+    "ftkit.DataLoader, under its default name"
+)
 
 Path = tuple[str, ...]
 _WEIGHTS: Final = (LOCAL, "outer", "model")
@@ -143,6 +148,8 @@ class _ToLocal(Switch):
         state = {name: saved.get(name, part) for name, part in live.items()}
         shards = {key: one.to_local() if isinstance(one, DTensor) else one for key, one in weights.items()}
         state = _put(state, _WEIGHTS, _renamed(shards, _get(live, _WEIGHTS)))
+        if _get(saved, ("data", "position")) is None:
+            logger.warning(DATA_RESTARTS)
         data = {key: saved.get("data", {}).get(key, own) for key, own in live[LOCAL]["data"].items()}
         state[LOCAL] |= {"number": self.step, "inner_steps": self.step, "data": data}
         own = _get(live, (INNER, "state"))
@@ -179,8 +186,10 @@ class _FromLocal(Switch):
         if len(paths) == len(inner.get("schedulers", ())):
             for path, scheduler in zip(paths, inner.get("schedulers", ()), strict=True):
                 saved = _put(saved, path, scheduler) if scheduler.keys() == _get(live, path).keys() else saved
-        if (length := _get(live, ("data", "length"))) is not None:
-            data = shared["data"]
+        data = shared["data"]
+        if (length := _get(live, ("data", "length"))) is None or not data["position"]:
+            logger.warning(DATA_RESTARTS)
+        else:
             holes = sorted(tuple(span) for spans in (data["holes"], *data["held"].values()) for span in spans)
             saved["data"] = {**live["data"], "position": data["position"], "holes": holes}
             saved["ftkit"]["loops"] = {"epoch": (holes[0][0] if holes else data["position"]) // length}

@@ -15,7 +15,7 @@ from ftkit.core.rank import Rank
 from ftkit.core.role import Role
 from ftkit.errors import ConfigError
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.registry import Save, StateRegistry
 from ftkit.runtime.state.tree import tensors_in
 from transport import UnsupportedState
 from transport.state.subclasses import is_wrapper, recipe_of
@@ -28,26 +28,47 @@ _STEPS = (2, 32)
 
 
 class RestoreCheck(Feature):
-    """Collects the state after this process's first updates, and looks for what cannot be restored."""
+    """Runs a `StateProbe` between data-parallel steps."""
 
-    in_local_training = False
+    in_local_training = False  # It runs its own probe, on the training thread (L6).
 
     def __init__(self, state: StateRegistry, rank: Rank) -> None:
-        self._state, self._rank = state, rank
+        self._probe = StateProbe(
+            state.save,
+            # A trial step creates the sharded state.
+            lambda: [
+                t for _, *own in state.with_optimizer_state() for t in own if not isinstance(t, DTensor)
+            ],
+        )
+        self._rank = rank
+
+    def before_step(self) -> None:
+        """Check the state if that is due."""
+        self._probe.at(self._rank.version.step, may_save=self._rank.role is Role.MEMBER)
+
+
+class StateProbe:
+    """Collects the state after this process's first updates, and looks for what cannot be restored."""
+
+    def __init__(self, save: Save, optimizer_state: Save) -> None:
+        self._save, self._optimizer_state = save, optimizer_state
         self._is_lazy: bool | None = None
         """Whether the optimizers began without tensors that only they can create."""
         self._due: set[int] = set()
 
-    def before_step(self) -> None:
-        """Raise a `ConfigError` if the check is due and fails. All ranks of a group check together (H5)."""
+    def at(self, step: int, *, may_save: bool = True) -> None:
+        """Raise a `ConfigError` if the check is due and fails. All ranks of a group check together (H5).
+
+        The first call must precede the first update.
+        """
         if self._is_lazy is None:
             self._is_lazy = not self._without_recipe()
-            self._due = {self._rank.version.step + steps for steps in _STEPS}
-        if self._rank.version.step not in self._due or self._rank.role is not Role.MEMBER:
+            self._due = {step + steps for steps in _STEPS}
+        if step not in self._due or not may_save:
             return
-        self._due.remove(self._rank.version.step)
+        self._due.remove(step)
         try:
-            self._check(self._state.save())
+            self._check(self._save())
         except UnsupportedState as error:
             raise ConfigError(f"a replica that joins or resumes could not restore the {error}") from None
         except Exception as error:  # As in a heal or a checkpoint, a failing callback does not stop training.
@@ -59,12 +80,11 @@ class RestoreCheck(Feature):
         for tensor in (tensor for tensor in tensors_in(saved) if id(tensor) in missing):
             raise UnsupportedState(
                 "an optimizer",
-                f"a new process cannot create its {type(tensor).__qualname__}. Define that class at the top "
-                "level of a module and let its __tensor_flatten__ return plain values, or create the "
-                "optimizer's state before the first step",
+                f"a new process cannot create its {type(tensor).__qualname__}. Create the optimizer's state "
+                "during the setup, or use an optimizer without tensor subclasses. An unsharded subclass also "
+                "works if it is defined at a module's top level and __tensor_flatten__ returns plain values",
             )
 
     def _without_recipe(self) -> list[torch.Tensor]:
-        """Return the optimizer state that a receiver cannot create. A trial step creates sharded state."""
-        tensors = (tensor for _, *state in self._state.with_optimizer_state() for tensor in state)
-        return [t for t in tensors if is_wrapper(t) and not isinstance(t, DTensor) and recipe_of(t) is None]
+        """Return the optimizer state that a receiver cannot create."""
+        return [t for t in tensors_in(self._optimizer_state()) if is_wrapper(t) and recipe_of(t) is None]
