@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -36,8 +37,10 @@ def launch(start, folder, etcd_url, job, *flags):
 
 
 @pytest.mark.gpu
-def test_the_readme_trains_on_three_gpus(start, tmp_path, etcd_url, job):
-    if torch.cuda.device_count() < 3:
+def test_the_readme_trains_on_three_gpus(start, tmp_path, etcd_url, job, monkeypatch):
+    if "EMULATED_NETWORK" in os.environ:  # The emulator has as many GPUs as this variable lists.
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2")
+    elif torch.cuda.device_count() < 3:
         pytest.skip("needs three GPUs")
     run = launch(
         start,

@@ -32,7 +32,7 @@ runpy.run_path({script!r}, run_name="__main__")
 def chain(cluster, etcd_url: str, script: str, fault: str = "", **settings: object) -> Cluster:
     """Return a job of three replicas, in which the second forwards the state to the third."""
     c = cluster(etcd_url, expected_replicas=3, heal_timeout=600, **settings)
-    c.train_with(CHAIN.format(script=str(Path(__file__).with_name(script)), fault=fault))
+    c.train_with(CHAIN.format(script=str(Path(__file__).parent / script), fault=fault))
     return c
 
 
@@ -46,6 +46,49 @@ def test_replicas_with_different_weights_agree_even_if_a_forwarder_fails(cluster
     assert "FORWARDS" in groups[1].stderr()
     assert fault or {row["epoch"] for group in groups for row in group.commits()} == {1}
     c.check_versions()
+
+
+@pytest.mark.extended
+def test_a_forwarder_sends_over_the_process_group(cluster, etcd_url) -> None:
+    """Without `--peers`, replicas on one host read each other's memory instead."""
+    c = chain(cluster, etcd_url, "trainer.py", transport="pg")
+    groups = c.start_all(3, "--peers", "say", "--width", 40_000)
+    assert "FORWARDS" in groups[1].stderr()
+    assert [any("receives" in row for row in group.rows()) for group in groups] == [False, True, True]
+    assert {row["epoch"] for group in groups for row in group.commits()} == {1}
+    c.check_versions()
+
+
+GROWN = """
+import json, os, torch, ftkit
+from transport import wire
+
+wire.is_local = lambda sock: False
+number = int(os.environ["FTKIT_REPLICA_ID"][-1])
+torch.manual_seed(number)
+model, kept = torch.nn.Linear(2, 2), {"queue": torch.rand(300_000 + number)}
+with ftkit.Manager(state={"kept": kept}) as manager:
+    wrapped, optimizer = ftkit.prepare(manager, model, torch.optim.AdamW(model.parameters()))
+    if number == 0:
+        model.register_buffer("added", torch.ones(3))
+    for _ in manager.steps(3):
+        optimizer.zero_grad()
+        wrapped(torch.ones(2)).sum().backward()
+        optimizer.step()
+    state = [len(kept["queue"]), kept["queue"].sum().item(), model.added.tolist(), model.weight.tolist()]
+    print(json.dumps({"done": True, "state": state, "quorum": manager.quorum_id}))
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("transport", ["http", "pg"])
+def test_a_state_that_fits_no_receivers_tensors_is_forwarded(cluster, etcd_url, tmp_path, transport) -> None:
+    (tmp_path / "grown.py").write_text(GROWN)
+    c = chain(cluster, etcd_url, str(tmp_path / "grown.py"), transport=transport)
+    groups = [c.start(f"trainer-{i}") for i in range(3)]
+    results = c.wait_end(groups)
+    assert "FORWARDS" in groups[1].stderr()
+    assert [(one["state"], one["quorum"]) for one in results] == [(results[0]["state"], 1)] * 3
 
 
 @pytest.mark.extended
