@@ -10,7 +10,7 @@ WORKDIR /app
 # Install the large dependencies first, so that Docker caches them. pip prefers the index's build of torch (2.x.y+cpu).
 COPY constraints.txt ./
 RUN pip install -c constraints.txt --extra-index-url "$TORCH_INDEX" \
-    torch numpy etcd3 fsspec grpcio msgspec protobuf safetensors tenacity xxhash rich prometheus-client
+    torch numpy cryptography etcd3 fsspec grpcio msgspec protobuf safetensors tenacity xxhash rich prometheus-client
 
 COPY pyproject.toml README.md LICENSE ./
 COPY ftkit ftkit
