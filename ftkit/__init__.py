@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from ftkit.data.lanes.dataset import Lanes
     from ftkit.data.loader import DataLoader, DistributedSampler
     from ftkit.errors import FtkitError, Left
-    from ftkit.frameworks.plain import prepare
     from ftkit.groups.gloo import ProcessGroupGloo
     from ftkit.groups.nccl import ProcessGroupNCCL
     from ftkit.local.diloco import DiLoCo
     from ftkit.local.local_sgd import LocalSGD
     from ftkit.manager import Manager
+    from ftkit.preparation import prepare
 
 _HOMES = {
     "DataLoader": "ftkit.data.loader",
@@ -49,7 +49,7 @@ _HOMES = {
     "clip_grad_norm_": "ftkit.algorithms.clip",
     "enumerate": "ftkit.data.counting",
     "fully_shard": "ftkit.algorithms.hsdp",
-    "prepare": "ftkit.frameworks.plain",
+    "prepare": "ftkit.preparation",
     "replicate": "ftkit.algorithms.hsdp",
 }
 

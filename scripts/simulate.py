@@ -13,9 +13,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
+sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from simulation.run import draw_any, run
+from tests.simulation.run import draw_any, run
 
 
 def try_seed(seed: int) -> tuple[int, str, int, int]:

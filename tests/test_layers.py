@@ -48,6 +48,7 @@ LAYERS = {
     "ftkit.data": 6,
     "ftkit.local": 6,
     "ftkit.frameworks": 6,
+    "ftkit.preparation": 6,
     "ftkit.accelerate": 7,
     "ftkit.lightning": 7,
     "ftkit.torchft": 7,
@@ -71,6 +72,9 @@ NEIGHBOURS = {
     ("ftkit.local", "ftkit.data"),
     ("ftkit.frameworks", "ftkit.algorithms"),
     ("ftkit.frameworks", "ftkit.data"),
+    ("ftkit.preparation", "ftkit.algorithms"),
+    ("ftkit.preparation", "ftkit.data"),
+    ("ftkit.preparation", "ftkit.frameworks"),
     ("ftkit.transformers", "ftkit.accelerate"),
 }
 """The allowed imports within one layer: parts of one feature, or a unit and its helper."""

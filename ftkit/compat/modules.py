@@ -31,6 +31,7 @@ MOVED = {
     "ftkit.chaos.orders": "ftkit.lab.faults.orders",
     "ftkit.chaos.proxy": "ftkit.lab.faults.proxy",
     "ftkit.frameworks.batches": "ftkit.data.batches",
+    "ftkit.frameworks.plain": "ftkit.preparation",
     "ftkit.groups.recut": "ftkit.groups.mixed_sharding",
     "ftkit.keeper.embedded": "ftkit.etcd.embedded",
     "ftkit.keeper.news": "ftkit.keeper.status_pipe",

@@ -1,7 +1,7 @@
 """Declare the types of the settings as keyword arguments, for editors and type checkers.
 
-These tools cannot derive the types from the class `Settings`. `tests/test_config.py` checks that the types
-here match that class.
+These tools cannot derive the types from the class `Settings`. `tests/config/test_config.py` checks that
+the types here match that class.
 """
 
 from __future__ import annotations

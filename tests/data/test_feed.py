@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import ftkit
 from tests.algorithms.conftest import replicas
 from tests.data.jobs import Script
-from tests.frameworks.test_batches import CASES, case
+from tests.data.test_batches import CASES, case
 
 __all__ = ["replicas"]
 

@@ -14,7 +14,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Rando
 from ftkit.data import order, ranks
 from ftkit.data.streamed import StreamedSource
 from tests.data.jobs import Script
-from tests.frameworks.test_batches import CASES, Job, case
+from tests.data.test_batches import CASES, Job, case
 
 
 def in_turn(of_ranks):

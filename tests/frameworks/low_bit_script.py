@@ -16,7 +16,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 import ftkit
 from ftkit.checkpoint.store import CheckpointStore
-from tests.runtime.test_low_bit import INPUT, build, train, uncompiled
+from tests.runtime.state.test_low_bit import INPUT, build, train, uncompiled
 
 STEPS = 8
 loop, kind = sys.argv[-2:]

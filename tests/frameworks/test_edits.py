@@ -10,8 +10,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from ftkit.cli.main import main
-from tests.frameworks.test_hugging_face_alone import Crash, make_trainer
-from tests.runtime.test_edits import Script, documented
+from tests.runtime.checkpoints.test_edits import Script, documented
+from tests.transformers.test_hugging_face_alone import Crash, make_trainer
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")]
 

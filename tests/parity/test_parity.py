@@ -19,7 +19,7 @@ FOLLOWED = ("with_lightning", "with_hugging_face")
 REPEATS = """
     dataloader_drop_last shuffled_stream_over_three_epochs drop_last_with_a_remainder short_last_batch
     sync_batchnorm_flag strategy_finds_unused_parameters"""
-"""The situations that repeat `test_batches.py` and `test_lightning_options.py` in tests/frameworks."""
+"""The situations that repeat tests/data/test_batches.py and tests/lightning/test_lightning_options.py."""
 
 
 def cases():

@@ -10,7 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.algorithms.conftest import replicas
 from tests.runtime.cluster import Cluster, keepers_of
+
+__all__ = ["cluster", "replicas"]
 
 
 @pytest.fixture

@@ -16,9 +16,9 @@ import torch
 import ftkit
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.runtime import validation
+from tests.runtime.checkpoints.test_checkpoints import Job, resumed_at
+from tests.runtime.checkpoints.test_resume import backward, build, plain_torch, stored, train
 from tests.runtime.cluster import Cluster
-from tests.runtime.test_checkpoints import Job, resumed_at
-from tests.runtime.test_resume import backward, build, plain_torch, stored, train
 
 
 class Killed(BaseException):

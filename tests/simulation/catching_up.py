@@ -7,13 +7,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from simulation.trainer import COLLECTIVE_S, HEAL_S, Process, Trainer
-
 from ftkit.core.model import Version
 from ftkit.core.rank import Phase
+from tests.simulation.trainer import COLLECTIVE_S, HEAL_S, Process, Trainer
 
 if TYPE_CHECKING:
-    from simulation.group import Group
+    from tests.simulation.group import Group
 
 ATTEMPTS = 3
 SLOW_AFTER = 100

@@ -10,17 +10,16 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from simulation.trainer import BETWEEN_STEPS_S, HANG_GRACE_S, PATIENCE_S
-from simulation.world import Violation
-
 from ftkit.core.delta import delta_between
 from ftkit.core.hang import Verdict
 from ftkit.core.heal_plan import Plan
 from ftkit.core.model import BROKEN, FRESH, Finished, Quorum, Ticket, Version
+from tests.simulation.trainer import BETWEEN_STEPS_S, HANG_GRACE_S, PATIENCE_S
+from tests.simulation.world import Violation
 
 if TYPE_CHECKING:
-    from simulation.replica import Job
-    from simulation.trainer import Process, Trainer
+    from tests.simulation.replica import Job
+    from tests.simulation.trainer import Process, Trainer
 
 
 SAVED_EVERY = 4

@@ -12,9 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from simulation.world import World
-
 from ftkit.core import events as ev
+from tests.simulation.world import World
 
 FOR_ALL = (("members",), ("epoch",), ("abort", "control"), ("departed", "finished"))
 """The key sections that every keeper watches. A real keeper uses one watch; here each lags separately."""

@@ -10,10 +10,9 @@ import random
 from collections.abc import Callable
 from typing import NamedTuple
 
-from simulation.replica import Job, Replica
-from simulation.trainer import HANG_POINTS, START_STATE, Hang
-
 from ftkit.core.model import FRESH, Control
+from tests.simulation.replica import Job, Replica
+from tests.simulation.trainer import HANG_POINTS, START_STATE, Hang
 
 
 class Fault(NamedTuple):

@@ -10,12 +10,11 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from simulation.world import World
-
 from ftkit.core.model import Quorum
+from tests.simulation.world import World
 
 if TYPE_CHECKING:
-    from simulation.trainer import Process
+    from tests.simulation.trainer import Process
 
 POLL_S = 0.1
 

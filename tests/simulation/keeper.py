@@ -12,9 +12,6 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 import msgspec
-from simulation.fake_etcd import FOR_ALL, FOR_PROPOSERS, Lease, Stream
-from simulation.trainer import BETWEEN_STEPS_S, HANG_GRACE_S, PATIENCE_S
-from simulation.world import Pipe
 
 from ftkit.core import events as ev
 from ftkit.core.hang import HangDetector, Verdict
@@ -22,10 +19,13 @@ from ftkit.core.model import Abort, Quorum, Run, number_by_time
 from ftkit.core.quorum import quorum_id
 from ftkit.keeper.messages import Hello
 from ftkit.keeper.replica_group import ReplicaGroup
+from tests.simulation.fake_etcd import FOR_ALL, FOR_PROPOSERS, Lease, Stream
+from tests.simulation.trainer import BETWEEN_STEPS_S, HANG_GRACE_S, PATIENCE_S
+from tests.simulation.world import Pipe
 
 if TYPE_CHECKING:
-    from simulation.replica import Replica
-    from simulation.trainer import Trainer
+    from tests.simulation.replica import Replica
+    from tests.simulation.trainer import Trainer
 
 BUSY = 0.2
 """The probability that the loop is busy when a change arrives, so that later changes are batched with it."""

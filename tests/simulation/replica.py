@@ -5,16 +5,15 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
-from simulation.checks import Checks
-from simulation.fake_etcd import FakeEtcd
-from simulation.group import Group, Luck
-from simulation.keeper import Keeper
-from simulation.trainer import START_STATE, Process, Trainer
-from simulation.world import World
-
 from ftkit.core import events as ev
 from ftkit.core.machine import Member
 from ftkit.core.model import FRESH, Policy, Quorum, Version
+from tests.simulation.checks import Checks
+from tests.simulation.fake_etcd import FakeEtcd
+from tests.simulation.group import Group, Luck
+from tests.simulation.keeper import Keeper
+from tests.simulation.trainer import START_STATE, Process, Trainer
+from tests.simulation.world import World
 
 FREEZE_GRACE_S = 0.4
 

@@ -12,18 +12,18 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
 import msgspec
-from simulation.catching_up import CatchingUpProcess
-from simulation.checks import Checks
-from simulation.faults import HANGS, KINDS, LIVES, REFUSALS, Fault, draw, relief, strike
-from simulation.replica import Job, Replica
-from simulation.saving import Directory, SavingProcess
-from simulation.trainer import BETWEEN_STEPS_S, COLLECTIVE_S, SALVAGE_S
-from simulation.world import Violation, World, tell
-from simulation.wrong import DISAGREEMENTS, HARMLESS, MAX_RETRIES, SICKNESSES, Ailment, WrongProcess
 
 from ftkit.core.machine import Member
 from ftkit.core.model import Policy
 from ftkit.core.planned_change import PAUSE_S
+from tests.simulation.catching_up import CatchingUpProcess
+from tests.simulation.checks import Checks
+from tests.simulation.faults import HANGS, KINDS, LIVES, REFUSALS, Fault, draw, relief, strike
+from tests.simulation.replica import Job, Replica
+from tests.simulation.saving import Directory, SavingProcess
+from tests.simulation.trainer import BETWEEN_STEPS_S, COLLECTIVE_S, SALVAGE_S
+from tests.simulation.world import Violation, World, tell
+from tests.simulation.wrong import DISAGREEMENTS, HARMLESS, MAX_RETRIES, SICKNESSES, Ailment, WrongProcess
 
 TTL_S = 1.0
 PEACE_S = 60.0

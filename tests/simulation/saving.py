@@ -10,17 +10,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from simulation.trainer import COLLECTIVE_S, HEAL_S, Process, Trainer
-from simulation.world import Violation
-
 from ftkit.core import checkpoints
 from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version
 from ftkit.core.rank import Phase
 from ftkit.core.vote import ballot
+from tests.simulation.trainer import COLLECTIVE_S, HEAL_S, Process, Trainer
+from tests.simulation.world import Violation
 
 if TYPE_CHECKING:
-    from simulation.group import Group
-    from simulation.replica import Job
+    from tests.simulation.group import Group
+    from tests.simulation.replica import Job
 
 EVERY, INTERVAL_S, WRITE_S, POLL_S = 16, 1.0, (0.02, 0.6), 0.05
 VOTE = len(ballot(ok=True, next=0, quorum_id=0, step=0))

@@ -3,8 +3,9 @@
 import itertools
 
 import pytest
-from simulation.run import draw_any, run
-from simulation.seeds import fresh_seeds
+
+from tests.simulation.run import draw_any, run
+from tests.simulation.seeds import fresh_seeds
 
 
 @pytest.mark.slow

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from simulation.run import draw_any, run
 
 from ftkit.core import proposing
 from ftkit.core.quorum import Wait
+from tests.simulation.run import draw_any, run
 
 pytestmark = pytest.mark.slow
 

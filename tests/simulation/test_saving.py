@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from simulation.run import draw_saving, run
 
 from ftkit.core import checkpoints
 from ftkit.core.checkpoints import Schedule
 from ftkit.core.rank import Rank
+from tests.simulation.run import draw_saving, run
 
 
 @pytest.mark.slow

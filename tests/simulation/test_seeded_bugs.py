@@ -13,9 +13,17 @@ from typing import Any
 
 import msgspec
 import pytest
-from simulation import keeper, trainer
-from simulation.faults import Fault
-from simulation.run import (
+
+from ftkit.core import drift, heal_plan, machine, planned_change, proposing, quorum, rank, seen, vote
+from ftkit.core import events as ev
+from ftkit.core.hang import Activity
+from ftkit.core.loop import Loop
+from ftkit.core.machine import Member
+from ftkit.core.model import BROKEN, Policy, Quorum, Version
+from ftkit.core.rank import Phase, Rank
+from tests.simulation import keeper, trainer
+from tests.simulation.faults import Fault
+from tests.simulation.run import (
     Schedule,
     draw_any,
     draw_catching_up,
@@ -35,14 +43,6 @@ from simulation.run import (
     draw_wipe,
     run,
 )
-
-from ftkit.core import drift, heal_plan, machine, planned_change, proposing, quorum, rank, seen, vote
-from ftkit.core import events as ev
-from ftkit.core.hang import Activity
-from ftkit.core.loop import Loop
-from ftkit.core.machine import Member
-from ftkit.core.model import BROKEN, Policy, Quorum, Version
-from ftkit.core.rank import Phase, Rank
 
 MOST_SEEDS = 1500
 

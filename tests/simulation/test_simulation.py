@@ -7,10 +7,12 @@ import itertools
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from simulation import trainer
-from simulation.faults import KINDS, Fault
-from simulation.replica import Job
-from simulation.run import (
+
+from ftkit.core import quorum
+from tests.simulation import trainer
+from tests.simulation.faults import KINDS, Fault
+from tests.simulation.replica import Job
+from tests.simulation.run import (
     POLICY,
     Schedule,
     draw_any,
@@ -32,8 +34,6 @@ from simulation.run import (
     draw_wipe,
     run,
 )
-
-from ftkit.core import quorum
 
 BLOCK = 125
 

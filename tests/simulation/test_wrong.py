@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from simulation.run import AILMENTS, draw_wrong, run
-from simulation.wrong import HARMLESS
 
 from ftkit.core import dispute, triage
 from ftkit.core.sequence import Predictor
 from ftkit.core.triage import Triage
+from tests.simulation.run import AILMENTS, draw_wrong, run
+from tests.simulation.wrong import HARMLESS
 
 
 def seeds_of(kind, count):

@@ -11,18 +11,17 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from simulation.group import Group
-from simulation.world import Pipe, Violation
-
 from ftkit.core import events as ev
 from ftkit.core.drift import digest_of
 from ftkit.core.hang import PATIENCE, Activity
 from ftkit.core.model import BROKEN, Quorum, Record, Version
 from ftkit.core.rank import Phase, Rank
+from tests.simulation.group import Group
+from tests.simulation.world import Pipe, Violation
 
 if TYPE_CHECKING:
-    from simulation.keeper import Keeper
-    from simulation.replica import Replica
+    from tests.simulation.keeper import Keeper
+    from tests.simulation.replica import Replica
 
 COLLECTIVE_S, RENDEZVOUS_S, HEAL_S, SUSPECT_S, SALVAGE_S = 2.5, 1.5, 3.0, 0.3, 1.0
 PATIENCE_S = PATIENCE * COLLECTIVE_S

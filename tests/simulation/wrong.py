@@ -10,16 +10,15 @@ import random
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from simulation.trainer import COLLECTIVE_S, Process, Trainer
-from simulation.world import Violation
-
 from ftkit.core.model import Version
 from ftkit.core.rank import Fault, Phase
 from ftkit.core.sequence import Predictor
 from ftkit.core.triage import FACTOR, Action, Data, Report, Triage
+from tests.simulation.trainer import COLLECTIVE_S, Process, Trainer
+from tests.simulation.world import Violation
 
 if TYPE_CHECKING:
-    from simulation.group import Group
+    from tests.simulation.group import Group
 
 MAX_RETRIES = 6
 DISAGREEMENTS = ("other rate", "other size")

@@ -1,0 +1,339 @@
+"""After an edit, a resumed job has the code of the script and the numbers of the checkpoint."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import prune
+from torch.optim import lr_scheduler
+
+import ftkit
+from ftkit.errors import CheckpointMismatch
+from ftkit.runtime.checkpoints.contents import Contents
+from tests.runtime.checkpoints.test_checkpoints import Job
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
+
+PAGE = Path(__file__).parents[3] / "docs/changing-models.md"
+
+
+def documented(name: str, **names: object) -> Any:
+    """Run the snippet of the documentation that defines `name`, and return that object."""
+    snippets = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(encoding="utf-8"), flags=re.S | re.M)
+    exec(next(one for one in snippets if f" {name}(" in one), names)
+    return names[name]
+
+
+def nothing(*_: object) -> None:
+    pass
+
+
+class Net(nn.Sequential):
+    def __init__(self) -> None:
+        torch.manual_seed(0)
+        super().__init__(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 4), nn.BatchNorm1d(4))
+        self.register_buffer("scale", torch.ones(4), persistent=False)
+        self.register_buffer("spare", torch.zeros(2))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return super().forward(x) * self.scale
+
+
+class Script:
+    """A training script. `edit` changes the model at the start, and `during` runs after each step."""
+
+    def __init__(self, edit: Callable[[Any], Any] = nothing, during: Any = nothing, **options: Any) -> None:
+        self.net, self.during = Net(), during
+        edited = edit(self.net)
+        self.model = edited if hasattr(edited, "_orig_mod") else self.net
+        trained = [parameter for parameter in self.net.parameters() if parameter.requires_grad]
+        self.optimizer = torch.optim.AdamW(trained, **{"lr": 0.1, **options})
+        self.state: dict[str, Any] = {"model": self.model, "optimizer": self.optimizer}
+        self.rates: list[float] = []
+
+    def backward(self, step: int) -> None:
+        batch = torch.randn(4, 4, generator=torch.Generator().manual_seed(step))
+        (self.net(batch) - batch).square().mean().backward()
+
+    def train(self, folder: Path, steps: int, prepare: Any = nothing) -> Script:
+        with ftkit.Manager(state=self.state, alone=True, checkpoint_dir=folder) as manager:
+            ftkit.DistributedDataParallel(manager, self.model)
+            optimizer = ftkit.Optimizer(manager, self.optimizer)
+            prepare(manager)
+            while manager.current_step() < steps:
+                self.backward(optimizer.zero_grad())
+                optimizer.step()
+                if optimizer.committed:
+                    self.rates.append(self.optimizer.param_groups[0]["lr"])
+                    self.during(self, manager.current_step())
+        return self
+
+    def train_plainly(self, steps: range) -> Script:
+        for step in steps:
+            self.optimizer.zero_grad()
+            self.backward(step)
+            self.optimizer.step()
+            self.during(self, step + 1)
+        return self
+
+
+@pytest.fixture
+def warned(caplog: pytest.LogCaptureFixture) -> Callable[[], str]:
+    """Return a function that returns the only warning about differences since its last call, or ""."""
+
+    def take() -> str:
+        found = [one for one in caplog.records if "differs from the checkpoint" in one.getMessage()]
+        caplog.clear()
+        assert [one.levelno for one in found] in ([], [logging.WARNING])
+        return "".join(one.getMessage() for one in found)
+
+    return take
+
+
+def assert_same(one: Script, other: Script) -> None:
+    first, second = ([*script.net.parameters(), *script.net.buffers()] for script in (one, other))
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+
+
+def freeze(net: Net) -> None:
+    net[0].requires_grad_(False)
+
+
+def compiled(net: Net) -> nn.Module:
+    return torch.compile(net, backend="eager")
+
+
+def compile_layer(net: Net) -> None:
+    net[2] = torch.compile(net[2], backend="eager")
+
+
+EDITS = {
+    "requires_grad of model.0.weight, model.0.bias": freeze,
+    "eval mode of model.3": lambda net: net[3].eval(),
+    "module class of model.1": lambda net: net.__setitem__(1, nn.GELU()),
+    "buffer of model.scale": lambda net: net.scale.fill_(3),
+    "buffer of model.2.extra": lambda net: net[2].register_buffer("extra", torch.ones(3)),
+    "buffer of model.spare": lambda net: net.register_buffer("spare", torch.zeros(2), persistent=False),
+}
+
+
+@pytest.mark.parametrize("is_undone", [False, True])
+@pytest.mark.parametrize("listed", EDITS)
+def test_an_edit_applies_as_it_does_when_plain_torch_loads_the_numbers(
+    tmp_path: Path, warned: Any, listed: str, is_undone: bool
+) -> None:
+    first, second = (EDITS[listed], nothing)[:: 1 if is_undone else -1]
+    old, expected = Script(first).train(tmp_path, 3), Script(second)
+    expected.net.load_state_dict(old.net.state_dict(), strict=False)
+    for theirs, mine in zip(old.net.parameters(), expected.net.parameters(), strict=True):
+        if theirs.requires_grad and mine.requires_grad:
+            expected.optimizer.state[mine] = old.optimizer.state[theirs]
+    assert_same(Script(second).train(tmp_path, 5), expected.train_plainly(range(3, 5)))
+    assert f"These edits apply: {listed}" in warned()
+    assert_same(Script(second).train(tmp_path, 6), expected.train_plainly(range(5, 6)))
+    assert not warned()
+
+
+def change_in_training(script: Script, step: int) -> None:
+    if step == 2:
+        prune.l1_unstructured(getattr(script.net[2], "_orig_mod", script.net[2]), "weight", 0.5)
+        script.net[0].bias.requires_grad_(False)
+        script.net.scale.mul_(2)
+
+
+@pytest.mark.filterwarnings("ignore:.*(script_method|compile)")
+@pytest.mark.parametrize(
+    "edits", [(nothing, nothing), (nothing, compiled), (compiled, nothing), (compiled, compile_layer)]
+)
+def test_the_changes_of_training_are_repeated_with_and_without_compile(
+    tmp_path: Path, warned: Any, edits: Any
+) -> None:
+    with torch.compiler.set_stance("force_eager"):
+        Script(edits[0], change_in_training).train(tmp_path, 3)
+        resumed = Script(edits[1], change_in_training).train(tmp_path, 5)
+    assert_same(resumed, Script(nothing, change_in_training).train_plainly(range(5)))
+    assert bool(re.search(r"apply: torch.compile\. See", warned())) == (edits[0] is not edits[1])
+
+
+def test_the_checkpoint_wins_where_an_edit_would_discard_its_numbers(tmp_path: Path, warned: Any) -> None:
+    Script(nothing, change_in_training).train(tmp_path, 3)
+    assert Script(lambda net: net.scale.fill_(3)).train(tmp_path, 4).net.scale.tolist() == [2] * 4
+    assert "overrides the script: buffer of model.scale" in warned()
+    assert Script(lambda net: setattr(net, "spare", torch.ones(5))).train(tmp_path, 5).net.spare.shape == (2,)
+    assert "model.spare" in warned().partition("overrides")[2]
+
+
+def test_a_checkpoint_that_does_not_record_its_start_is_restored_whole(
+    tmp_path: Path, warned: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Earlier releases wrote such checkpoints."""
+    with monkeypatch.context() as patch:
+        patch.setattr(Contents, "record_setup", lambda *_, **__: None)
+        Script(nothing, change_in_training).train(tmp_path, 3)
+    add = EDITS["buffer of model.2.extra"]
+    assert_same(Script(add).train(tmp_path, 5), Script(add, change_in_training).train_plainly(range(5)))
+    assert re.search("apply: buffer of model.2.extra.*overrides.*requires_grad of model.0.bias", warned())
+
+
+def test_objects_can_be_added_and_removed(tmp_path: Path, warned: Any) -> None:
+    old, new = Script(), Script()
+    old.state["teacher"] = nn.Linear(2, 2)
+    new.state["ema"] = copy.deepcopy(new.net)
+    old.train(tmp_path, 3)
+    assert_same(new.train(tmp_path, 5), Script().train_plainly(range(5)))
+    torch.testing.assert_close(new.state["ema"].state_dict(), Net().state_dict())
+    assert re.search("'ema' is new.*'teacher' is no longer", warned())
+
+
+@pytest.mark.parametrize(
+    ("edit", "message"),
+    [
+        (lambda net: net.append(nn.Linear(4, 4)), r"model\.4\.weight"),
+        (lambda net: prune.identity(net[0], "weight"), "pruning or parametrization of model.0"),
+        (lambda net: setattr(net[2], "weight", net[0].weight), "weight tying of model.2.weight"),
+        (nothing, "it has model, but the script has net instead"),
+    ],
+)
+def test_a_model_that_the_weights_do_not_fit_is_refused(tmp_path: Path, edit: Any, message: str) -> None:
+    Script().train(tmp_path, 2)
+    new = Script(edit)
+    if edit is nothing:
+        new.state["net"] = new.state.pop("model")
+    with pytest.raises(CheckpointMismatch, match=message):
+        new.train(tmp_path, 3)
+
+
+def test_a_larger_dataset_continues_at_the_same_place_in_the_epoch(tmp_path: Path, warned: Any) -> None:
+    drawn: list[int] = []
+    for length, steps in ((6, 4), (10, 100)):
+        script = Script()
+        with ftkit.Manager(state=script.state, alone=True, checkpoint_dir=tmp_path) as manager:
+            optimizer = ftkit.Optimizer(manager, script.optimizer)
+            for batch in ftkit.DataLoader(manager, range(length), 2, shuffle=False, epochs=2):
+                script.backward(optimizer.zero_grad())
+                optimizer.step()
+                drawn += batch.tolist() if optimizer.committed else []
+                if manager.current_step() == steps:
+                    break
+    assert drawn == [*range(6), *range(10)]
+    assert "'data' has length 10 instead of 6" in warned()
+
+
+SCHEDULES = {
+    "cosine": lr_scheduler.CosineAnnealingLR,
+    "linear": lambda optimizer, steps: lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps),
+    "one cycle": lambda optimizer, steps: lr_scheduler.OneCycleLR(optimizer, 0.1, steps),
+    "chain": lambda optimizer, steps: lr_scheduler.SequentialLR(
+        optimizer, [lr_scheduler.LinearLR(optimizer), lr_scheduler.CosineAnnealingLR(optimizer, steps)], [2]
+    ),
+}
+
+
+def scheduled(kind: str, length: int, **options: Any) -> Script:
+    script = Script(during=lambda script, _: script.state["schedule"].step(), **options)
+    script.state["schedule"] = SCHEDULES[kind](script.optimizer, length)
+    return script
+
+
+@pytest.mark.parametrize("kind", SCHEDULES)
+def test_a_new_schedule_is_reported_and_the_documented_lines_apply_it(
+    tmp_path: Path, warned: Any, kind: str
+) -> None:
+    for steps in (3, 4):
+        scheduled(kind, 6).train(tmp_path / "job", steps)
+    assert not warned(), "the schedule alone has moved the rate"
+    new = scheduled(kind, 9, lr=0.01)
+    replay = documented("replayer")(new.state["schedule"])
+    new.train(tmp_path / "job", 8, lambda manager: manager.on_heal(replay))
+    assert re.search(r"overrides the script: the scheduler's \w+ is 6, not 9", text := warned())
+    assert kind == "one cycle" or "learning rate (initial_lr) is 0.1, not 0.01" in text
+    assert new.rates == scheduled(kind, 9, lr=0.01).train(tmp_path / "fresh", 8).rates[4:]
+
+
+def test_a_new_rate_is_reported_on_each_resume_until_it_is_applied(tmp_path: Path, warned: Any) -> None:
+    Script().train(tmp_path, 2)
+    for steps in (3, 4):
+        assert Script(lr=1e-4).train(tmp_path, steps).rates == [0.1]
+        assert "learning rate (lr) is 0.1, not 0.0001" in warned()
+    new = Script(lr=1e-4)
+    new.train(tmp_path, 5, lambda manager: documented("apply_rate", manager=manager, optimizer=new.optimizer))
+    warned()
+    assert (new.rates, Script(lr=1e-4).train(tmp_path, 6).rates, warned()) == ([1e-4], [1e-4], "")
+
+
+@pytest.mark.parametrize("rate", [0.1, 0.001])
+def test_a_new_rate_is_reported_if_a_schedule_is_added_too(tmp_path: Path, warned: Any, rate: float) -> None:
+    Script().train(tmp_path, 2)
+    scheduled("linear", 9, lr=rate).train(tmp_path, 3)
+    assert ("learning rate (lr) is 0.1" in warned()) == (rate == 0.001)
+
+
+def test_a_rate_that_the_loop_lowers_is_reported_only_after_an_edit(tmp_path: Path, warned: Any) -> None:
+    def halve(script: Script, _: int) -> None:
+        script.optimizer.param_groups[0]["lr"] /= 2
+
+    for steps, rate in ((2, 0.1), (3, 0.1), (4, 0.5)):
+        Script(during=halve, lr=rate).train(tmp_path, steps)
+        assert ("learning rate" in warned()) == (rate == 0.5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["plain", pytest.param("hsdp", marks=pytest.mark.extended)])
+def test_the_replicas_and_a_joiner_of_an_edited_job_agree(cluster: Any, etcd_url: str, kind: str) -> None:
+    """The edit freezes the first layer, and adds an object that each process initializes differently."""
+    job = Job(cluster(etcd_url), etcd_url)
+    job.cluster.trainer = Path(__file__).parents[1] / "edited_trainer.py"
+    before = job.cluster.wait_end(job.start(1, kind))[0]
+    job.empty_etcd()
+    groups = job.start(3, kind, "edited", min_replicas=2, join_timeout=1, digest_every=0)
+    job.wait_step(groups[:1], 5)
+    (job.cluster.folder / "checkpoints.join").touch()
+    first, *others = job.cluster.wait_end(groups)
+    assert all(other == first for other in others)
+    assert first["frozen"] == before["frozen"]
+    assert first["trained"] != before["trained"]
+    assert not groups[-1].events("resumed")
+
+
+@pytest.mark.parametrize("has_schedule", [False, True])
+def test_local_training_names_the_rate_that_a_checkpoint_overrides(tmp_path, caplog, has_schedule):
+    for rate in (0.5, 0.5, 0.25):
+        assert "overrides" not in caplog.text
+        model = nn.Linear(1, 1)
+        inner = torch.optim.SGD(model.parameters(), rate)
+        schedulers = [torch.optim.lr_scheduler.CosineAnnealingLR(inner, int(4 / rate))] * has_schedule
+        state = {} if has_schedule else {"optimizer": inner}
+        with (
+            ftkit.Manager(state=state, alone=True, checkpoint_dir=tmp_path) as manager,
+            ftkit.DiLoCo(manager, model, inner, sync_every=2, schedulers=schedulers),
+        ):
+            for _ in range(2):
+                model(torch.ones(1)).backward()
+                inner.step()
+    assert "lr is 0.5, not 0.25" in caplog.text
+    assert ("T_max is 8, not 16" in caplog.text) == has_schedule
+
+
+def test_a_finished_local_training_trains_on_after_its_epochs_are_raised(tmp_path):
+    def train(epochs):
+        model, seen = nn.Linear(1, 1), []
+        inner = torch.optim.SGD(model.parameters(), 0.1)
+        with (
+            ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager,
+            ftkit.DiLoCo(manager, model, inner, sync_every=2),
+        ):
+            for batch in ftkit.DataLoader(manager, range(6), 2, epochs=epochs):
+                model(torch.ones(1)).backward()
+                inner.step()
+                seen += batch.tolist()
+        return sorted(seen)
+
+    assert [train(1), train(1), train(3)] == [[*range(6)], [], sorted([*range(6)] * 2)]

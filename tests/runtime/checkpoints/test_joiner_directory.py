@@ -1,0 +1,79 @@
+"""A running job refuses a replica with another checkpoint directory, unless its own directory has failed."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from tests.runtime.checkpoints.test_checkpoints import ENDLESS, Job, errors, run
+from tests.runtime.cluster import Group
+
+__all__ = ["run"]
+
+pytestmark = pytest.mark.slow
+
+JOINER = (*ENDLESS, "--visible-s", 2.5)
+
+
+def message(group: Group) -> str:
+    return "".join(row["message"] for row in group.rows() if "error" in row)
+
+
+def test_only_a_joiner_that_sees_the_jobs_directory_is_admitted(run: Job) -> None:
+    """The refused replicas cost no step. `--mount` shows other storage under the path of the job."""
+    members, folder = run.start(1, *ENDLESS, max_retries=1), run.cluster.folder
+    run.wait_step(members, 3)
+    copy = shutil.copytree(run.directory, folder / "copy")
+    (folder / "file").touch()
+    refused = [
+        run.cluster.start("copy", *JOINER, checkpoint_dir=copy),
+        run.cluster.start("url", *JOINER, checkpoint_dir="memory://user:secret@bucket/run"),
+        run.cluster.start("unmounted", *JOINER, "--mount", folder / "local"),
+        run.cluster.start("unreadable", *JOINER, checkpoint_dir=folder / "file"),
+    ]
+    run.wait_exit(refused)
+    assert errors(refused) == ["ConfigError"] * 3 + ["StorageError"]
+    for group, own in zip(
+        refused, (copy, "memory://bucket/run", run.directory, folder / "file"), strict=True
+    ):
+        assert f"checkpoint_dir={own} " in message(group)
+        assert f"writes to {run.directory} " in message(group)
+        assert "secret" not in message(group) + group.stderr()
+    assert {(row["ok"], row["n"]) for row in members[0].rows() if "ok" in row} == {(True, 1)}
+    assert len(members[0].events("epoch")) == 1
+
+    alias = run.cluster.start("alias", *JOINER, "--mount", run.directory, checkpoint_dir=folder / "alias")
+    run.cluster.wait_together([*members, alias])
+
+
+def test_a_job_whose_directory_has_failed_takes_a_joiner(run: Job) -> None:
+    members = run.start(1, *ENDLESS)
+    run.wait_step(members, 3)
+    (run.cluster.until.parent / "full").touch()
+    members.append(run.cluster.start("joiner", *JOINER, "--mount", run.cluster.folder / "empty"))
+    run.cluster.wait_together(members)
+    assert "checkpoint_dir is not checked" in members[1].stderr()
+
+
+@pytest.mark.extended
+def test_all_ranks_are_refused_if_one_of_them_lacks_the_mount(run: Job) -> None:
+    members = run.start(1, "--kind", "hsdp", *ENDLESS)
+    run.wait_step(members, 3)
+    refused = run.cluster.start_ranks(
+        "joiner", "--kind", "hsdp", *JOINER, "--mount", run.cluster.folder / "local"
+    )
+    run.wait_exit(refused)
+    assert errors(refused) == ["ConfigError"] * 2
+
+
+def test_a_spare_that_starts_with_the_job_is_refused_once_the_job_holds_its_lock(run: Job) -> None:
+    """No lock exists when the spare arrives, and the spare takes no part in the first quorum's probe."""
+    members = run.start(1, *ENDLESS, "--stall", "trainer-0:write_owner", max_replicas=1)
+    run.cluster.wait(lambda: bool(members[0].events("stalled")), "the probe", members)
+    spare = run.cluster.start("spare", *JOINER, checkpoint_dir=run.cluster.folder / "other", max_replicas=1)
+    run.cluster.wait(lambda: bool(spare.events("want")), "the spare to wait", [spare])
+    run.cluster.until.touch()
+    run.wait_exit([spare])
+    assert errors([spare]) == ["ConfigError"]
+    assert members[0].alive
