@@ -36,6 +36,7 @@ from ftkit.runtime.drivers.loops import Loops
 from ftkit.runtime.drivers.peers import Peers
 from ftkit.runtime.engine import Engine
 from ftkit.runtime.exit_code import install_exit_code
+from ftkit.runtime.feature import Feature
 from ftkit.runtime.reporting import choose_log_format
 from ftkit.runtime.state.objects import StateObject, check_objects
 from ftkit.runtime.state.registry import Load, Save
@@ -547,18 +548,18 @@ class Manager(DeprecatedManagerNames):
         Do not change replicated state in `fn`. If `fn` has a required parameter, it receives
         `current_step()`. `on_abort`, `on_vote` and `on_heal` pass the step number in the same way.
         """
-        self._driver.add_hook("on_commit", fn)
+        self._driver.add_hook(Feature.on_commit, fn)
 
     def on_abort(self, fn: Hook) -> None:
         """Call `fn()` or `fn(step)` each time a step fails and is discarded."""
-        self._driver.add_hook("on_abort", fn)
+        self._driver.add_hook(Feature.on_abort, fn)
 
     def on_vote(self, fn: Hook) -> None:
         """Call `fn()` or `fn(step)` in each step, just before the replicas agree on whether it succeeded.
 
         If `fn` raises an exception, this replica does not take part in that agreement.
         """
-        self._driver.add_hook("on_vote", fn)
+        self._driver.add_hook(Feature.on_vote, fn)
 
     def on_heal(self, fn: Hook) -> None:
         """Call `fn()` or `fn(step)` after this replica has received its peers' state.
@@ -566,7 +567,7 @@ class Manager(DeprecatedManagerNames):
         The call happens before the next step. It also happens at the start of a job, when the first replica
         sends its state to all other replicas.
         """
-        self._driver.add_hook("on_heal", fn)
+        self._driver.add_hook(Feature.on_heal, fn)
 
     def on_event(self, fn: Callable[[TimelineEvent], None]) -> None:
         """Call `fn` with each `TimelineEvent`.

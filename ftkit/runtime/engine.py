@@ -6,13 +6,12 @@ Only `Manager` sees the `Engine`. Wrappers and adapters use its `StepDriver`. No
 from __future__ import annotations
 
 import atexit
-import json
 import logging
 import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from types import FrameType
@@ -124,7 +123,6 @@ class Engine:
 
         They last as long as the training, so keeping them holds no memory that the script has released.
         """
-        self.state.register("ftkit", self._load_counters, self._save_counters)
         self.opened = ExitStack()
         with ExitStack() as failure:  # If creating a component fails, this closes the others.
             failure.push(self.opened)
@@ -187,6 +185,7 @@ class Engine:
             opened.callback(self.checkpoints.close)
         membership = Membership(quorums) if self.checkpoints is None else self.checkpoints.membership
         self.step = TrainingStep(quorums)
+        self.state.register("ftkit", self.step.load_entries, self.step.save_entries)
         loop = LoopWatch() if self.checkpoints is None else self.checkpoints.contents.loop
         self._copies = Copies(settings, self.state, self.connections, self._connect_group)
         fall_back = (lambda: False) if self.checkpoints is None else self.checkpoints.replace_partial_copy
@@ -218,7 +217,9 @@ class Engine:
         driver.add_feature(self.rehearsal)
         self._batch_check = BatchCheck(self.state.models, lambda: driver.place()[0], driver.has_loader)
         self.meter = Meter(step.quorums, step.fraction, step.leave)
-        if not self.settings.alone:
+        if self.settings.alone:
+            step.quorums.features.add_idle(self._batch_check)
+        else:
             driver.add_feature(self._batch_check)
             driver.add_feature(LibraryCheck(step, driver.has_loader))
         driver.add_feature(Arbiter(step.rank))
@@ -234,8 +235,8 @@ class Engine:
             driver.add_feature(HyperparameterCheck(self.state, step.num_replicas))
             driver.add_feature(FrozenSums(self.state, step))
             driver.add_feature(FinalCheck(step.quorums, self.state))
-        self._streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
-        driver.add_feature(self._streams)
+        streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
+        driver.add_feature(streams)
         source: CopySource | None = None
         self.catch_up = CatchUp(step, self.state, self.copy_ahead, lambda: source.step_s() if source else 0.0)
         if (live := self._healer.live) is not None:
@@ -251,7 +252,7 @@ class Engine:
             )
             driver.add_feature(source)
         if self.checkpoints is not None:
-            self.checkpoints.contents.own = self._streams
+            self.checkpoints.contents.own = streams
             driver.add_feature(self.checkpoints)
             saver = ValidationSave(driver, step.quorums, self.checkpoints, lambda: self.bootstrap.group_store)
             driver.add_feature(saver)
@@ -415,27 +416,6 @@ class Engine:
     def subscribe(self, fn: Callable[[TimelineEvent], None]) -> None:
         """Call `fn` with each event of the timeline."""
         self.timeline.subscribers.append(fn)
-
-    def _save_counters(self) -> object:
-        wrappers = [replica.state_dict() for replica in self.step.passes.replicas]
-        return {
-            "batches_committed": self.step.batches_committed,
-            "wrappers": wrappers,
-            "batch_hashes": self._batch_check.seen,
-            "generators": self._streams.marks,
-            "loops": self.loops.state_dict(),
-            "averages": json.dumps(self.step.averages),
-        }
-
-    def _load_counters(self, state: object) -> None:
-        assert isinstance(state, Mapping), "as saved"
-        self.step.batches_committed = int(state["batches_committed"])
-        self.step.passes.receive(state.get("wrappers", []))
-        self._batch_check.load(state.get("batch_hashes", ()))
-        self._streams.marks = dict(state.get("generators", self._streams.marks))
-        if "loops" in state:
-            self.loops.load_state_dict(state["loops"])
-        self.step.averages = json.loads(state.get("averages", "{}"))
 
     def shutdown(self) -> None:
         """Leave the job gracefully, and record whether training has finished."""

@@ -7,10 +7,10 @@ of their creation. CONTRIBUTING.md has an example.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from inspect import getattr_static
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ftkit.core.model import Quorum, Record
 
@@ -79,7 +79,7 @@ class Feature:
     def skip_batches_of(self, replicas: Collection[str]) -> None:
         """Skip for good the batches that these replicas have drawn in the step, which is not approved."""
 
-    def committed(self, reduced: Numbers) -> None:
+    def read_ballot(self, reduced: Numbers) -> None:
         """Read the all-reduced result of `ballot`. The step is committed, but not applied yet."""
 
     def on_commit(self) -> None:
@@ -114,7 +114,6 @@ class Feature:
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
         """Read the all-reduced result of `greeting`. The members have not healed yet."""
 
-    @property
     def is_owed(self) -> bool:
         """Whether `prepare` must run before any other collective."""
         return False
@@ -125,6 +124,15 @@ class Feature:
         This method is called before each phase of the rank. `may_block` is False in the middle of a step.
         """
         return False
+
+    # -- the replicated state --------------------------------------------------------------------------
+
+    def save_entries(self) -> Mapping[str, object]:
+        """Return this feature's entries in the state that heals and checkpoints carry, under unique keys."""
+        return {}
+
+    def load_entries(self, entries: Mapping[str, Any]) -> None:
+        """Take this feature's entries from those of all features. An older checkpoint may lack them."""
 
     # -- at any time, and at the exit --------------------------------------------------------------------
 
@@ -138,33 +146,50 @@ class Feature:
         """Send a last report before the keeper is told that this rank exits, for whatever reason."""
 
 
+Event = Callable[[Feature], None]
+"""A method of `Feature` without arguments, such as `Feature.on_commit`."""
+
+
 class Features:
     """The features of one rank, in the order in which they are called."""
 
     def __init__(self) -> None:
         self._all: list[Feature] = []
-        self._users: dict[str, tuple[Feature, ...]] = {}
+        self._idle: list[Feature] = []
+        self._users: dict[object, tuple[Feature, ...]] = {}
 
     def add(self, feature: Feature) -> None:
         """Append a feature."""
         self._all, self._users = [*self._all, feature], {}
 
+    def add_idle(self, feature: Feature) -> None:
+        """Save and load the entries of a feature that takes no part in this run's steps."""
+        self._idle.append(feature)
+
     def remove(self, feature: Feature) -> None:
         """Remove a feature, if it is present."""
         self._all, self._users = [other for other in self._all if other is not feature], {}
 
-    def using(self, name: str) -> tuple[Feature, ...]:
-        """Return the features that override the method or property `name`. Most features override few."""
+    def using(self, hook: Callable[..., object]) -> tuple[Feature, ...]:
+        """Return the features that override `hook`, such as `Feature.ballot`. Most features override few."""
         users = self._users  # Another thread may replace it.
-        if name not in users:
-            default = vars(Feature)[name]
-            users[name] = tuple(one for one in self._all if getattr_static(one, name) is not default)
-        return users[name]
+        if hook not in users:
+            users[hook] = tuple(one for one in self._all if getattr_static(one, hook.__name__) is not hook)
+        return users[hook]
 
-    def call(self, event: str) -> None:
-        """Call the method `event`, which takes no arguments, of each feature."""
-        for feature in self.using(event):
-            getattr(feature, event)()
+    def call(self, hook: Event) -> None:
+        """Call each feature's version of `hook`."""
+        for feature in self.using(hook):
+            getattr(feature, hook.__name__)()
+
+    def save_entries(self) -> dict[str, object]:
+        """Return the entries of all features."""
+        return {key: value for one in self._idle + self._all for key, value in one.save_entries().items()}
+
+    def load_entries(self, entries: Mapping[str, Any]) -> None:
+        """Let each feature take its entries."""
+        for feature in self._idle + self._all:
+            feature.load_entries(entries)
 
     def __iter__(self) -> Iterator[Feature]:
         return iter(self._all)

@@ -49,7 +49,7 @@ def main() -> None:
         def ballot(self) -> Numbers:
             return Numbers()
 
-        def committed(self, reduced: Numbers) -> None:
+        def read_ballot(self, reduced: Numbers) -> None:
             stop_here("committed")
 
     driver_of(manager).add_feature(AfterTheVote())

@@ -56,7 +56,7 @@ def test_features_and_hooks_are_called_in_one_order():
         "on_quorum",
         "on_vote",
         "before_ballot",
-        "committed",
+        "read_ballot",
         "on_commit",
         "on_abort",
     ]:
@@ -67,7 +67,7 @@ def test_features_and_hooks_are_called_in_one_order():
         manager.on_commit(lambda number: calls.append(f"later hook {number}"))
         assert step(manager)
         first = ["before_step", "on_quorum", "on_vote", "before_ballot", "ballot"]
-        assert calls == [*first, "committed", "earlier hook", "on_commit", "later hook 1"]
+        assert calls == [*first, "read_ballot", "earlier hook", "on_commit", "later hook 1"]
         calls.clear()
         manager.start_step()
         manager.report_error(RuntimeError("lost"), at_once=False)
@@ -83,7 +83,7 @@ def test_each_feature_receives_its_own_part_of_both_rounds():
         def ballot(self):
             return self.numbers
 
-        def committed(self, reduced):
+        def read_ballot(self, reduced):
             self.numbers = reduced
 
     features = [Fixed(Numbers([1], [2, 3], [4], 10)), Fixed(None), Fixed(Numbers([5, 6], [], [7], 20))]
@@ -91,7 +91,7 @@ def test_each_feature_receives_its_own_part_of_both_rounds():
     assert (ballot.across, ballot.position) == ([1, 2, 3, 5, 6], 30)
     across = [number + 100 for number in ballot.across]
     for feature, numbers in ballot.results(across, [number + 1000 for number in ballot.within(across)]):
-        feature.committed(numbers)
+        feature.read_ballot(numbers)
     assert [feature.numbers for feature in features] == [
         Numbers([1101], [102, 103], [1004], 10),
         None,

@@ -75,7 +75,7 @@ class Compilations(Feature):
         own = self._ms and self._ms << _RANK_BITS | self._members().index(self._rank.replica_id)
         return Numbers(job=[own])
 
-    def committed(self, reduced: Numbers) -> None:
+    def read_ballot(self, reduced: Numbers) -> None:
         """Name the replica for whose compilation this rank has waited."""
         (longest, rank), own, self._ms = divmod(reduced.job[0], 1 << _RANK_BITS), self._ms, 0
         if longest - own >= REPORT_MS and (name := self._members()[rank]) != self._rank.replica_id:

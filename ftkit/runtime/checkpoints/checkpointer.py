@@ -152,7 +152,6 @@ class Checkpointer(Feature):
             version == BROKEN or version not in (self._saver.saved, self._tried)
         )
 
-    @property
     def is_owed(self) -> bool:
         """Whether `prepare` must look for a checkpoint or save one before the next step."""
         return self._looks or self._saves
@@ -313,7 +312,7 @@ class Checkpointer(Feature):
         step = self._rank.version.step + 1
         return Numbers(job=self.schedule.ballot(step, now, busy=busy, failed=self._saver.has_failed))
 
-    def committed(self, reduced: Numbers) -> None:
+    def read_ballot(self, reduced: Numbers) -> None:
         """Update the checkpoint schedule after the replicas have voted that a step succeeded.
 
         `reduced` is the all-reduced result of the lists that their `ballot` methods returned.

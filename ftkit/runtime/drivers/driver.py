@@ -112,14 +112,14 @@ class StepDriver:
 
         It runs when the first step of the new set has begun. It is called as `fn()` or `fn(step)`.
         """
-        self.add_hook("on_quorum", fn)
+        self.add_hook(Feature.on_quorum, fn)
 
     def on_give_up(self, fn: Hook) -> None:
         """Register a callback that runs when the script abandons a step.
 
         The callback can discard that step's gradients. It is called as `fn()` or `fn(step)`.
         """
-        self.add_hook("on_give_up", fn)
+        self.add_hook(Feature.on_give_up, fn)
 
     # -- a step ----------------------------------------------------------------------------------------
 
@@ -145,9 +145,9 @@ class StepDriver:
         self._rehearsal.join(may_rehearse=may_rehearse)
         if self.state.received:
             self.state.received = self.saves = False
-            self._features.call("on_heal")
+            self._features.call(Feature.on_heal)
         if not (self._step.started or self.role is Role.REHEARSING):
-            self._features.call("before_step")
+            self._features.call(Feature.before_step)
 
     def start_timer(self) -> None:
         """Start measuring the step times of the calling thread, which must be the training thread."""
@@ -165,7 +165,7 @@ class StepDriver:
             self.join()
             self._timer.close_gap()
         if self._step.start():
-            self._features.call("on_quorum")
+            self._features.call(Feature.on_quorum)
         if self._step.drops.count or self._step.rank.error:
             self._limit_drops(self._quorums.settings.max_retries, at_end=False)
         return self.current_step()
@@ -202,8 +202,8 @@ class StepDriver:
             yield
             if self.in_step:
                 self._step.vote()
-                self._features.call("on_abort")
-            self._features.call("on_give_up")
+                self._features.call(Feature.on_abort)
+            self._features.call(Feature.on_give_up)
         self.passes.turns.restart()
         self.choose_writer()
 
@@ -293,14 +293,14 @@ class StepDriver:
             self._warned_of_clipping = True
             if not self.passes.has_framework:
                 logger.warning(_AVERAGED_LATE)
-        self._features.call("on_vote")
+        self._features.call(Feature.on_vote)
         self.need_step()
         self.committed = self._step.vote()
         # This is decided now, because rank 0 of the next quorum may be a group that has yet to heal.
         self.saves = self.committed and self.participating_rank() == 0
         if self.committed:
             return True
-        self._features.call("on_abort")
+        self._features.call(Feature.on_abort)
         return False
 
     def give_step_up(self, why: str) -> None:
@@ -313,8 +313,8 @@ class StepDriver:
         self._step.report_error(FtkitError(why))
         self._step.vote()
         self.saves = False
-        self._features.call("on_give_up")
-        self._features.call("on_abort")
+        self._features.call(Feature.on_give_up)
+        self._features.call(Feature.on_abort)
 
     def finish_step(self, error: BaseException | None = None) -> None:
         """Record that the committed update was applied, or that it failed with `error`."""
@@ -337,7 +337,7 @@ class StepDriver:
     def _call_commit_hooks(self) -> None:
         self.in_commit_hooks = True
         try:
-            self._features.call("on_commit")
+            self._features.call(Feature.on_commit)
         finally:
             self.in_commit_hooks = False
 
@@ -658,5 +658,5 @@ class StepDriver:
         """
         self._merged, self.saves = step, saves
         if healed:
-            self._features.call("on_heal")
+            self._features.call(Feature.on_heal)
         self._call_commit_hooks()

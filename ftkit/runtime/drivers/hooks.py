@@ -5,14 +5,12 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, Literal
+from typing import Any
 
-from ftkit.runtime.feature import Feature
+from ftkit.runtime.feature import Event, Feature
 
 Hook = Callable[[], Any] | Callable[[int], Any]
 """A callback; if it has a parameter, it receives the number of committed steps."""
-
-Event = Literal["on_heal", "on_quorum", "on_vote", "ballot", "on_commit", "on_give_up", "on_abort"]
 
 
 class HookFeature(Feature):
@@ -24,4 +22,4 @@ class HookFeature(Feature):
             parameters = inspect.signature(fn).parameters.values()
         positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
         takes_step = any(p.kind in positional and p.default is inspect.Parameter.empty for p in parameters)
-        setattr(self, event, (lambda: fn(current_step())) if takes_step else fn)
+        setattr(self, event.__name__, (lambda: fn(current_step())) if takes_step else fn)

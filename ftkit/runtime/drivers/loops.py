@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import enum
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -482,6 +482,15 @@ class Loops(Feature):
             self._begun, self._undo = None, self._undo or self._begun or self.small.copy()
 
     # -- the replicated state --------------------------------------------------------------------------
+
+    def save_entries(self) -> Mapping[str, object]:
+        """Return the position in the loops."""
+        return {"loops": self.state_dict()}
+
+    def load_entries(self, entries: Mapping[str, Any]) -> None:
+        """Continue at the received position, if there is one."""
+        if "loops" in entries:
+            self.load_state_dict(entries["loops"])
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position in the loops.

@@ -173,7 +173,7 @@ class Peers(Feature):
 
     def begin_turn(self) -> None:
         """Let the features act between two rounds, for example to begin a checkpoint."""
-        self._step.quorums.features.call("before_step")
+        self._step.quorums.features.call(Feature.before_step)
 
     def rest(self, until: Callable[[], bool]) -> None:
         """Sleep between synchronizations until `until()` is true.

@@ -86,9 +86,13 @@ class BatchCheck(Feature):
         """The inputs that are not in `_hash` yet, because a GPU is still copying them to the host."""
         self._identical, self._repeated = _Evidence(_IDENTICAL), _Evidence(_REPEATED)
 
-    def load(self, seen: Iterable[int]) -> None:
+    def save_entries(self) -> Mapping[str, object]:
+        """Return the hashes of the checked batches."""
+        return {"batch_hashes": self.seen}
+
+    def load_entries(self, entries: Mapping[str, Any]) -> None:
         """Store the list of batch hashes that another replica has sent to this one."""
-        self.seen = list(seen)
+        self.seen = list(entries.get("batch_hashes", ()))
         if not self._has_stepped:
             self._before = set(self.seen)
 
@@ -131,7 +135,7 @@ class BatchCheck(Feature):
             slots[self._place() % SLOTS] = self._hash
         return Numbers(plane=slots)
 
-    def committed(self, reduced: Numbers) -> None:
+    def read_ballot(self, reduced: Numbers) -> None:
         """Compare this replica's batch hash with all replicas' hashes after a committed step."""
         self._has_stepped = True
         if not self._steps_left:

@@ -156,7 +156,7 @@ class Meter(Feature):
         data_s, compute_s = self._timer.own()
         return [int(data_s * 1e6), int((data_s + compute_s) * 1e6)]
 
-    def committed(self, reduced: Numbers) -> None:
+    def read_ballot(self, reduced: Numbers) -> None:
         """Record the time of a step that the replicas have just voted to commit."""
         sent, of_group = self._sent, reduced.group
         rank, inner, timer = self._quorums.rank, self._inner, self._timer

@@ -15,6 +15,7 @@ import json
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import Any
 from zlib import crc32
 
 from ftkit.core.model import Quorum, Record
@@ -60,6 +61,14 @@ class RandomStreams(Feature):
         """The name under which a checkpoint holds this rank's states, beside those of the other replicas."""
         is_further_copy = self._state.is_equal_on_ranks and self._group_rank
         return self._rank.replica_id + (f"/{self._group_rank}" if is_further_copy else "")
+
+    def save_entries(self) -> Mapping[str, object]:
+        """Return which generators may differ between the replicas."""
+        return {"generators": self.marks}
+
+    def load_entries(self, entries: Mapping[str, Any]) -> None:
+        """Adopt the job's knowledge of which generators may differ."""
+        self.marks = dict(entries.get("generators", self.marks))
 
     def _get(self) -> States:
         return {name: generator.state_dict() for name, generator in self._state.generators().items()}
@@ -164,7 +173,7 @@ class RandomStreams(Feature):
             hashes[min(index, _SLOTS - 1)] ^= crc32(state.encode())
         return Numbers(plane=[*hashes, *(-number for number in hashes)])
 
-    def committed(self, reduced: Numbers) -> None:
+    def read_ballot(self, reduced: Numbers) -> None:
         """Record which generators differ between the replicas."""
         slots = {name: min(index, _SLOTS - 1) for index, name in enumerate(self._state.generators())}
         found = reduced.plane

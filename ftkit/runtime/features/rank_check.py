@@ -50,7 +50,7 @@ class RankCheck(Feature):
         """Return this rank's numbers for a MAX all-reduce within the group, which also yields the minima."""
         return Numbers(group=[self._is_done, *self._sample, *(-number for number in self._sample)])
 
-    def committed(self, reduced: Numbers) -> None:
+    def read_ballot(self, reduced: Numbers) -> None:
         """Warn if the all-reduced numbers of `ballot` show that the ranks may be training apart."""
         is_done, *numbers = reduced.group
         same_time, same_shapes, same_weights = (numbers[i] == -numbers[i + 3] for i in range(3))

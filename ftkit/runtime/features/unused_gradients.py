@@ -37,7 +37,7 @@ class UnusedGradients(Feature):
         own = zlib.crc32("\n".join(names).encode()) + 1
         return Numbers(plane=(own, -own))
 
-    def committed(self, reduced: Numbers) -> None:
+    def read_ballot(self, reduced: Numbers) -> None:
         """Remove the zeros, unless the script has assigned a gradient of its own."""
         if reduced.plane[0] == -reduced.plane[1]:
             for parameter, (_, zeros) in self._passes.unused.items():

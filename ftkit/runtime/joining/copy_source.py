@@ -114,7 +114,7 @@ class CopySource(Feature):
         """Tell the other ranks of this group whether a joiner waits."""
         return None if self._has_one_rank else Numbers(group=[int(self._is_asked)])
 
-    def committed(self, reduced: Numbers) -> None:
+    def read_ballot(self, reduced: Numbers) -> None:
         """Learn whether a joiner waits for any rank of this group."""
         self._is_due |= bool(reduced.group[0])
 

@@ -40,7 +40,7 @@ from ftkit.keeper.hangs import patience_s
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.timer import StepTimer, Use
-from ftkit.runtime.feature import Features
+from ftkit.runtime.feature import Feature, Features
 from ftkit.runtime.quorum.connections import Connections, first_line
 from ftkit.runtime.quorum.healing import Healer
 from ftkit.runtime.quorum.locked_rank import LockedRank
@@ -295,7 +295,9 @@ class Quorums:
             self.agree()
             if rank.phase is Phase.READY:
                 self._form_once()
-            if any(feature.prepare(may_block=until is None) for feature in self.features.using("prepare")):
+            if any(
+                feature.prepare(may_block=until is None) for feature in self.features.using(Feature.prepare)
+            ):
                 continue
             if rank.phase is Phase.OUT:
                 self._stop_if_given_up(in_step=until is not None)
@@ -329,7 +331,7 @@ class Quorums:
     @property
     def is_owed(self) -> bool:
         """Whether a feature must prepare the quorum before the members run any other collective."""
-        return any(feature.is_owed for feature in self.features.using("is_owed"))
+        return any(feature.is_owed() for feature in self.features.using(Feature.is_owed))
 
     def agree(self, *, can_salvage: bool = False) -> bool:
         """Exchange status with the other ranks of this replica group, so that all of them act alike.
@@ -650,7 +652,7 @@ class Quorums:
         """
         self.progress.mark(StepPhase.LEAVING)
         self.record("left")
-        self.features.call("before_goodbye")
+        self.features.call(Feature.before_goodbye)
         version, since = self.rank.held, self.rank.trains_since or 0
         self._keeper.send(
             ev.Goodbye(

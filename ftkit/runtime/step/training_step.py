@@ -7,11 +7,12 @@ failures.
 
 from __future__ import annotations
 
+import json
 import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from torch.distributed import Work
 
@@ -21,6 +22,7 @@ from ftkit.core.role import Role
 from ftkit.errors import Aborted, FtkitError, GroupError
 from ftkit.groups.ballots import ALL, BallotBox
 from ftkit.keeper.progress import StepPhase
+from ftkit.runtime.feature import Feature
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import LAST_WORD_S, Quorums
 from ftkit.runtime.state.digest import WRAP
@@ -275,7 +277,7 @@ class TrainingStep:
         self.passes.begin()
         self.drops = Drops(self.passes)
         self.begun_by = self.takers = self.quorums.members()
-        self._features.call("on_begin")
+        self._features.call(Feature.on_begin)
         begun_in = (self.quorums.quorum.id, len(self.begun_by))
         self.shardings_differ = self._connections.shard_table is not None
         self._bound, self._is_answered, self._weight = False, True, None
@@ -513,7 +515,7 @@ class TrainingStep:
         try:
             with self._connections.script_waits():
                 self._end_reductions()
-            self._features.call("before_ballot")
+            self._features.call(Feature.before_ballot)
             self.started = False
             self.rank.loop.end(self.passes.turns.following)
             # In any other phase, salvaging the step has failed.
@@ -531,19 +533,19 @@ class TrainingStep:
         is_lost = bool(self.rank.error) or self.collectives.failed
         if is_lost:
             self.quorums.abort_collectives()  # The peers may be blocked in a collective.
-        ballot = FeatureBallot(self._features.using("ballot"))
+        ballot = FeatureBallot(self._features.using(Feature.ballot))
         reduced, across = (None, ballot.across) if is_lost else self._cast(ballot)
         outcome = self.rank.count(reduced)
         agreed = outcome + ballot.within(across)
         if self._connections.group_votes is not None:
             agreed = self._agree(agreed)
         results = dict(ballot.results(across, agreed[len(outcome) :]))
-        for feature in self._features.using("approves"):
+        for feature in self._features.using(Feature.approves):
             agreed[0] = agreed[0] or (feature in results and not feature.approves(results[feature]))
         committed = self.rank.conclude(agreed[: len(outcome)])
         if committed:
             for feature, numbers in results.items():
-                feature.committed(numbers)
+                feature.read_ballot(numbers)
         else:
             self.rank.dispute.lost_step(
                 hash((ballot.position, ballot.digest, self.collectives.num_begun)) >> 2
@@ -617,6 +619,24 @@ class TrainingStep:
         if self.rank.role is Role.REHEARSING and (expected := self.quorums.quorum) is not None:
             return expected.members[0].version.step
         return max(self.rank.version.step, 0) + int(self.committing)
+
+    # -- the replicated state -----------------------------------------------------------------------
+
+    def save_entries(self) -> dict[str, object]:
+        """Return ftkit's own part of the state: the step's entries, and those of the features."""
+        return {
+            "batches_committed": self.batches_committed,
+            "wrappers": [replica.state_dict() for replica in self.passes.replicas],
+            **self._features.save_entries(),
+            "averages": json.dumps(self.averages),
+        }
+
+    def load_entries(self, entries: Any) -> None:
+        """Load a result of `save_entries`."""
+        self.batches_committed = int(entries["batches_committed"])
+        self.passes.receive(entries.get("wrappers", []))
+        self._features.load_entries(entries)
+        self.averages = json.loads(entries.get("averages", "{}"))
 
     # -- shutdown -----------------------------------------------------------------------------------
 

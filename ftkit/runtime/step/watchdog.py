@@ -16,6 +16,7 @@ from collections.abc import Callable
 from ftkit.core.rank import Phase
 from ftkit.keeper.hangs import patience_s
 from ftkit.keeper.stacks import own_stacks
+from ftkit.runtime.feature import Feature
 from ftkit.runtime.step.training_step import TrainingStep
 
 logger = logging.getLogger(__name__)
@@ -69,7 +70,7 @@ class Watchdog:
             if self._step.signalled and time.monotonic() >= self._step.stays_until:
                 self._step.quorums.leave(self._step.signalled)
             self._end_with_group()
-            self._step.quorums.features.call("on_tick")
+            self._step.quorums.features.call(Feature.on_tick)
             self._step.quorums.progress.between_steps(not self._is_in_step())
             self._report_waits()
             self._check(self._stalled_suspect)
