@@ -29,6 +29,18 @@ class DeprecatedEncodedNames:
 class DeprecatedHTTPNames:
     """The deprecated attributes of `HTTPTransport`."""
 
+    _known: object = None
+
+    @property
+    def known(self) -> object:
+        """A deprecated lookup of cached checksums. The transport does not call it."""
+        return self._known
+
+    @known.setter
+    def known(self, lookup: object) -> None:
+        deprecated("HTTPTransport.known", "remove the assignment, because cached checksums are not used")
+        self._known = lookup
+
     def warm_up(self) -> None:
         """Do nothing. This deprecated method used to make the first fetch a few milliseconds faster."""
         deprecated("HTTPTransport.warm_up", "remove the call")

@@ -40,7 +40,6 @@ from transport.state.encoded import Encoded, encode
 from transport.state.files import open_file
 from transport.state.folders import open_folder
 from transport.state.manifest import DEFAULT_CHUNK, MAX_CHUNK, MIN_CHUNK
-from transport.state.pieces import Known
 from transport.state.staging import wait_for_device
 from transport.threadpool import ThreadPool
 
@@ -119,11 +118,6 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         self.answer: Callable[[str], bytes] = lambda question: b""
         """The function that answers a peer's `ask`. It runs on a server thread, and must return promptly."""
         self._board.answer = lambda question: self.answer(question)
-        self.known: Known | None = None
-        """An optional function that looks up cached checksums of tensors.
-
-        A fetch with `reuse` then does not have to hash those tensors.
-        """
         self.current: Container[tuple[int, int]] = ()
         """The address and the size of each local tensor that the caller has found equal to the source's.
 
@@ -205,7 +199,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         """Publish the result of a fetch under a new name, and keep serving that fetch's other `joiners`."""
         self._check_open()
         encoded = encode(state, version=version, chunk_bytes=self._chunk_bytes)
-        self._put(encoded, snapshot=snapshot, is_fetched=True)
+        self._put(encoded, snapshot=snapshot)
 
     def publish_file(self, version: str, path: str | Path) -> None:
         """Memory-map a safetensors file, and make its tensors available to peers until `withdraw`.
@@ -226,21 +220,14 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         self.withdraw()
         self._put(open_folder(path, version=version, chunk_bytes=self._chunk_bytes))
 
-    def _put(self, encoded: Encoded, *, snapshot: bool = False, is_fetched: bool = False) -> None:
+    def _put(self, encoded: Encoded, *, snapshot: bool = False) -> None:
         for device in encoded.devices:
             wait_for_device(device)  # queued kernels may still write to the state
         memory = Memory(encoded.views, on_cpu=encoded.on_cpu, tensors=encoded.tensors)
         if snapshot:
             spare, self._spare = self._spare, None
             memory = copy_of(encoded.size, [(0, encoded.views(0, encoded.size))], spare)
-        # The cached checksums may describe the tensors as they were before a fetch.
-        known, blocks = (None, []) if snapshot or is_fetched else (self.known, encoded.memories)
-
-        def checksums(block: int) -> Sequence[bytes] | None:
-            found = known and known(blocks[block], self._chunk_bytes)
-            return None if memory.leaving else found  # after `withdraw`, clients read a copy
-
-        self._board.put(Publication(encoded.manifest, memory, sender=self.sender, known=checksums))
+        self._board.put(Publication(encoded.manifest, memory, sender=self.sender))
 
     def withdraw(self, *, keep: bool = True) -> None:
         """Stop publishing the state, and wait until no peer is reading its tensors.
@@ -378,7 +365,6 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
             streams=self._streams,
             stall_s=self._stall_s,
             min_rate=self._min_rate,
-            known=self.known,
             current=self.current,
             deadline_s=deadline_s,
             progress=progress,

@@ -165,11 +165,12 @@ def test_joiners_that_lack_a_part_can_fetch_together(make_transport, assert_same
         assert_same(into, state)
 
 
-def test_known_checksums_describe_live_tensors_and_are_not_used_for_a_snapshot(make_transport, assert_same):
+def test_the_cached_checksums_of_an_old_program_do_not_spoil_a_snapshot(make_transport, assert_same):
     state, into = adapted()
     original = {name: tensor.clone() for name, tensor in state.items()}
     source = make_transport()
-    source.known = lambda memory, chunk: [checksum([memory.numpy().data])]
+    with pytest.deprecated_call():
+        source.known = lambda memory, chunk: [checksum([memory.numpy().data])]
     source.publish("v", state, snapshot=True)
     state["3.base"][0] += 1
     into["3.base"][0] += 1
@@ -200,9 +201,6 @@ class Offered:
 
     def read(self, low, high):
         yield self.tensor[low:high].clone().numpy().data
-
-    def checksums(self, chunk):
-        return None
 
 
 def test_an_offer_is_copied_into_the_tensors_of_the_same_name_and_size(make_transport):

@@ -22,7 +22,7 @@ from transport.joiner.swarm import Peer, Swarm
 from transport.source.publication import Publication
 from transport.state.destination import Destination
 from transport.state.manifest import Manifest, checksum
-from transport.state.pieces import Known, Part
+from transport.state.pieces import Part
 from transport.threadpool import Task, ThreadPool
 
 logger = logging.getLogger(__name__)
@@ -118,8 +118,6 @@ class Settings:
     """
     to_device: bool = False
     """Whether the receiving function in the field `stream` can write directly to GPU memory."""
-    known: Known | None = None
-    """An optional function that looks up cached checksums of the local tensors, so they need no hashing."""
     current: Container[tuple[int, int]] = ()
     """See `HTTPTransport.current`."""
     paced: bool = False

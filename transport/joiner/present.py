@@ -19,7 +19,7 @@ import os
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 from itertools import accumulate, pairwise
 from typing import Final
 
@@ -69,10 +69,7 @@ class Comparison:
 
         `check` is called regularly. It raises an error if the download must end.
         """
-        assert context.manifest is not None
         self._context, self._pieces, self._memories, self._check = context, pieces, memories, check
-        self._chunk, known = context.manifest.chunk, context.settings.known
-        self._known = cache(lambda block: known and known(self._memory(block), self._chunk))
 
     def run(self) -> list[bool]:
         """Return one boolean per piece of the state: True if the local tensors already hold that piece."""
@@ -87,8 +84,8 @@ class Comparison:
         if self._context.settings.reuse and self._context.selection is None:
             equal |= self._equal("sums", [n for n in chosen if on_device(self._memory(pieces[n].block))])
         chosen = [n for n in chosen if n not in equal]
-        # A probe saves nothing for a piece whose checksum is cheap or already known.
-        probed = {n for n in chosen if pieces[n].nbytes > SMALL and not self._known(pieces[n].block)}
+        # A probe saves nothing for a piece whose checksum is cheap.
+        probed = {n for n in chosen if pieces[n].nbytes > SMALL}
         alike = self._equal("probes", sorted(probed))
         equal |= self._equal("pieces", [n for n in chosen if n not in probed or alike.get(n)])
         return [equal.get(number, False) for number in range(len(pieces))]
@@ -118,10 +115,7 @@ class Comparison:
         for piece in pieces:
             self._context.check()
             block, low, high = piece.probe() if kind == "probes" else piece
-            known = self._known(block)
-            found.append(
-                known[low // self._chunk] if known else checksum(read_memory(self._memory(block), low, high))
-            )
+            found.append(checksum(read_memory(self._memory(block), low, high)))
         return found
 
     def _equal(self, kind: str, numbers: list[int]) -> dict[int, bool]:

@@ -11,7 +11,7 @@ out of date.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, Final, Protocol, cast
 
 import msgspec
@@ -38,12 +38,6 @@ class Offered(Protocol):
     def read(self, low: int, high: int) -> Iterator[memoryview]:
         """Yield copies of bytes `low` to `high`. Raise `OSError` if the tensor no longer exists."""
 
-    def checksums(self, chunk: int) -> Sequence[bytes] | None:
-        """Return one checksum for every `chunk` bytes of the tensor, or None if they are not cached.
-
-        See `Known` in `state/pieces.py`.
-        """
-
 
 def publication_of(tensors: Mapping[str, Offered], chunk: int) -> Publication:
     """Wrap the offered tensors in a `Publication`, so that the server can send them like a state.
@@ -64,9 +58,4 @@ def publication_of(tensors: Mapping[str, Offered], chunk: int) -> Publication:
 
     memory = Memory(views, on_cpu=False)  # Each view is a temporary copy, like that of a GPU tensor.
     memory.direct = Memory(direct) if all(getattr(tensor, "is_cpu", False) for tensor in offered) else None
-    return Publication(
-        msgspec.structs.replace(manifest, etag=secrets.token_hex(16)),
-        memory,
-        known=lambda block: offered[block].checksums(chunk),
-        is_live=True,
-    )
+    return Publication(msgspec.structs.replace(manifest, etag=secrets.token_hex(16)), memory, is_live=True)

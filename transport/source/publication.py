@@ -14,8 +14,8 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache, cached_property
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property
 from typing import Final, NamedTuple
 
 import msgspec
@@ -94,14 +94,9 @@ class Publication:
         *,
         whole: bool = True,
         sender: Sender | None = None,
-        known: Callable[[int], Sequence[bytes] | None] = lambda block: None,
         is_live: bool = False,
     ) -> None:
-        """Prepare to serve `memory`.
-
-        `known` looks up the cached checksums of one block, which is usually one tensor. It returns None if
-        there are none. `is_live` means that the memory may change while it is served.
-        """
+        """Prepare to serve `memory`. `is_live` means that it may change while it is served."""
         self.manifest, self.version = manifest, manifest.version
         self.memory, self.sender = memory, sender
         self._is_live = is_live
@@ -117,7 +112,6 @@ class Publication:
         self._changed = threading.Condition()
         self._hashes: list[bytes | None] = [None] * manifest.num_chunks
         self._manifests: dict[bool, bytes] = {}
-        self._known = cache(known)
         self._piece_hashes: dict[Piece, bytes] = {}
         self._parts: dict[str, tuple[Part, list[bytes | None]]] = {}
         """The subsets of the state that clients have requested, each with the checksums of its chunks."""
@@ -161,10 +155,6 @@ class Publication:
         """
         result, until = [], time.monotonic() + ANSWER_S
         for piece in pieces:
-            known = None if probes else self._known(piece.block)
-            if known:
-                result.append(known[piece.low // self.manifest.chunk])
-                continue
             result.append(self._piece_hash(piece.probe() if probes else piece, memory))
             if time.monotonic() > until:
                 break

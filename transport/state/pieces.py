@@ -14,13 +14,12 @@ from __future__ import annotations
 
 import base64
 import binascii
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import compress
 from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
-import torch
 import xxhash
 
 from transport.state.manifest import Manifest, blocks_of, find
@@ -34,13 +33,6 @@ PROBE: Final = 64
 """How many bytes of a piece are compared before the whole piece is hashed.
 
 If these bytes already differ between sender and receiver, hashing is unnecessary.
-"""
-
-Known = Callable[[torch.Tensor, int], Sequence[bytes] | None]
-"""The type of a function that looks up a tensor's cached checksums, one for each piece.
-
-The arguments are the tensor's memory as a flat uint8 tensor, and the size of a piece. The function does not
-read the tensor. If the tensor may have changed since the checksums were computed, it must return None.
 """
 
 

@@ -58,9 +58,6 @@ class Region:
         empty = torch.empty(0, dtype=torch.uint8, device=self.device)
         return empty.set_(storage, self.offset, (self.nbytes,), (1,))
 
-    def checksums(self, chunk: int) -> None:
-        """Tell the transport that no checksums are cached."""
-
     @property
     def is_cpu(self) -> bool:
         """Whether the transport may use `view`."""
