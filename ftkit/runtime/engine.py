@@ -221,7 +221,7 @@ class Engine:
             step.quorums.features.add_idle(self._batch_check)
         else:
             driver.add_feature(self._batch_check)
-            driver.add_feature(LibraryCheck(step, driver.has_loader))
+            driver.add_feature(LibraryCheck(step, driver.has_loader, self.state.models))
         driver.add_feature(Arbiter(step.rank))
         driver.add_feature(GradientCheck(step, self.meter))
         driver.add_feature(self.meter)

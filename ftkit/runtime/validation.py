@@ -132,9 +132,13 @@ class ValidationSave(Feature):
             self._hooks.pop().remove()
 
     def _before_forward(self, is_sharded: bool, module: nn.Module, _: object) -> None:
+        """Save before a validation batch, unless a sharded model's forward pass is running.
+
+        FSDP2 must not free its weights during that pass, and one model may call another. Only the stack shows
+        the outer pass, because it may have begun before the hooks existed.
+        """
         if torch.compiler.is_compiling() or not self._is_due or (module.training and torch.is_grad_enabled()):
             return
-        # FSDP2 must not free its weights in the middle of a forward pass, and one model may call another.
         frames = (frame for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "forward")
         callers = {id(frame.f_locals.get("self")) for frame in frames if is_sharded}
         if not any(id(part) in callers for model in self._driver.state.models() for part in model.modules()):

@@ -33,6 +33,8 @@ from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 import ftkit
 from ftkit.data.batches import Batches
 from ftkit.errors import ConfigError
+from ftkit.lab.port.torch_inside import surround
+from ftkit.runtime.features.library_check import LibraryCheck
 from tests.algorithms.hsdp_world import Place, World, manager
 
 ARCHIVES, SAMPLES = 8, 32
@@ -182,6 +184,8 @@ def judge_loader(place: Place, settings: dict[str, Any], kind: str) -> str:
 def main(etcd: str, folder: Path) -> None:
     """Write the results for one and for two ranks per group to `folder`."""
     World.start_method, World.are_daemons = "fork", False  # A daemon cannot have DataLoader workers.
+    # The rules see all objects, as they do in `ftkit check-port`.
+    surround(LibraryCheck, "harmful", lambda original, check, _: original(check, gc.get_objects()))
     write_archives(folder)
     for ranks in (1, 2):
         with closing(World(folder, etcd, groups=1, ranks=2 * ranks)) as world:

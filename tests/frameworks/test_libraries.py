@@ -36,8 +36,9 @@ main(sys.argv[1], pathlib.Path(sys.argv[2]))
 """
 
 
-def stepper(manager: ftkit.Manager) -> Any:
+def stepper(manager: ftkit.Manager, loss: torch.nn.Module | None = None) -> Any:
     model = torch.nn.Linear(1, 1)
+    model.loss = loss
     ftkit.replicate(manager, model)
     optimizer = ftkit.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
     manager.register_state({"model": model})
@@ -60,11 +61,25 @@ def test_a_stream_that_is_split_for_one_group_is_named_once(replicas, caplog, gr
     def run(manager, rank):
         stream = datasets.Dataset.from_dict({"n": range(4)}).to_iterable_dataset()
         stream, step = split_dataset_by_node(stream, rank % world_size, world_size), stepper(manager)
-        for _ in stream:
+        for _ in DataLoader(stream):
             step()
 
     replicas(groups, run)
     assert caplog.text.count("for the whole job: IterableDataset.") == groups * warns
+
+
+@pytest.mark.slow
+def test_a_loss_is_named_if_it_is_part_of_a_model(replicas, caplog):
+    pytest.importorskip("datasets")
+    kind = type("ClipLoss", (torch.nn.Module,), {"__module__": "open_clip.loss"})
+
+    def run(manager, _):
+        step = stepper(manager, type("OwnLoss", (kind,), {})())
+        for _ in manager.steps(2):
+            step()
+
+    replicas(2, run)
+    assert caplog.text.count("for the whole job: OwnLoss.") == 2
 
 
 class Shuffled(IterableDataset):

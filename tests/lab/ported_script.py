@@ -37,6 +37,11 @@ best = {"loss": float("inf")}
 sampler = DistributedSampler(points, *((2, int(os.environ["RANK"])) if has("original") else (1, 0)))
 loader = DataLoader(Augmented(), 4, sampler=sampler, num_workers=int(has("workers")))
 whole_length = len(loader)
+if has("split-stream"):
+    import datasets.distributed
+
+    stream = datasets.Dataset.from_dict({"n": range(4)}).to_iterable_dataset()
+    stream = datasets.distributed.split_dataset_by_node(stream, 0, 1)
 
 if has("original"):
     torch.distributed.init_process_group("gloo")

@@ -59,6 +59,14 @@ def test_a_correct_port_passes_although_it_draws_random_numbers(check, tmp_path,
     assert not [*tmp_path.glob("ftkit-check-port-*")]
 
 
+@extended
+def test_a_library_object_is_named_although_ftkit_was_not_given_it(check):
+    """A real run checks only the training loader and the models."""
+    code, output = check("--", SCRIPT, "split-stream")
+    assert code == 0, output
+    assert "if you train with IterableDataset, see" in output
+
+
 RATE = r"step \d+: the learning rate of AdamW's group 0 \(109 weights\) is"
 MISTAKES = {
     "unguarded-ema": ("kill and rejoin", r"step \d+: ema.0.weight differs", "optimizer.committed"),

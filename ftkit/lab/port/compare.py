@@ -103,6 +103,8 @@ def _alone(base: Run, _: Run) -> Iterator[Finding]:
         for path in set(first.saved) & set(second.saved):
             fix = "replace `rank == 0` with manager.is_checkpoint_writer()"
             yield Finding(f"step {first.step}: several replicas write {path}", fix)
+    if names := ", ".join(sorted({name for update in updates for name in update.harmful})):
+        yield Finding(f"if you train with {names}, see 'Data and loss libraries' in docs/porting.md")
     if base.length >= base.plan.limit and updates[0].has_loader and updates[0].epoch == updates[-1].epoch:
         yield Finding("no epoch has ended; use less data or more --steps to check that code too")
 

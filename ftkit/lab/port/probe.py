@@ -5,6 +5,7 @@ python -m ftkit.lab.port.probe FOLDER train.py --lr 0.1
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -28,6 +29,7 @@ from ftkit.launcher.standby_rank import run_script, use_script_path
 from ftkit.manager import Manager, driver_of, keep_group, loops_of
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.features.library_check import LibraryCheck
 
 _VICTIMS = {Kind.KILL: 1, Kind.ABSENCE: 0}
 """The replica that dies. The first one is the writer, but its buffers are needed for an exact comparison."""
@@ -56,6 +58,8 @@ class Probe(Recorder, Feature):
         surround(Manager, "__init__", self._create)
         surround(StepDriver, "join_job", self._join)
         surround(torch, "save", self._save)
+        if self.plan.kind is Kind.UNDISTURBED:
+            surround(LibraryCheck, "harmful", self._check_all_objects)
 
     def _create(self, original: Callable[..., None], manager: Manager, *args: Any, **kwargs: Any) -> None:
         if self.update.index:  # The check covers the first training of a script.
@@ -79,6 +83,11 @@ class Probe(Recorder, Feature):
         if isinstance(f, str | Path):
             self.update.saved.append(str(f))
         original(obj, f, *args, **kwargs)
+
+    def _check_all_objects(self, original: Callable[..., list[str]], check: object, _: object) -> list[str]:
+        """Search the heap, because a loss without the peers' negatives is equally wrong in all runs."""
+        self.update.harmful = original(check, gc.get_objects())
+        return self.update.harmful
 
     def before_step(self) -> None:
         """Summarize the state. This may run several times per step, and the last call counts."""

@@ -71,6 +71,8 @@ class Update(msgspec.Struct, kw_only=True):
     """The values that no framework manages, such as the script's plain dicts."""
     saved: list[str] = []
     """The paths that the script has passed to `torch.save`."""
+    harmful: list[str] = []
+    """The classes of the objects that take one replica group for the whole job."""
     norms: dict[str, float] = {}
     is_indexed: bool = False
     """Whether the batches come from a DataLoader over a map-style dataset, whose seeds the check controls."""

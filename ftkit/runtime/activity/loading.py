@@ -2,7 +2,7 @@
 
 A loop may fetch its batch at any point of a step, and torch has no hook for that. This module therefore wraps
 one undocumented method of torch (invariant H7). ftkit's own loaders and those of the frameworks call that
-method too. The wrapper also notes the sampler of the latest training batch, for `LibraryCheck`.
+method too. The wrapper also notes the source of the latest training batch, for `LibraryCheck`.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from ftkit.runtime.activity.timer import StepTimer, Use
 
 _timers: dict[int, StepTimer] = {}
 """The timer of each training thread, by thread id."""
-_samplers: dict[int, object] = {}
-"""The sampler of each training thread's latest batch, unless gradients were disabled."""
+_sources: dict[int, tuple[object, object]] = {}
+"""The dataset and sampler of each training thread's latest batch, unless gradients were disabled."""
 _ITERATOR: Any = dataloader._BaseDataLoaderIter
 _wrapped: list[tuple[object, object]] = []
 """ftkit's wrapper and the method that it has replaced, while the wrapper is installed."""
@@ -44,14 +44,14 @@ def time_loaders(timer: StepTimer, opened: ExitStack) -> None:
         with _lock:
             if _timers.get(thread) is timer:  # The thread may have started to train with another manager.
                 del _timers[thread]
-                _samplers.pop(thread, None)
+                _sources.pop(thread, None)
             if not _timers and _wrapped and _ITERATOR.__next__ is _wrapped[0][0]:
                 _ITERATOR.__next__ = _wrapped.pop()[1]
 
 
-def latest_sampler() -> object:
-    """Return the sampler or batch sampler from which this thread last loaded a batch, and forget it."""
-    return _samplers.pop(threading.get_ident(), None)
+def latest_source() -> tuple[object, Any]:
+    """Return the dataset and the sampler or batch sampler of this thread's last batch, and forget them."""
+    return _sources.pop(threading.get_ident(), (None, None))
 
 
 def _wrap() -> None:
@@ -67,7 +67,7 @@ def _wrap() -> None:
         if timer is None:
             return fetch(self)
         if torch.is_grad_enabled():
-            _samplers[threading.get_ident()] = self._index_sampler
+            _sources[threading.get_ident()] = self._dataset, self._index_sampler
         before = timer.switch(Use.DATA)
         try:
             return fetch(self)

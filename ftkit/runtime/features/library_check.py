@@ -1,13 +1,12 @@
 """Warn about objects of other libraries that mistake one replica group for the whole job.
 
 Data and loss libraries ask `torch.distributed` for the rank and the world size, which cover only this
-replica group. ftkit does not patch them. It looks once at the live objects of the libraries that the script
-has imported, so an unused import causes no warning. docs/porting.md has the replacements.
+replica group. ftkit does not patch them. It looks once at the training loader and the models. Only
+`ftkit check-port` also looks for other objects. docs/porting.md has the replacements.
 """
 
 from __future__ import annotations
 
-import gc
 import inspect
 import logging
 import re
@@ -15,15 +14,17 @@ import sys
 import tarfile
 import weakref
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import cache
 from itertools import islice
 from typing import Any
 
+from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from ftkit.errors import ConfigError
-from ftkit.runtime.activity.loading import latest_sampler
+from ftkit.runtime.activity.loading import latest_source
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.step.training_step import TrainingStep
 
@@ -49,29 +50,44 @@ _divided: weakref.WeakSet[Any] = weakref.WeakSet()
 class LibraryCheck(Feature):
     """Checks the libraries' objects after the first step that this replica shares with another one."""
 
-    def __init__(self, step: TrainingStep, has_loader: Callable[[], bool]) -> None:
+    def __init__(
+        self, step: TrainingStep, has_loader: Callable[[], bool], models: Callable[[], Iterable[nn.Module]]
+    ) -> None:
+        self._models = models
         self.step, self.has_loader, self.ranks = step, has_loader, step.quorums.settings.group_world_size
-        self._is_done = self._has_seen_sampler = False
+        self._has_seen_models = self._has_seen_loader = False
 
     def on_commit(self) -> None:
-        """Log one warning that names the classes of the harmful objects, and one for a leftover sampler."""
-        if not self._has_seen_sampler and self.step.num_replicas() > 1 and not self.step.passes.has_framework:
-            sampler = latest_sampler()
-            self._has_seen_sampler = sampler is not None
-            sampler = sampler.sampler if isinstance(sampler, BatchSampler) else sampler
-            if isinstance(sampler, DistributedSampler) and sampler.num_replicas <= self.ranks:
-                logger.warning(_LEFTOVER, sampler.num_replicas)
-        if not self._is_done and self.step.num_replicas() > 1:
-            self._is_done = True
-            if sys.modules.keys() & _LIBRARIES and (names := set(self._harmful())):
-                logger.warning(_WARNING, ", ".join(sorted(names)))
+        """Check the models once, and the loader as soon as it has yielded a batch since the join."""
+        if self._has_seen_loader or self.step.num_replicas() < 2:
+            return
+        if not self._has_seen_models:
+            self._has_seen_models = True
+            self._warn(module for model in self._models() for module in model.modules())
+        dataset, sampler = latest_source()
+        if sampler is None:
+            return
+        self._has_seen_loader = True
+        sampler = sampler.sampler if isinstance(sampler, BatchSampler) else sampler
+        is_local = isinstance(sampler, DistributedSampler) and sampler.num_replicas <= self.ranks
+        if is_local and not self.step.passes.has_framework:
+            logger.warning(_LEFTOVER, sampler.num_replicas)
+        reader = inspect.getattr_static(dataset, "reader", None)  # timm's datasets have one.
+        self._warn([sampler, reader, *_stages(dataset)])
 
-    def _harmful(self) -> Iterator[str]:
-        rules = dict(_ruled_classes(object, None))
-        for found in gc.get_referrers(*rules):  # Each instance refers to its class.
-            with suppress(AttributeError, KeyError, TypeError):  # It is no instance, or has no such setting.
-                if _RULES[rules[type(found)]](found, self):
-                    yield type(found).__name__
+    def _warn(self, objects: Iterable[object]) -> None:
+        if sys.modules.keys() & _LIBRARIES and (names := self.harmful(objects)):
+            logger.warning(_WARNING, ", ".join(names))
+
+    def harmful(self, objects: Iterable[object]) -> list[str]:
+        """Return the class names of those objects that see only this replica group."""
+        rule_of = cache(_rule_of)
+        names = set()
+        for found in objects:
+            with suppress(AttributeError, TypeError):  # The object has no such setting.
+                if (rule := rule_of(type(found))) and _RULES[rule](found, self):
+                    names.add(type(found).__name__)
+        return sorted(names)
 
 
 _RULES: dict[str, Callable[[Any, LibraryCheck], object]] = {
@@ -99,15 +115,10 @@ A subclass has the rule of its base class. A world size above the group's size w
 """
 
 
-def _ruled_classes(kind: type, inherited: str | None) -> Iterator[tuple[type, str]]:
-    """Yield each class at or below `kind` that has a rule, together with the rule's pattern."""
-    name = f"{getattr(kind, '__module__', '')} {kind.__name__}"
-    patterns = _RULES if name.startswith((*_LIBRARIES, "torch.utils.data")) else ()
-    if rule := next((pattern for pattern in patterns if re.fullmatch(pattern, name)), inherited):
-        yield kind, rule
-    children: list[type] = type.__subclasses__(kind)
-    for child in children:
-        yield from _ruled_classes(child, rule)
+def _rule_of(kind: Any) -> str | None:
+    """Return the pattern in `_RULES` that matches a class or its nearest base class."""
+    names = (f"{getattr(base, '__module__', '')} {base.__name__}" for base in kind.__mro__)
+    return next((pattern for name in names for pattern in _RULES if re.fullmatch(pattern, name)), None)
 
 
 def note_divided(archives: object) -> None:

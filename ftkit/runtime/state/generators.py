@@ -85,7 +85,11 @@ def is_generator(value: object) -> bool:
 
 
 def _used_by(save: Callable[[], object]) -> Iterator[tuple[str, object]]:
-    """Yield the object of a method and its attributes, and the outer variables that a function names."""
+    """Yield the object of a method and its attributes, and the outer variables that a function names.
+
+    The variables are a fallback for scripts that save a generator in a `state_dict` function instead of
+    passing it in `state`. Without it, a heal would give two replicas the same random numbers.
+    """
     owner = getattr(save, "__self__", None)
     yield "self", owner
     yield from getattr(owner, "__dict__", {}).items()
