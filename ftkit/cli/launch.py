@@ -98,7 +98,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_standby(ends)
     text = (
         f"first restart delay, doubled after each restart (default: {LaunchSpec.restart_delay_s:g} s, "
-        f"with --standby {STANDBY_DELAY_S:g} s, and none after a run of --healthy-after)"
+        f"with --standby {STANDBY_DELAY_S:g} s, but a member's first restart in a row is not delayed)"
     )
     ends.add_argument("--restart-delay", type=argument(seconds()), metavar="S", help=text)
     for flag, default, text in (

@@ -197,7 +197,7 @@ class GroupMachine:
             return self._over(code, f"{ended}; not restarted, because {describe_repeats(self._repeats)}")
         self._restarts = restarts
         delay_s = restart_delay(spec, restarts, self._uniform())
-        if spec.restarts_healthy_at_once and self.joined and ran_s >= spec.healthy_after_s:
+        if spec.restarts_healthy_at_once and self.joined and restarts == 1:
             delay_s = 0.0  # The delay only has to slow down a crash loop.
         self.phase, self.due = Phase.WAITING, now + delay_s
         limit = "" if most < 0 else f" of {most}"

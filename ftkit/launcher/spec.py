@@ -59,7 +59,7 @@ class LaunchSpec:
     restart_delay_s: float = 1.0
     """The delay before the first restart. It doubles with each consecutive restart."""
     restarts_healthy_at_once: bool = False
-    """Whether a group that fails after `healthy_after_s` is restarted without that delay."""
+    """Whether a group that has joined the job skips that delay, unless it fails again and again."""
     max_restart_delay_s: float = 60.0
     healthy_after_s: float = 60.0
     """How many seconds a replica group must run to count as healthy.

@@ -123,6 +123,18 @@ def test_only_a_crash_loop_has_to_wait_for_its_restart() -> None:
     assert group.due == 112.0
 
 
+@pytest.mark.parametrize(("has_joined", "due"), [(True, 5.0), (False, 6.0)])
+def test_the_first_failure_of_a_young_member_is_no_crash_loop(has_joined: bool, due: float) -> None:
+    group = machine(restarts_healthy_at_once=True)
+    group.joined = has_joined
+    group.tick(0.0)
+    group.rank_exited(0, -9, 5.0)
+    assert group.due == due
+    group.tick(due)
+    group.rank_exited(0, -9, 10.0)
+    assert group.due == 12.0
+
+
 def ended(code: int, *, ran_s: float = 1.0, failures: int = 0, **policy: float) -> GroupMachine:
     """Return a group that exited with `code` after `failures` consecutive failures."""
     group, now = machine(**{"max_restarts": 3, **policy}), 0.0
