@@ -167,6 +167,7 @@ def main(argv: list[str] | None = None) -> int:
         timeout=args.timeout,
         settings={
             **(saves if "kill-in-save" in kinds else {}),
+            "rehearse": args.catch_up or not args.default_settings or None,
             "catch_up": args.catch_up or None,
             "check_gradients": any(kind in SICK for kind in kinds) or None,
         },

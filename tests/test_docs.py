@@ -145,6 +145,7 @@ def test_the_table_has_a_line_for_every_setting():
     documented = [line.split("|")[1].strip(" `") for line in lines]
     attributes = {name for base in Settings.__mro__ for name in inspect.get_annotations(base)}
     attributes.remove("address_rule")  # It records how `bind` and `advertise` were chosen.
+    attributes.remove("has_gather_window")
     assert sorted(documented) == sorted(name for name in attributes if not name.startswith("_"))
     assert all(line.count("|") == 5 for line in lines)
     assert all(field.help for field in FIELDS)

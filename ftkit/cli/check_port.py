@@ -94,7 +94,9 @@ def run(args: argparse.Namespace) -> int:
             nproc=args.nproc_per_group,
             devices=args.devices_per_group,
             patience_s=args.patience,
-            settings={name: given(name, vars(args)) for name in _SETTINGS},
+            settings={name: given(name, vars(args)) for name in _SETTINGS}
+            # A larger job may choose to rehearse, so the check does unless the user forbids it.
+            | {"rehearse": given("rehearse", vars(args)) or True},
             on_progress=lambda run: _show(f"{run.plan.kind.value:<16} running, {run.length} steps"),
         )
         stack.callback(check.delete_checkpoints)

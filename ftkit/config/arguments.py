@@ -53,6 +53,7 @@ class SettingArguments(TypedDict, total=False):
     """A number of seconds, or "off"."""
     max_retries: int | None
     init_sync: bool | None
+    copy_ahead: bool | None
     rehearse: bool | None
     planned_epochs: bool | None
     replicated_ranks: bool | None

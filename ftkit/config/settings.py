@@ -207,7 +207,10 @@ class Settings(DeprecatedSettingsNames):
         shown="`timeout`",
     )
     gather_window: float = _setting(
-        "replicas that ask to join within this time are admitted together", values.seconds(), 0.1
+        "replicas that ask to join within this time are admitted together",
+        values.seconds(),
+        0.1,
+        shown="0.1, unless they complete the job",
     )
     lease_ttl: int = _setting(
         "time after which a member's lease expires without a keep-alive", values.whole_seconds(2), 5
@@ -257,10 +260,11 @@ class Settings(DeprecatedSettingsNames):
     init_sync: bool = _setting(
         "at step 0 all members receive the first member's state", values.read_bool, True
     )
-    rehearse: bool = _setting(
-        "a replica that starts into a running job runs one uncommitted step by itself before it joins",
-        values.read_bool,
-        True,
+    copy_ahead: bool | None = _setting(
+        "whether a joiner first copies the state while the others train", values.read_bool, shown="if it pays"
+    )
+    rehearse: bool | None = _setting(
+        "whether a joiner first runs one uncommitted step by itself", values.read_bool, shown="if it pays"
     )
     planned_epochs: bool = _setting(
         "an epoch has exactly len(loader) steps, and the samples of an absent replica wait for the next one",
@@ -273,10 +277,9 @@ class Settings(DeprecatedSettingsNames):
         shown="detected",
     )
     catch_up: bool | None = _setting(
-        "whether a joiner receives its state during the others' steps; by default, if a heal would be long; "
-        "true also makes a spare hot",
+        "whether a joiner receives its state during the others' steps; true also makes a spare hot",
         values.read_bool,
-        shown="detected",
+        shown="if it pays",
     )
     digest_every: int = _setting(
         "steps between two comparisons of the members' states; a member that has diverged heals; 0: never",
@@ -333,6 +336,8 @@ class Settings(DeprecatedSettingsNames):
     )
     address_rule: AddressRule = dataclasses.field(default=AddressRule(), compare=False, repr=False)
     """The rule that chose the addresses in `bind` and `advertise` at startup. This is not a setting."""
+    has_gather_window: bool = dataclasses.field(default=True, compare=False, repr=False)
+    """Whether the user has given `gather_window`. This is not a setting."""
 
     @classmethod
     def resolve(cls, environ: Mapping[str, str] | None = None, /, **explicit: object) -> Settings:
@@ -365,7 +370,7 @@ class Settings(DeprecatedSettingsNames):
         if problems:
             one = len(problems) == 1
             raise ConfigError(problems[0] if one else "\n  - ".join(["the settings are invalid:", *problems]))
-        return cls(**found)
+        return cls(**found, has_gather_window=bool(origin["gather_window"]))
 
     @classmethod
     def from_arguments(cls, arguments: argparse.Namespace, **explicit: object) -> Settings:
@@ -380,6 +385,7 @@ class Settings(DeprecatedSettingsNames):
         does not change `heal_timeout`.
         """
         kept = {field.name: getattr(self, field.name) for field in FIELDS}
+        kept["gather_window"] = self.gather_window if self.has_gather_window else None
         changed = type(self).resolve({}, **{**kept, **changes})
         if changes.keys() & {"bind", "advertise"}:
             return changed
@@ -397,6 +403,7 @@ class Settings(DeprecatedSettingsNames):
             start_timeout=min(self.join_timeout, self.quorum_timeout / 2),  # the wait must not end training
             join_timeout=self.join_timeout,
             gather_window=self.gather_window,
+            always_gathers=self.has_gather_window,
             takeover_after=self.takeover_after,
             outage_grace=self.outage_grace,
             busy_timeout=SECTION_TIMEOUTS * self.timeout,
@@ -609,7 +616,7 @@ def as_variables(settings: Mapping[str, object]) -> dict[str, str]:
     """Convert settings to `FTKIT_` variables, and omit those that are None."""
     texts: dict[str, str] = {}
     for name, value in settings.items():
-        if name == "address_rule":  # `dataclasses.asdict` includes it.
+        if name in ("address_rule", "has_gather_window"):  # `dataclasses.asdict` includes them.
             continue
         if name not in _BY_NAME:
             raise ConfigError(values.unknown(name, _BY_NAME))

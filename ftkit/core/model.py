@@ -383,6 +383,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     """How long the first quorum of a run waits for `expected_replicas` replicas (invariant I12)."""
     join_timeout: float = 60.0
     gather_window: float = 0.1
+    always_gathers: bool = True
+    """Whether `gather_window` also delays joiners that bring a running job back to its expected size."""
     takeover_after: float = 90.0
     outage_grace: float = 60.0
     busy_timeout: float = 0.0

@@ -127,6 +127,11 @@ def _admitted_joiners(
         return [], None
     until = min(view.tickets_seen[r] for r in able) + policy.gather_window
     if not any(ticket.leaving for ticket in able.values()):
+        if (
+            not policy.always_gathers
+            and len(staying) + len(able) == len(view.members) == policy.expected_replicas
+        ):
+            until = now  # No further replica is expected, or has started.
         until = max(until, begun + PAUSE_S)
     if now < until:
         return [], until

@@ -391,7 +391,7 @@ class Keeper:
         if self._core.seen.is_complete():
             found = choose_sources(self._core.seen, self._group.ready().record, rank)
             if found.sources and not self._group.asks:
-                self._launcher.waiting("preparing to join: it copies the state and rehearses a step")
+                self._launcher.waiting("preparing to join: it may first copy the state and rehearse a step")
             tell(peer, found)
         elif self._rank_of(peer) is not None:
             self._loop.call_later(_LISTING_S, self._tell_sources, peer, rank)

@@ -240,15 +240,8 @@ class Engine:
         source: CopySource | None = None
         self.catch_up = CatchUp(step, self.state, self.copy_ahead, lambda: source.step_s() if source else 0.0)
         if (live := self._healer.live) is not None:
-            members, quorum_id = step.quorums.members, self.catch_up.shown_id
             source = CopySource(
-                live,
-                self.state,
-                step.rank,
-                members,
-                quorum_id,
-                lambda: self.lone_exit.num_loops_left,
-                num_ranks=num_ranks,
+                live, self.state, step.quorums, self.catch_up.shown_id, lambda: self.lone_exit.num_loops_left
             )
             driver.add_feature(source)
         if self.checkpoints is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.model import FRESH, Abort, Departed, Policy, Quorum, QuorumMember, Ticket, Version
 from ftkit.core.planned_change import PAUSE_S, UNSEEN_S, follow, restarts_pause
@@ -219,3 +220,24 @@ def test_a_member_that_leaves_at_its_own_end_is_not_marked_as_asked_to_leave(ask
     talk = at_work()
     assert only(talk.hear(ev.Leaving(asked)), ev.Hold).ticket.leaving
     assert talk.machine.was_asked is asked
+
+
+@pytest.mark.parametrize(
+    ("settings", "live", "begun", "until"),
+    [
+        ({}, "abc", 0.0, None),
+        ({"gather_window": 0.1}, "abc", 0.0, 50.1),
+        ({"expected_replicas": 4}, "abc", 0.0, 50.1),
+        ({}, "abcd", 0.0, 50.1),
+        ({}, "abc", 50.0, 50.0 + PAUSE_S),
+    ],
+)
+def test_a_joiner_that_completes_the_job_waits_for_no_other(
+    settings: dict, live: str, begun: float, until: float | None
+) -> None:
+    """A window that the user has given still holds, and so does the pause between two joins (I15)."""
+    policy = Settings.resolve({}, **{"expected_replicas": 3, **settings}).replace(lease_ttl=3).policy()
+    members = {name: record(name) for name in live}
+    view = View(members=members, quorum=RUNNING, tickets={"c": ticket("c", 2)}, tickets_seen={"c": 50.0})
+    found = follow(view, RUNNING, FIRST, policy, 50.0, begun=begun)
+    assert isinstance(found, Propose) if until is None else found.until == until

@@ -131,7 +131,7 @@ def run_ftkit(
     size, ranks = situation.replicas, situation.ranks
     minimum = size if situation.rejoins and not late else 1
     settings |= {"MIN_REPLICAS": minimum, "EXPECTED_REPLICAS": size, "DIGEST_EVERY": 2}
-    settings |= {"CATCH_UP": 1, "REHEARSE": 0} if followed else {}
+    settings |= {"CATCH_UP": 1, "REHEARSE": 0} if followed else {"REHEARSE": 1}
     settings |= {"PLANNED_EPOCHS": 1} if planned_epochs else {}
 
     with Job(situation, folder) as job:

@@ -98,6 +98,7 @@ class Cluster:
         self.until = folder / "until"
         self.trainer = TRAINER
         self.env = {"FTKIT_ETCD": etcd, "FTKIT_JOB": job}
+        self.env["FTKIT_REHEARSE"] = "1"  # By default, a joiner's stages would depend on the machine's load.
         self.env |= {f"FTKIT_{k.upper()}": str(v) for k, v in settings.items()}
         self.groups: list[Group] = []
         self.orders = Orders(folder)

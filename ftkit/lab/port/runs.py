@@ -99,6 +99,7 @@ class Check:
             "checkpoint_keep": 0,
             "min_replicas": self.groups,
             "expected_replicas": self.groups,
+            "copy_ahead": None,
             "catch_up": False,
         }
 

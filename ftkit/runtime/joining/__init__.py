@@ -1,6 +1,6 @@
 """Bring a new replica close to the job's state while the members keep training.
 
-A joiner passes through these stages, and may skip each of them. `core/role.py` says what it may do meanwhile.
+`core/join_plan.py` chooses among these stages, and `core/role.py` says what a joiner may do meanwhile.
 
 1. It copies a member's state (`copy_ahead.py`; `copy_source.py` has the member's side). The state machines
    only see its version change to `BROKEN`, which marks an incomplete state (invariant I5).

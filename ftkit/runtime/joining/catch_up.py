@@ -27,6 +27,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from ftkit.core.heal_plan import catch_up_sources
+from ftkit.core.join_plan import SHORT_HEAL, WINDOW
 from ftkit.core.model import BROKEN, Quorum, Record
 from ftkit.core.rank import Phase
 from ftkit.errors import GroupError, HealError
@@ -49,10 +50,6 @@ from transport.state.staging import wait_for_device
 
 logger = logging.getLogger(__name__)
 
-SHORT_HEAL = 0.2
-"""A joiner heals at once if that takes less than this fraction of a step."""
-WINDOW = 0.6
-"""The fraction of a step's computation that the download may take. The all-reduces need the link later."""
 ATTEMPTS = 3
 """How many times a joiner may begin to catch up before it heals at once."""
 SLOWDOWN = 1.25
@@ -133,6 +130,7 @@ class CatchUp(Feature):
         elif not rank.joins:
             refuses |= rank.version == BROKEN
         elif not self._settings.catch_up:
+            refuses |= not self._copy_ahead.stages.catch_up
             refuses |= copy is None or copy.is_exact or self._is_heal_short(copy.changing_bytes)
         self._id_before = self.shown_id()
         usual_us = int(1e6 * (self._usual_s if self._is_on else self._step_s()))

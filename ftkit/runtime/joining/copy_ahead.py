@@ -4,6 +4,8 @@ The other replicas keep training during the copy, so its large tensors may be ou
 replica then joins, a heal compares checksums, and sends only what differs. A copy that fails or is out of
 date therefore costs only time (invariant I14). `copy_source.py` has the peer's side.
 
+The replica first measures the job and the link, and `core/join_plan.py` chooses its stages from the result.
+
 A spare replica may wait for a long time before it joins. It refreshes the tensors that are not trained.
 """
 
@@ -20,12 +22,14 @@ from typing import NamedTuple
 
 import msgspec
 
+from ftkit.core.join_plan import Conditions, Stages, choose_stages, loss_s
 from ftkit.core.model import BROKEN, FRESH, Version
 from ftkit.errors import GroupError
 from ftkit.keeper import messages as msg
 from ftkit.keeper.progress import StepPhase
+from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.joining.copy_source import AGAIN, LATER, NEXT, Answer
+from ftkit.runtime.joining.copy_source import AGAIN, LATER, NEXT, PACE, PROBE, Answer, Pace
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.quorum.transfer_report import TransferReport
@@ -98,11 +102,13 @@ class CopyAhead(Feature):
         self._failures = 0
         self._trained: set[int] = set()
         """The addresses of the trained parameters and of their optimizer state."""
+        self.stages = Stages()
+        """The stages that all ranks of this replica have chosen for its join."""
         self.result: Copy | None = None
         """The copy that this rank has loaded."""
 
-    def copy(self, *, only_large: bool = False) -> Copy | None:
-        """Copy and load the state of a training replica, or return None if no replica can serve one.
+    def copy(self, *, may_rehearse: bool = True) -> Copy | None:
+        """Copy and load the state of a training replica. Return None if that is impossible or does not pay.
 
         All ranks must call this method on the training thread. Only the first call copies, and only before
         the first quorum, because the job may need the state of a member.
@@ -111,9 +117,10 @@ class CopyAhead(Feature):
         if has_tried or live is None:
             return self.result
         self._progress.mark(StepPhase.HEALING)
-        with suppress(GroupError):  # The group's next exchange reports that a rank has exited.
+        # The group's next exchange reports that a rank has exited.
+        with suppress(GroupError), self._quorums.timer.spend(Use.QUORUM):
             for _ in range(ATTEMPTS):
-                if self._attempt(live, only_large=only_large):
+                if self._attempt(live, may_rehearse=may_rehearse):
                     break
                 self._failures += 1
         self._progress.return_to_script()
@@ -121,7 +128,7 @@ class CopyAhead(Feature):
             gc.collect(1)  # Otherwise the startup's young objects are collected while the others wait.
         return self.result
 
-    def _attempt(self, live: LiveState, *, only_large: bool) -> bool:
+    def _attempt(self, live: LiveState, *, may_rehearse: bool) -> bool:
         """Try to copy the state. Return False if the transfer has failed and should be retried."""
         try:
             own: object = self._state.save()
@@ -129,17 +136,23 @@ class CopyAhead(Feature):
         except Exception as error:  # A heal reports the error if it persists.
             logger.debug("could not collect the training state, so this replica copies nothing: %r", error)
             own = None
+        settings = self._settings
+        trained = min(live.nbytes, sum(tensor.nbytes for tensor in plain_tensors(self._state.learned())))
         useful = live.nbytes
-        if self._settings.catch_up is False:  # The heal sends the trained tensors again.
-            useful -= sum(tensor.nbytes for tensor in plain_tensors(self._state.learned()))
+        if settings.catch_up is False:  # The heal sends the trained tensors again.
+            useful -= trained
         failed, useful = self._agree([own is None, useful])
-        if failed or (only_large and useful <= SMALL_STATE):
+        is_large = useful > SMALL_STATE
+        if failed or settings.copy_ahead is False or not (is_large or may_rehearse or settings.copy_ahead):
             return True
         source = self._choose_source()
         name = zlib.crc32(source.replica_id.encode()) if source and source.shards_alike else -1
         highest, lowest = self._agree([name, -name])
         if source is None or lowest > 0 or highest != -lowest:
             return lowest > 0
+        self.stages = self._choose_stages(self._measure(live, source, trained), may_rehearse, is_large)
+        if not self.stages.copy_ahead:
+            return True
         # The first rank decides on the step, so that all ranks get their outlines from one step boundary.
         is_first = self._settings.group_rank == 0
         downloads = self._healer.downloads
@@ -173,6 +186,48 @@ class CopyAhead(Feature):
             text = "copied %.1f MB from %s in %.3f s before joining; %.1f MB were already present"
             logger.info(text, moved / 1e6, source.replica_id, seconds, kept / 1e6)
         return True
+
+    def _measure(self, live: LiveState, source: msg.Source, trained_bytes: int) -> Conditions | None:
+        """Return the highest measurements of all ranks, or None if the source has not answered a rank."""
+        pace, s_per_byte = Pace(), 0.0
+        try:
+            if self._healer.downloads:  # These ranks share the link now as they would in a transfer.
+                pace = msgspec.msgpack.decode(live.transport.ask(source.address, PACE), type=Pace)
+                began = time.monotonic()
+                nbytes = len(live.transport.ask(source.address, PROBE))
+                s_per_byte = (time.monotonic() - began) / max(nbytes, 1)
+            failed = False
+        except (TransportError, msgspec.MsgspecError):
+            failed = True
+        # The host counts much of a GPU's computation as waiting.
+        work_s = pace.work_s if self._state.gpu() is None else pace.step_s
+        times = (pace.step_s, work_s, pace.warm_up_s, live.nbytes * s_per_byte, trained_bytes * s_per_byte)
+        any_failed, num_members, *micros = self._agree(
+            [failed, pace.num_members, *(int(s * 1e6) for s in times)]
+        )
+        if any_failed:
+            return None
+        step_s, work_s, warm_up_s, transfer_s, trained_s = (number / 1e6 for number in micros)
+        return Conditions(
+            *(num_members, step_s, work_s, warm_up_s, transfer_s, trained_s),
+            num_copies=self._settings.group_world_size if self._state.is_equal_on_ranks else 1,
+            is_spare=0 < self._settings.max_replicas <= num_members,
+            timeout_s=self._settings.timeout,
+        )
+
+    def _choose_stages(self, found: Conditions | None, may_rehearse: bool, is_large: bool) -> Stages:
+        if found is None:
+            return Stages()
+        settings = self._settings
+        catch_up = settings.catch_up if is_large else bool(settings.catch_up)
+        stages = choose_stages(found, settings.copy_ahead, may_rehearse and settings.rehearse, catch_up)
+        logger.info(
+            "joining through %s; %d member(s) will lose about %.2f s (%.2f s with only a heal), because "
+            "a step takes %.3g s, a first step %.3g s more, and the state's transfer %.3g s",
+            *(stages, found.num_members, loss_s(stages, found), loss_s(Stages(), found)),
+            *(found.step_s, found.warm_up_s, found.transfer_s),
+        )
+        return stages
 
     def _ask(self, live: LiveState, source: msg.Source, question: str) -> Answer | None:
         """Wait for a peer's outline, or return None if the peer does not send one."""
@@ -254,8 +309,8 @@ class CopyAhead(Feature):
 
     @contextmanager
     def during_request(self, *, in_step: bool) -> Iterator[None]:
-        """Copy a large state unless that was tried before, and refresh the copy while the block runs."""
-        self.copy(only_large=True)
+        """Copy the state unless that was considered before, and refresh the copy while the block runs."""
+        self.copy(may_rehearse=False)
         live, rank = self._healer.live, self._rank
         was_hot = self._settings.catch_up and self._settings.max_replicas
         may_be_spare = rank.plan is None or (was_hot and not in_step)

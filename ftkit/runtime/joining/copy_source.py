@@ -14,12 +14,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 
 from ftkit.core.model import FRESH, Version
-from ftkit.core.rank import Phase, Rank
+from ftkit.core.rank import Phase
 from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.live import LiveState, Outline
 from ftkit.runtime.state.registry import StateRegistry
@@ -33,6 +35,12 @@ The number of a step asks for that step's outline.
 """
 FREED = "freed"
 """The question for the names of the offered tensors that no longer exist, and so read as zeros."""
+PACE, PROBE = "pace", "probe"
+"""The questions for the members' `Pace`, and for zeros that measure the link. Both are answered at once."""
+PROBE_FRACTION, MIN_PROBE, MAX_PROBE = 1 / 32, 1 << 18, 16 << 20
+"""The size of the probe as a fraction of the state, and its limits in bytes."""
+FIRST_STEPS = 3
+"""The slowest of this many steps counts as the first, because a script may train several models in turn."""
 LATER = b"later"
 """The answer that tells a joiner to ask again. An empty answer tells it to join without a copy."""
 POLL_S = 0.5
@@ -40,6 +48,15 @@ KEEP_S = 5.0
 """How many seconds an outline is kept, so that all ranks of a joiner can download it."""
 LATE_S, LATE_STEPS = 1.0, 3
 """A source refuses if its last step boundary is this many seconds plus this many usual steps ago."""
+
+
+class Pace(NamedTuple):
+    """What a rank tells a joiner about the job's steps. `Conditions` explains the fields."""
+
+    num_members: int = 0
+    step_s: float = 0.0
+    work_s: float = 0.0
+    warm_up_s: float = 0.0
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -63,21 +80,22 @@ class CopySource(Feature):
         self,
         live: LiveState,
         state: StateRegistry,
-        rank: Rank,
-        members: Callable[[], tuple[str, ...]],
+        quorums: Quorums,
         quorum_id: Callable[[], int],
         num_loops_left: Callable[[], int],
-        *,
-        num_ranks: int,
     ) -> None:
-        self._live, self._state, self._rank, self._members = live, state, rank, members
-        self._quorum_id, self._has_one_rank = quorum_id, num_ranks == 1
+        self._live, self._state = live, state
+        self._rank, self._members, self._timer = quorums.rank, quorums.members, quorums.timer
+        self._quorum_id, self._has_one_rank = quorum_id, quorums.settings.group_world_size == 1
         self._num_loops_left = num_loops_left
         self._changed = threading.Condition()
         self._is_asked = self._is_due = False
         self._answer, self._step, self._answered_at = b"", -1, -math.inf
         self._boundary_at = self._committed_at = -math.inf
         self._steps_s: deque[float] = deque(maxlen=9)
+        self._work_s: deque[float] = deque(maxlen=9)
+        """The time for loading data and computing in each of the latest steps."""
+        self._first_work_s = 0.0
         live.transport.answer = self._answer_to
 
     def may_serve(self) -> bool:
@@ -89,8 +107,17 @@ class CopySource(Feature):
         """Return the median duration of the latest steps, or 0 if it is unknown."""
         return statistics.median_low(self._steps_s.copy() or [0.0])
 
+    def _pace(self) -> Pace:
+        step_s = self.step_s()
+        work_s = min(step_s, statistics.median_low(self._work_s.copy() or [0.0]))
+        return Pace(len(self._members()), step_s, work_s, max(0.0, self._first_work_s - work_s))
+
     def _answer_to(self, question: str) -> bytes:
         """Wait briefly for the outline that a joiner asks for. This runs on a thread of the server."""
+        if question == PACE:
+            return msgspec.msgpack.encode(self._pace()) if self.may_serve() else b""
+        if question == PROBE:
+            return bytes(min(max(int(self._live.nbytes * PROBE_FRACTION), MIN_PROBE), MAX_PROBE))
         if question == FREED:
             return msgspec.msgpack.encode(
                 [name for name, one in self._live.regions.items() if not one.exists]
@@ -109,6 +136,12 @@ class CopySource(Feature):
                 if not self._changed.wait_for(has_it, min(POLL_S, left_s)):
                     return LATER
             return self._answer if has_it() else b""
+
+    def on_vote(self) -> None:
+        """Measure this rank's own work in the step, which may be its rehearsal."""
+        self._work_s.append(sum(self._timer.own()))
+        if len(self._work_s) <= FIRST_STEPS:
+            self._first_work_s = max(self._work_s)
 
     def ballot(self) -> Numbers | None:
         """Tell the other ranks of this group whether a joiner waits."""

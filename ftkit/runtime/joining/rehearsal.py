@@ -27,7 +27,7 @@ class Rehearsal(Feature):
     def __init__(self, step: TrainingStep, copy_ahead: CopyAhead) -> None:
         self._step, self._copy_ahead = step, copy_ahead
         self._quorums = step.quorums
-        self._is_allowed = step.quorums.settings.rehearse
+        self._is_allowed = step.quorums.settings.rehearse is not False
         self._has_voted = False
         self._began = 0.0
 
@@ -62,10 +62,14 @@ class Rehearsal(Feature):
         step.join()
 
     def _begin(self) -> None:
-        """Copy a peer's state and begin, if the job trains without this replica."""
+        """Copy a peer's state and begin, if the job trains without this replica and a rehearsal pays."""
         quorums = self._quorums
         settings = quorums.settings
-        if settings.alone or (copy := self._copy_ahead.copy()) is None:
+        if (
+            settings.alone
+            or (copy := self._copy_ahead.copy()) is None
+            or not self._copy_ahead.stages.rehearse
+        ):
             return
         others = [name for name in copy.members if name != settings.replica_id]
         if len(others) < settings.min_replicas or min(copy.version) <= 0:

@@ -20,7 +20,7 @@ SMALL = 40_000
 @pytest.fixture
 def site(cluster, etcd_url):
     # Neither a digest nor catching up must be what repairs a stale copy.
-    made = cluster(etcd_url, digest_every=0, lease_ttl=10, catch_up=0)
+    made = cluster(etcd_url, digest_every=0, lease_ttl=10, copy_ahead=1, catch_up=0)
     made.trainer = Path(__file__).parents[1] / "frozen_trainer.py"
     return made
 

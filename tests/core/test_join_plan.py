@@ -1,0 +1,63 @@
+"""A joiner takes the stages that cost the whole job the least."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from ftkit.core.join_plan import Conditions, Stages, choose_stages, loss_s
+
+SMALL_JOB = Conditions(num_members=2, step_s=1.0, work_s=0.8, warm_up_s=0.1, transfer_s=0.4, trained_s=0.4)
+SLOW_LINK = {"transfer_s": 20.0, "trained_s": 20.0}
+COPY, REHEARSAL, ALL = Stages(True), Stages(True, True), Stages(True, True, True)
+
+CASES = {
+    "few replicas": ({}, Stages()),
+    "few replicas on a slow link": (SLOW_LINK, Stages()),
+    "more replicas on a slow link": ({**SLOW_LINK, "num_members": 7}, ALL),
+    "eight ranks that would each download": ({**SLOW_LINK, "num_members": 7, "num_copies": 8}, Stages()),
+    "a link that the gradients fill": ({**SLOW_LINK, "num_members": 7, "work_s": 0.1}, Stages()),
+    "many replicas": ({"num_members": 100}, ALL),
+    "many replicas and a short heal": ({"num_members": 100, "trained_s": 0.1}, REHEARSAL),
+    "a compiled model": ({"warm_up_s": 10.0}, REHEARSAL),
+    "a frozen base model": ({"transfer_s": 20.0}, COPY),
+    "a rehearsal that costs almost nothing": (
+        {"step_s": 0.01, "work_s": 0.01, "warm_up_s": 0.0, "transfer_s": 0.001, "trained_s": 0.001},
+        REHEARSAL,
+    ),
+    "a spare": ({"is_spare": True}, REHEARSAL),
+    "a first step near the timeout": (
+        {**SLOW_LINK, "num_members": 1, "warm_up_s": 6.0, "timeout_s": 10.0},
+        REHEARSAL,
+    ),
+    "the same with more time": ({**SLOW_LINK, "num_members": 1, "warm_up_s": 6.0}, Stages()),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_choice_fits_the_job(name: str) -> None:
+    changes, expected = CASES[name]
+    assert choose_stages(SMALL_JOB._replace(**changes)) == expected
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_settings_overrule_the_estimate(name: str) -> None:
+    for forced in itertools.product((None, False, True), repeat=3):
+        if forced[0] is False and any(forced):  # The settings refuse this.
+            continue
+        stages = choose_stages(SMALL_JOB._replace(**CASES[name][0]), *forced)
+        assert all(
+            is_on == wanted for is_on, wanted in zip(stages, forced, strict=True) if wanted is not None
+        )
+        assert stages.copy_ahead or not any(stages)
+
+
+def test_a_compilation_costs_all_replicas_unless_it_is_rehearsed() -> None:
+    compiled = SMALL_JOB._replace(warm_up_s=SMALL_JOB.warm_up_s + 9)
+    assert loss_s(Stages(), compiled) - loss_s(Stages(), SMALL_JOB) == pytest.approx(9)
+    assert loss_s(REHEARSAL, compiled) - loss_s(REHEARSAL, SMALL_JOB) == pytest.approx(3)
+
+
+def test_a_job_that_has_measured_no_step_yet_can_be_joined() -> None:
+    assert choose_stages(Conditions(1, 0.0, 0.0, 0.0, 0.0, 0.0)) == REHEARSAL

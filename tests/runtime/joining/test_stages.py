@@ -1,0 +1,50 @@
+"""All ranks of a joiner measure the job, reach one conclusion, and follow it."""
+
+from __future__ import annotations
+
+import re
+import time
+
+import pytest
+
+from ftkit.config import Settings
+from ftkit.errors import ConfigError
+from tests.runtime.joining.test_rehearsal import SCRIPT, is_undisturbed, rows
+
+BIASED = """
+import logging, runpy, sys
+from ftkit.core import join_plan
+
+join_plan.HEALTH_CHECK_S = {worth_s}  # This outweighs whatever the machine's load does to the measurements.
+logger = logging.getLogger("ftkit.runtime.joining")
+logger.setLevel(logging.INFO)
+logger.addHandler(logging.StreamHandler())
+sys.path.insert(0, "{script.parent}")
+runpy.run_path("{script}", run_name="__main__")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("loop", "pays"), [("sharded", False), ("prepared", True)])
+def test_all_ranks_follow_one_estimate_that_knows_the_first_step(cluster, etcd_url, loop, pays):
+    c = cluster(etcd_url, lease_ttl=10, expected_replicas=1, digest_every=1, timeout=600, rehearse="")
+    c.train_with(BIASED.format(worth_s=1e6 if pays else -1e6, script=SCRIPT))
+    old = c.start_ranks("trainer-0", "--loop", loop, "--waits")
+    c.wait(lambda: all(rows(rank, "backward") for rank in old), "the first backward pass", old)
+    time.sleep(2)  # The members compile.
+    (c.folder / "go").touch()
+    c.wait(lambda: len(old[0].commits()) > 10, "the job to train", old)
+    new = c.start_ranks("trainer-1", "--loop", loop)
+    c.wait_together([old[0], new[0]])
+    (conclusion,) = {re.findall(r"joining through .*", rank.stderr())[0] for rank in new}
+    step_s, warm_up_s = map(float, re.search(r"takes (\S+) s, a first step (\S+) s", conclusion).groups())
+    assert step_s + warm_up_s > 1.9
+    assert ("a rehearsal" in conclusion) == bool(new[0].events("copied_ahead")) == pays
+    assert [bool(rank.events("rehearsed")) for rank in new] == [pays, pays]
+    assert all(map(is_undisturbed, old + new))
+
+
+@pytest.mark.parametrize("stage", ["rehearse", "catch_up"])
+def test_a_later_stage_cannot_be_forced_without_the_copy(stage):
+    with pytest.raises(ConfigError, match=f"{stage} .* needs the early copy"):
+        Settings.resolve({}, copy_ahead=False, **{stage: True})
