@@ -125,7 +125,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         groups=(3, "replica groups"),
         trained_mib=(0, "MiB of weights, Adam moments and EMA that change in every step"),
         period_ms=(90.0, "simulated compute time per step in ms"),
-        compile_s=(0.0, "seconds by which a joiner's first forward pass is slower"),
+        compile_s=(0.0, "seconds by which each process's first forward pass is slower"),
         trials=(3, "number of joins without the frozen parameters, and also with them"),
     )
     frozen = "MiB of frozen parameters, with small adapters (default 1024, or 0 with --trained-mib)"
@@ -133,6 +133,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     join.add_argument("--layers", type=int, metavar="N", help="layers (default 4, or 64 with --trained-mib)")
     between = "run each group on a simulated host with a link of this many Mbit/s; requires root"
     join.add_argument("--link", type=number, metavar="MBIT", help=between)
+    for flag in ("--copy-ahead", "--rehearse", "--catch-up"):
+        join.add_argument(flag, action=argparse.BooleanOptionalAction, help="force this stage on or off")
 
     local = which.add_parser(
         "local", help="what local training (DiLoCo) costs: time, bytes, and pauses when a group is killed"

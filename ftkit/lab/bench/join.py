@@ -1,10 +1,11 @@
-"""`ftkit bench join`: measure how much a joining replica slows down the other replicas.
+"""`ftkit bench join`: measure what a join costs the job, and how much it slows down the other replicas.
 
 Each trial kills the last replica group of one job, and lets it rejoin. If the model has frozen tensors, there
 are two variants: the restarted group must copy them from its peers, or it already has them.
 
 The benchmark measures the step times and the memory of the other groups. The measurement begins when the new
-process starts. It ends when that process has contributed its gradients to two steps.
+process starts. It ends when that process has contributed its gradients to two steps. The job's loss is
+counted only from the end of the script's setup, which is the same for all stages of a join.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from ftkit.config import Settings
+from ftkit.core.join_plan import Stages
 from ftkit.errors import ConfigError
+from ftkit.lab.bench.comparison.accounting import Commit, Timeline
 from ftkit.lab.bench.figures import Progress, Row, chosen, median, memory
 from ftkit.lab.bench.harness import worker_job
 from ftkit.lab.bench.trials import commits, wait_commits, wait_restart
@@ -32,6 +36,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
     """Let a group rejoin `args.trials` times per variant. Return each trial, and the medians per variant."""
     if args.link and (why_not := missing()):
         raise ConfigError(f"--link needs network namespaces: {why_not}")
+    forced = chosen(args, *Stages._fields)
+    Settings.resolve({}, **forced)  # It reports stages that contradict each other.
     if args.frozen_mib is None:
         args.frozen_mib = 0 if args.trained_mib else 1024
     args.layers = args.layers or (64 if args.trained_mib else 4)
@@ -50,7 +56,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
         lease_ttl=10,
         look_s=0.1,
         restart_delay_s=0.0,
-        settings={"timeout": None, "expected_replicas": args.groups},
+        settings={"timeout": None, "expected_replicas": args.groups, **forced},
     ) as job:
         job.start()
         wait_commits(job, job.names, 2, 0.0, args.groups, limit_s)
@@ -67,7 +73,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
         | {"joiner_has_frozen": has_frozen}
         for n, has_frozen in enumerate(variants)
     ]
-    return {**chosen(args, *FLAGS, "trials"), "link_mbit": args.link, "rows": rows, "each": each}
+    return {**chosen(args, *FLAGS, "trials"), **forced, "link_mbit": args.link, "rows": rows, "each": each}
 
 
 def _reset_peaks(pids: Sequence[int]) -> None:
@@ -101,11 +107,22 @@ def _trial(job: ChaosJob, steps: int, usual_peaks: dict[int, int], limit_s: floa
     longest_s = max(pause.seconds for pause in others if life.since < pause.until <= settled)
     # One more member makes the all-reduce slower, so the usual step is the one that the join leads to.
     usual_s = median([pause.seconds for pause in others if pause.until > settled])
-    ahead, swept, healed, (trained,), (state,) = (
+    ahead, rehearsed, swept, healed, (trained,), (state,) = (
         [line.bytes for line in life.lines if line.kind == kind]
-        for kind in ("copied_ahead", "catching_up", "healed", "trained", "state")
+        for kind in ("copied_ahead", "rehearsed", "catching_up", "healed", "trained", "state")
+    )
+    ready = next(line.monotonic for line in life.lines if line.kind == "state")
+    sizes = sorted(
+        (at, num) for num in (groups - 1, groups) for at in commits(job, survivors[0], killed, num)
+    )
+    timeline = Timeline(
+        [Commit(monotonic=at, step=n, batches=num) for n, (at, num) in enumerate(sizes)], groups
     )
     return {
+        "lost_s": round(timeline.lost_s([ready, settled], groups / usual_s)[-1], 3),
+        "copies": len(ahead),
+        "rehearsals": len(rehearsed),
+        "catch_ups": len(swept),
         "step_before_ms": round(1e3 * before_s, 1),
         "usual_step_ms": round(1e3 * usual_s, 1),
         "longest_step_ms": round(1e3 * longest_s, 1),

@@ -74,10 +74,10 @@ class Model(nn.Module):
         )
         self.marks = nn.Parameter(torch.zeros(args.groups))
         self.third_s = args.period_ms / 3e3 / (len(self.adapted) + len(self.dense))
-        self.compile_s = args.compile_s if joiner else 0.0
+        self.compile_s = args.compile_s
 
     def forward(self, replica: int) -> torch.Tensor:
-        """Return the loss of a random sample. A joiner's first call also sleeps, as if it were compiling."""
+        """Return the loss of a random sample. The first call also sleeps, as if it were compiling."""
         time.sleep(self.compile_s)
         self.compile_s = 0.0
         x = torch.rand(1, WIDTH)
@@ -103,9 +103,9 @@ def train(args: Any) -> None:
     manager = ftkit.Manager(state={"model": model, "optimizer": adam, "ema": ema})
     net, optimizer = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, adam)
     log = open_journal(args.journal, manager)
-    kinds = ("copied_ahead", "catching_up", "healed")
+    kinds = ("copied_ahead", "rehearsed", "catching_up", "healed")
     manager.on_event(
-        lambda e: log("event", kind=e.kind, bytes=e.detail["bytes"]) if e.kind in kinds else None
+        lambda e: log("event", kind=e.kind, bytes=e.detail.get("bytes", 0)) if e.kind in kinds else None
     )
     trained = sum(tensor.nbytes for tensor in (*3 * weights, *ema.parameters()))
     log("event", kind="trained", bytes=trained)
