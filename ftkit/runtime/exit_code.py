@@ -85,6 +85,9 @@ def failed_exit(frames: Iterable[FrameType]) -> SystemExit | None:
 
     Python has dropped the exit code when it shuts down. A frame still shows its last instruction, so the code
     is known if that instruction is a call of `exit` or `SystemExit` with a constant.
+
+    This is a fallback for scripts without `with manager:`. If one of them gives up with `sys.exit(1)`, it
+    relies on resuming from the last checkpoint, and not from the state that it has abandoned.
     """
     for frame in frames:
         done = (one for one in dis.get_instructions(frame.f_code) if one.offset <= frame.f_lasti)
