@@ -1,6 +1,6 @@
 """Check the architecture's layers against the source: a module imports only from lower layers.
 
-This file defines the layer of each package (ARCHITECTURE.md shows the same table). A failing test names the
+This file defines the layer of each package (ARCHITECTURE.md groups them in tiers). A failing test names the
 file, the line and the import.
 """
 
@@ -167,7 +167,7 @@ def listed(wrong: list[Import]) -> str:
 
 
 def test_every_module_has_a_layer():
-    """A new folder must be assigned a layer, here and in ARCHITECTURE.md."""
+    """A new folder must be assigned a layer here, and a tier in ARCHITECTURE.md."""
     homeless = [
         str(path.relative_to(ROOT))
         for path in sources("ftkit", "transport")
