@@ -137,7 +137,11 @@ class Bucket:
         self._is_free = False
         for parameter in self.parameters:
             grad = parameter.grad
-            if isinstance(grad, DTensor) and isinstance(parameter, DTensor):
+            if (
+                type(grad) is not torch.Tensor
+                and isinstance(grad, DTensor)
+                and isinstance(parameter, DTensor)
+            ):
                 if grad.placements != parameter.placements:
                     # Tensor parallelism leaves partial sums. Its ranks reduce them here, in the same order,
                     # and not in `refill`, which a rank may have to call alone.
@@ -179,11 +183,11 @@ class Bucket:
         into, own = [], []
         with _not_recorded():
             for parameter, view in zip(self.parameters, self.views, strict=True):
-                if parameter.grad is None:
+                if (grad := parameter.grad) is None:
                     view.zero_()
                 else:
                     into.append(view)
-                    own.append(local(parameter.grad))
+                    own.append(grad if type(grad) is torch.Tensor else local(grad))
             if divisor == 1:
                 copy_all(into, own)
             else:
@@ -206,11 +210,15 @@ class Bucket:
                 # Frozen since the pass began; a gradient would cause weight decay.
                 if not parameter.requires_grad:
                     continue
-                if parameter.grad is None:
-                    parameter.grad = torch.empty_like(parameter)
-                grad = local(parameter.grad)
-                is_elsewhere = grad.dtype != view.dtype or grad.device != view.device
-                if copies or is_elsewhere or type(grad) is not torch.Tensor or _is_part(parameter, grad):
+                if (grad := parameter.grad) is None:
+                    grad = parameter.grad = torch.empty_like(parameter)
+                grad = grad if type(grad) is torch.Tensor else local(grad)
+                if (
+                    copies
+                    or type(grad) is not torch.Tensor
+                    or (grad.dtype, grad.device) != (self._dtype, self._device)
+                    or _is_part(parameter, grad)
+                ):
                     into.append(grad)
                     averages.append(view)
                 else:

@@ -47,11 +47,13 @@ class Inventory:
         self.modules: dict[str, nn.Module] = {}
         self.ignored: set[str] = set()
         """The names in `_ddp_params_and_buffers_to_ignore`."""
+        self.num_shards = 1
         for index, root in enumerate(roots):
             refuse_fsdp1(root)
             _refuse_lazy(root)
             reshard(root)  # after an evaluation, `parameters()` returns the gathered weights
             groups, prefix = shard_groups(root), f"{index}." if len(roots) > 1 else ""
+            self.num_shards = max([self.num_shards, *(group.ranks for group in groups)])
             self.registered += root.parameters()
             self.modules |= {(prefix + name).removesuffix("."): m for name, m in root.named_modules()}
             self.ignored |= {prefix + name for name in ignored_names(root)}
@@ -65,7 +67,6 @@ class Inventory:
         self.is_sharded = any(self.groups.values())
         self.has_ddp = has_torch_ddp(roots)
         """Whether torch's DDP averages gradients within the group, at the end of the backward pass."""
-        self.num_shards = max((g.ranks for groups in self.groups.values() for g in groups), default=1)
         self._is_on_meta = any(parameter.is_meta for parameter in self.names)
         self._tables = [table for root in roots for table in member_tables(root)]
         self._members = self._current_members()
@@ -91,8 +92,9 @@ class Inventory:
         return [
             tensor
             for root in self._roots
+            if (ignored := ignored_names(root))
             for name, tensor in (*root.named_parameters(), *root.named_buffers())
-            if name in ignored_names(root)
+            if name in ignored
         ]
 
     def check(self, ranks: int) -> None:

@@ -55,7 +55,10 @@ class _Pass:
     averages: bool
     """Whether the pass averages its gradients; otherwise it only accumulates them."""
     buckets: list[Bucket]
-    arrived: set[torch.Tensor] = field(default_factory=set)
+    arrived: set[int] = field(default_factory=set)
+    """The ids of the parameters whose gradients are ready. A tensor's own hash is a slow Python call."""
+    awaited: set[int] = field(default_factory=set)
+    """The ids of the parameters that the next bucket is known to lack."""
     sent: list[Collective] = field(default_factory=list)
     """The all-reduce calls that were started so far, one per gradient bucket, in order."""
     nested: bool = False
@@ -466,7 +469,11 @@ class Replica:
         already reduced the gradient within the replica group.
         """
         passes, number, running = self._driver.passes, backward_id(), self._pass
-        if self._by_wrapper and passes.is_of_another(number, parameter, self):
+        if (
+            self._by_wrapper
+            and self.last_backward != number
+            and passes.is_of_another(number, parameter, self)
+        ):
             return
         self._owes_in, self._held_back = passes.step, False
         if passes.unused:
@@ -493,17 +500,21 @@ class Replica:
             running = self._begin(number, parameter)
         if not running.averages:
             return
-        running.arrived.add(parameter)
+        key = id(parameter)
         if parameter.is_cuda:
             running.streams.add(torch.cuda.current_stream(parameter.device))
-        if running.nested and any(
-            parameter is p for b in running.buckets[: len(running.sent)] for p in b.parameters
+        if (
+            key in running.arrived
+            and running.nested
+            and any(parameter is p for b in running.buckets[: len(running.sent)] for p in b.parameters)
         ):
             raise ConfigError(
                 f"parameter {self._names[parameter]} is used in several reentrant activation checkpoints, "
                 "which ftkit does not support; pass use_reentrant=False to each checkpoint() call"
             )
-        while self._is_next_complete(running):
+        running.arrived.add(key)
+        running.awaited.discard(key)
+        while not running.awaited and self._is_next_complete(running):
             self._send(running)
 
     def _make_ready(self) -> None:
@@ -548,7 +559,8 @@ class Replica:
             return False
         if self._finds_unused and self._batch_norms.layers:  # their collectives must keep their order, too
             return False
-        return running.arrived.issuperset(running.buckets[at].parameters)
+        running.awaited = set(map(id, running.buckets[at].parameters)) - running.arrived
+        return not running.awaited
 
     def _send(self, running: _Pass) -> None:
         bucket = running.buckets[len(running.sent)]

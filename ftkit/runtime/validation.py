@@ -80,7 +80,7 @@ class ValidationSave(Feature):
     def on_commit(self) -> None:
         """Remember a sample of the weights. This does not wait for the GPU."""
         if not self._watched or self._driver.compares_states():  # The script may unfreeze parameters.
-            trained = [one for one in self._checkpoints.contents.learned() if isinstance(one, nn.Parameter)]
+            trained = [one for one in self._driver.state.stored_parameters() if one.requires_grad]
             self._watched = [*trained[:: len(trained) // _WATCHED + 1]]
         self._trained = self._sample()
         self.stop()
