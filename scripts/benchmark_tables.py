@@ -68,6 +68,17 @@ def _join(results: Any) -> Any:
     return {**row, "least": min(ratios), "most": max(ratios), "healed_mib": row["bytes_healed"] / 2**20}
 
 
+def _join_loss(results: Any) -> Any:
+    return {**results["rows"][0], "lost_s": _spread([each["lost_s"] for each in results["each"]])}
+
+
+_STAGES = {
+    "none": "--no-copy-ahead",
+    "copy": "--copy-ahead --no-rehearse --no-catch-up",
+    "rehearsal": "--rehearse --no-catch-up",
+    "catch-up": "--no-rehearse --catch-up",
+    "default": "",
+}
 _SYSTEMS = {
     f"{system}{suffix}": Row(f"{system}, {settings}", f"--systems {system}{suffix}", _losses)
     for suffix, settings in (("-default", "default"), ("", "best"))
@@ -88,7 +99,7 @@ _LOSSES = {
     "Throughput kept": "{share_percent:.1f}%",
 }
 _GOODPUT = "ftkit bench goodput --return-after 0"
-_TRAINED = "--period-ms 500 --trained-mib"
+_TRAINED = "--catch-up --period-ms 500 --trained-mib"
 _RATIO = "{ratio_p50:.2f} ({ratio_spread[1]:.2f} to {ratio_spread[2]:.2f})"
 
 TABLES = {
@@ -104,8 +115,18 @@ TABLES = {
         {"Time to the first step, s": "{back_after_s}"},
         {system: Row(label, pick=partial(_restarts, system)) for system, label in _RESTARTS.items()},
     ),
+    "stages": Table(
+        "ftkit bench join --trials 3 --trained-mib 64 --layers 8 --period-ms 200",
+        "Link, stage",
+        {"Loss, s": "{lost_s}", "Longest step, ms": "{longest_step_ms:.0f}"},
+        {
+            f"{link}-{stage}": Row(f"{link}, {stage}", f"{speed} {flags}".strip(), _join_loss)
+            for link, speed in (("fast", ""), ("slow", "--link 1000mbit"))
+            for stage, flags in _STAGES.items()
+        },
+    ),
     "join": Table(
-        "ftkit bench join --trials 5",
+        "ftkit bench join --trials 5 --rehearse",
         "State",
         {
             "Step before, ms": "{step_before_ms:.0f}",

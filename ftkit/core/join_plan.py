@@ -15,7 +15,7 @@ WINDOW = 0.6
 """The fraction of a step's computation in which a joiner catches up. The all-reduces need the link later."""
 EXTRA_STEPS = 4
 """The steps in which a joiner that catches up finds the speed of the link, and compares the result."""
-HEALTH_CHECK_S = 0.1
+HEALTH_CHECK_S = 0.05
 """The loss that a rehearsal is worth in any case, because it keeps a broken replica away from the members."""
 
 
