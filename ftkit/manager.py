@@ -30,17 +30,21 @@ from ftkit.errors import (
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.quantized import Quantize, codec_of
 from ftkit.keeper.messages import SetupStatus
-from ftkit.runtime.drivers.driver import StepDriver
+from ftkit.runtime.activity.sections import section
 from ftkit.runtime.drivers.hooks import Hook
 from ftkit.runtime.drivers.loops import Loops
-from ftkit.runtime.drivers.peers import Peers
+from ftkit.runtime.drivers.peers import Peers, refuse_shared
 from ftkit.runtime.engine import Engine
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.interfaces.adapters import AdapterInterface
+from ftkit.runtime.interfaces.loaders import LoaderInterface
+from ftkit.runtime.interfaces.wrappers import WrapperInterface
 from ftkit.runtime.reporting import choose_log_format
 from ftkit.runtime.state.objects import StateObject, check_objects
-from ftkit.runtime.state.registry import Load, Save
+from ftkit.runtime.state.registry import Load, Save, StateRegistry
 from ftkit.runtime.step.collectives import Collective
+from ftkit.runtime.step.passes import Passes
 from ftkit.runtime.telemetry import TimelineEvent
 from transport import Transport
 
@@ -123,9 +127,10 @@ class Manager(DeprecatedManagerNames):
         own = None if isinstance(transport, str) else transport
         self._engine = Engine(self.settings, pg, own, dict(user_data or {}))
         self._driver, self._loops = self._engine.driver, self._engine.loops
+        self._standing = self._engine.standing
         if state_dict is not None and load_state_dict is not None:
-            self._driver.state.register("user", load_state_dict, state_dict)
-        self._driver.state.add_objects(objects)
+            self._engine.state.register("user", load_state_dict, state_dict)
+        self._engine.state.add_objects(objects)
         if handle_sigterm:
             self._engine.handle_sigterm()
 
@@ -210,7 +215,7 @@ class Manager(DeprecatedManagerNames):
         Raises:
             ConfigError: the tensor is in host memory, but the process group is NCCL.
         """
-        return self._driver.allreduce(tensor, codec_of(should_quantize), average=average)
+        return self._engine.wrappers.allreduce(tensor, codec_of(should_quantize), average=average)
 
     def average_metrics(
         self, metrics: Mapping[str, float | torch.Tensor], *, weight: float = 1.0, by_all_ranks: bool = False
@@ -251,11 +256,15 @@ class Manager(DeprecatedManagerNames):
     def _writes_before_loop(self) -> bool:
         """Return whether no step has begun yet, and this group is the writer."""
         driver = self._driver
-        if driver.closed or (driver.joined and (driver.is_local or driver.step_members())):
+        if driver.closed or (driver.joined and (driver.is_local or self._engine.step.begun_by)):
             return False
         if not driver.joined:
             return self._meet().writes
-        return bool(driver.quorum_id) and driver.role.may_save and driver.participating_rank() == 0
+        return (
+            bool(self._standing.quorum_id)
+            and self._engine.step.rank.role.may_save
+            and self._standing.participating_rank() == 0
+        )
 
     def set_weight(self, w: float) -> None:
         """Set the weight of this replica's gradients in the averages of the current step.
@@ -293,7 +302,7 @@ class Manager(DeprecatedManagerNames):
 
     def errored(self) -> Exception | None:
         """Return the first error of this step, if any."""
-        return self._driver.errored()
+        return self._standing.errored()
 
     def section(self, name: str, timeout: float | None = None) -> AbstractContextManager[None]:
         """Return a context manager for a phase that is known to be slow, such as validation or saving.
@@ -310,7 +319,8 @@ class Manager(DeprecatedManagerNames):
         Raises:
             ConfigError: the name is empty, or `timeout` is not a positive number.
         """
-        return self._driver.section(name, timeout)
+        quorums = self._engine.step.quorums
+        return section(quorums.progress, quorums.timer, name, timeout)
 
     # -- queries -----------------------------------------------------------------------------------
 
@@ -320,7 +330,7 @@ class Manager(DeprecatedManagerNames):
         With LocalSGD or DiLoCo, return the number of synchronizations that were applied to the model.
         """
         self._loops.note_read()
-        return self._driver.read_step()
+        return self._driver.current_step()
 
     def batches_committed(self) -> int:
         """Return the number of batches in the committed steps, counting one per replica and step."""
@@ -354,7 +364,7 @@ class Manager(DeprecatedManagerNames):
 
         A version consists of the step number and the id of the quorum that committed the last step.
         """
-        return self._driver.version
+        return self._engine.step.rank.held
 
     def members(self) -> tuple[str, ...]:
         """Return the names of the replica groups in the current step, in the order of their ranks.
@@ -363,11 +373,11 @@ class Manager(DeprecatedManagerNames):
             FtkitError: this replica has not joined a quorum yet. `num_participants` and `participating_rank`
                 raise it too.
         """
-        return self._driver.members()
+        return self._standing.members()
 
     def num_participants(self) -> int:
         """Return how many replica groups contribute to the current step."""
-        self._driver.need_quorum()
+        self._standing.need_quorum()
         return self._engine.step.num_replicas()
 
     def planned_replicas(self) -> int:
@@ -384,7 +394,7 @@ class Manager(DeprecatedManagerNames):
         A replica that is catching up gets the rank of the last group, whose steps it repeats.
         """
         self._engine.catch_up.has_read_rank = True
-        return self._driver.participating_rank()
+        return self._standing.participating_rank()
 
     def data_parallel_rank(self) -> int:
         """Return the index of this rank's copy of the model in the current step; it replaces DDP's rank.
@@ -392,18 +402,18 @@ class Manager(DeprecatedManagerNames):
         If the ranks of a group hold parts of one model, the result is `participating_rank()`.
         """
         self._engine.catch_up.has_read_rank = True
-        return self._driver.place()[0]
+        return self._standing.place()[0]
 
     def data_parallel_size(self) -> int:
         """Return how many copies of the model take part in the current step; it replaces DDP's world size."""
-        return self._driver.place()[1]
+        return self._standing.place()[1]
 
     def is_participating(self) -> bool:
         """Return whether this replica group is currently one of the groups that train together.
 
         Only those groups contribute gradients to a step.
         """
-        return self._driver.is_participating()
+        return self._engine.step.rank.plan is not None and self._engine.step.rank.role.may_contribute
 
     def is_checkpoint_writer(self) -> bool:
         """Return whether this rank should write checkpoints.
@@ -419,9 +429,9 @@ class Manager(DeprecatedManagerNames):
             return True
         self._driver.finish_update()
         is_chosen = self.settings.group_rank == 0 and (
-            self._driver.saves or self._engine.succession.includes_rank()
+            self._engine.writer.saves or self._engine.succession.includes_rank()
         )
-        return is_chosen and not self._driver.is_left_out()
+        return is_chosen and not self._standing.is_left_out()
 
     def is_checkpoint_group(self) -> bool:
         """Return whether this replica group is the one that should write checkpoints.
@@ -435,7 +445,11 @@ class Manager(DeprecatedManagerNames):
         self._driver.finish_update()
         self._loops.note_writer_query()
         # Ranks learn of an exclusion at different times, but must all agree.
-        return self._driver.saves or self._writes_before_loop() or self._engine.succession.includes_group()
+        return (
+            self._engine.writer.saves
+            or self._writes_before_loop()
+            or self._engine.succession.includes_group()
+        )
 
     def seed(self, base: int) -> int:
         """Seed torch, `random` and numpy (if imported) differently on each rank, and return the seed.
@@ -474,7 +488,7 @@ class Manager(DeprecatedManagerNames):
         objects = check_objects(state)
         for name in objects:
             self._refuse_after_join(name)
-        self._driver.state.add_objects(
+        self._engine.state.add_objects(
             {name: item for name, item in objects.items() if not self._heals(item)}
         )
 
@@ -483,7 +497,8 @@ class Manager(DeprecatedManagerNames):
 
         These objects register their own state for transfer to joining replicas. `register_state` skips them.
         """
-        is_ours = getattr(item, "__dict__", {}).get("_driver") is self._driver
+        used = getattr(item, "__dict__", {}).get("_runtime")
+        is_ours = item is self or used is self._engine.loaders or used is self._engine.wrappers
         return is_ours and not isinstance(item, torch.nn.Module | torch.optim.Optimizer)
 
     def _refuse_after_join(self, name: str) -> None:
@@ -502,8 +517,8 @@ class Manager(DeprecatedManagerNames):
         """
         self._refuse_after_join(name)
         if self._driver.is_local and name != "local training":
-            self._driver.refuse_shared(name)
-        self._driver.state.register(name, load, save)
+            refuse_shared(name)
+        self._engine.state.register(name, load, save)
 
     def save_checkpoint(self, *, wait: bool = True) -> bool:
         """Write a checkpoint to `checkpoint_dir`, and return True if the current step is now saved.
@@ -574,7 +589,7 @@ class Manager(DeprecatedManagerNames):
 
         Examples of events are a new quorum, an abort, a state transfer, and the first commit in a quorum.
         """
-        self._engine.subscribe(fn)
+        self._engine.timeline.subscribers.append(fn)
 
     # -- shutdown ----------------------------------------------------------------------------------
 
@@ -615,9 +630,29 @@ class Manager(DeprecatedManagerNames):
         return isinstance(error, Overtaken) or self._engine.has_reached_end(error)
 
 
-def driver_of(manager: Manager) -> StepDriver:
-    """Return the interface through which ftkit's own wrappers and adapters take part in a manager's steps."""
-    return manager._driver
+def wrapper_interface(manager: Manager) -> WrapperInterface:
+    """Return the interface through which model and optimizer wrappers take part in a manager's steps."""
+    return manager._engine.wrappers
+
+
+def loader_interface(manager: Manager) -> LoaderInterface:
+    """Return the interface through which data loaders take part in a manager's steps."""
+    return manager._engine.loaders
+
+
+def adapter_interface(manager: Manager) -> AdapterInterface:
+    """Return the interface through which the frameworks' adapters take part in a manager's steps."""
+    return manager._engine.adapters
+
+
+def passes_of(manager: Manager) -> Passes:
+    """Return the record in which wrappers, loaders and adapters tell each other of batches and passes."""
+    return manager._engine.step.passes
+
+
+def state_of(manager: Manager) -> StateRegistry:
+    """Return the registry of the state that heals and checkpoints carry."""
+    return manager._engine.state
 
 
 def loops_of(manager: Manager) -> Loops:
@@ -633,7 +668,7 @@ def is_main_process(manager: Manager, *, has_rank_zero: bool) -> bool:
     """
     driver = manager._driver
     if driver.joined or driver.closed or manager.settings.group_rank or manager._meet().is_late:
-        return has_rank_zero and not driver.is_left_out()
+        return has_rank_zero and not manager._standing.is_left_out()
     return manager.is_checkpoint_writer()
 
 

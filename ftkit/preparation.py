@@ -22,7 +22,7 @@ from ftkit.data.sharding import sharder_of
 from ftkit.errors import ConfigError
 from ftkit.frameworks.metrics import SharedMetric, metrics_in
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, holds_shards, is_sharded
-from ftkit.manager import Manager, driver_of, loops_of
+from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
 from ftkit.runtime.state.loop_state import is_scheduler
 
 logger = logging.getLogger(__name__)
@@ -84,7 +84,7 @@ def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_opt
     if prepared is None:
         prepared = _Plain(manager)
         _PREPARED[manager] = weakref.ref(prepared)
-        driver_of(manager).on_quorum(lambda: _check_metrics(manager))
+        adapter_interface(manager).on_quorum(lambda: _check_metrics(manager))
     prepared.tensor_parallel = tensor_parallel
     found = [_prepare_one(prepared, item, ddp_options) for item in objects]
     for before, loader in zip(objects, found, strict=True):
@@ -117,7 +117,7 @@ def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any]) -> 
     if isinstance(item, Iterable) and not isinstance(item, str | dict | torch.Tensor):
         size, ranks = getattr(sharder_of(item), "num_replicas", 0), manager.settings.group_world_size
         if dist.is_initialized() and size % (ranks // prepared.tensor_parallel):
-            driver_of(manager).on_quorum(lambda: _check_sampler(manager, size))
+            adapter_interface(manager).on_quorum(lambda: _check_sampler(manager, size))
         _check_wrapped(item)
         return prepared.loader(item, _Loader)
     raise ConfigError(
@@ -138,7 +138,7 @@ def _check_sampler(manager: Manager, size: int) -> None:
 
 def _check_metrics(manager: Manager) -> None:
     """Warn of a torchmetrics metric that is in `state` instead of being prepared."""
-    for item in driver_of(manager).state.objects.by_name.values():
+    for item in adapter_interface(manager).objects().values():
         if any(metric.update.__module__ != SharedMetric.__module__ for metric in metrics_in(item)):
             loops_of(manager).warn(_OWN_METRIC, type(item).__name__)
 
@@ -157,7 +157,7 @@ def _check_wrapped(wrapper: Any) -> None:
 
 def _register(prepared: Prepared, kind: str, item: Any) -> None:
     """Add an object to the replicated state under the first free name, unless it is there already."""
-    known = driver_of(prepared.manager).state.objects.by_name
+    known = adapter_interface(prepared.manager).objects()
     prepared.parts.append(item)
     if not any(item is other for other in known.values()):
         names = (f"{kind}{number or ''}" for number in itertools.count())
@@ -165,8 +165,8 @@ def _register(prepared: Prepared, kind: str, item: Any) -> None:
 
 
 def _wrap_model(manager: Manager, model: nn.Module, ddp_options: dict[str, Any]) -> nn.Module:
-    driver, trained = driver_of(manager), [p for p in model.parameters() if p.requires_grad]
-    if not trained or any(replica.parameters >= set(trained) for replica in driver.passes.replicas):
+    runtime, trained = adapter_interface(manager), [p for p in model.parameters() if p.requires_grad]
+    if not trained or any(replica.parameters >= set(trained) for replica in passes_of(manager).replicas):
         return model
     if any(isinstance(part, nn.parallel.DistributedDataParallel) for part in model.modules()):
         raise ConfigError(
@@ -176,7 +176,7 @@ def _wrap_model(manager: Manager, model: nn.Module, ddp_options: dict[str, Any])
     if is_sharded(model):
         raise ConfigError("the model is sharded; call ftkit.replicate(manager, model) before ftkit.prepare")
     if manager.settings.replicated_ranks is None:
-        driver.replicate_ranks()
+        runtime.replicate_ranks()
     return DistributedDataParallel(manager, model, **ddp_options)
 
 
@@ -207,10 +207,10 @@ class _Loader(PreparedLoader):
 
     def __iter__(self) -> Iterator[Any]:
         manager = self._prepared.manager
-        driver, loops, trains = driver_of(manager), loops_of(manager), self._prepared.is_training()
+        runtime, loops, trains = adapter_interface(manager), loops_of(manager), self._prepared.is_training()
         if trains and self._was_read and not loops.is_running:
             loops.warn(_OWN_LOOP)
         yield from super().__iter__()
-        self._was_read |= trains and driver.committed
-        if trains and loops.is_in_epoch and driver.in_step and driver.passes.num_begun:
+        self._was_read |= trains and runtime.committed
+        if trains and loops.is_in_epoch and runtime.in_step and passes_of(manager).num_begun:
             loops.warn(_OPEN_STEP)

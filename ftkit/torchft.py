@@ -34,6 +34,7 @@ from ftkit.groups.parameter_server import ParameterServer
 from ftkit.groups.quantized import Quantize
 from ftkit.local.diloco import DiLoCo
 from ftkit.local.local_sgd import LocalSGD
+from ftkit.manager import state_of
 from ftkit.runtime.state.registry import Load, Save
 from ftkit.runtime.step.collectives import Collective
 
@@ -337,7 +338,7 @@ class Manager(ours.Manager):
 
         `state_dict` is called on a running replica. `load_state_dict` receives the result on the new one.
         """
-        name = "set_state_dict_fns" if "user" in self._driver.state.names else "user"
+        name = "set_state_dict_fns" if "user" in state_of(self).names else "user"
         self.register_state_dict_fn(name, load_state_dict, state_dict)
 
     def shutdown(self, wait: bool = True) -> None:

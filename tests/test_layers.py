@@ -42,6 +42,7 @@ LAYERS = {
     "ftkit.runtime.features": 4.4,
     "ftkit.runtime.joining": 4.4,
     "ftkit.runtime.drivers": 4.5,
+    "ftkit.runtime.interfaces": 4.55,
     "ftkit.runtime": 4.6,
     "ftkit.manager": 5,
     "ftkit.algorithms": 6,
@@ -422,7 +423,7 @@ def test_only_their_owners_assign_the_role_and_choose_the_writer():
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
         if node.attr in ("role", "saves") and LAYERS[unit_of(module_name(path))] < 8
     }
-    assert found == {("ftkit.core.rank", "self.role"), ("ftkit.runtime.drivers.driver", "self.saves")}
+    assert found == {("ftkit.core.rank", "self.role"), ("ftkit.runtime.step.writer", "self.saves")}
 
 
 def test_libraries_do_not_print():

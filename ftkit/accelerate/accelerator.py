@@ -25,7 +25,7 @@ from ftkit.data.accelerated import LoaderState, is_prepared, without_models, wit
 from ftkit.data.proxy import patched
 from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
-from ftkit.manager import Manager, driver_of, is_main_process
+from ftkit.manager import Manager, adapter_interface, is_main_process
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
@@ -243,7 +243,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         number. The other replicas return None. With FSDP2, all ranks must call this method.
         """
         agree = any_in_group if self._shards else bool
-        if agree(driver_of(self.manager).is_left_out()):
+        if agree(adapter_interface(self.manager).is_left_out()):
             return None  # its state is out of date
         rank = place_to_save(self.manager)
         writes = agree(rank == 0)

@@ -28,7 +28,7 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks import numbers
 from ftkit.frameworks.group import any_in_group, gather_in_group
 from ftkit.frameworks.prepared import place_of
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, adapter_interface
 
 
 class Processes:
@@ -41,7 +41,7 @@ class Processes:
     """
 
     def __init__(self, manager: Manager, state: Any, *, distributed: bool) -> None:
-        self._manager, self._driver = manager, driver_of(manager)
+        self._manager, self._runtime = manager, adapter_interface(manager)
         self._states = (PartialState(), state)
         self.is_distributed = distributed
         self._own_place = rank, ranks = manager.settings.group_rank, manager.settings.group_world_size
@@ -52,7 +52,7 @@ class Processes:
                 dist.init_process_group("gloo")
             self._set(distributed_type=DistributedType.MULTI_CPU, backend="gloo")
             self._set(local_process_index=dist.get_node_local_rank(rank))
-        self._driver.on_quorum(self.refresh)
+        self._runtime.on_quorum(self.refresh)
         self.refresh()
 
     def _set(self, **attributes: object) -> None:
@@ -195,7 +195,7 @@ class Processes:
 
     def wait_for_everyone(self) -> None:
         """Wait for the other processes."""
-        if self.is_distributed and not self._driver.joined:
+        if self.is_distributed and not self._runtime.joined:
             self._manager.barrier()
         with nullcontext() if self._manager.quorum_id else self.in_group():
             self.exchange(b"")
@@ -210,13 +210,13 @@ class Processes:
 
         The result has `num_processes` entries, one from each process.
         """
-        manager, driver = self._manager, self._driver
+        manager, runtime = self._manager, self._runtime
         if self.is_alone:
             return [payload]
-        if self.is_distributed and driver.in_step and not driver.closed:
+        if self.is_distributed and runtime.in_step and not runtime.closed:
             return self._exchange_in_step(payload)
         # An excluded replica has no peers until its next step.
-        if not self.is_distributed or driver.closed or any_in_group(driver.is_left_out()):
+        if not self.is_distributed or runtime.closed or any_in_group(runtime.is_left_out()):
             return gather_in_group(payload)
         parts = numbers.exchange(manager, payload)
         self.refresh()  # replicas may have been lost
@@ -228,8 +228,8 @@ class Processes:
         If a replica dies meanwhile, the step is marked as failed and will be repeated. That is necessary
         because the loss may depend on the missing bytes.
         """
-        manager, driver = self._manager, self._driver
-        size = len(driver.step_members()) * manager.settings.group_world_size
+        manager, runtime = self._manager, self._runtime
+        size = len(runtime.step_members()) * manager.settings.group_world_size
         if size == 1:
             return [payload]
         parts = numbers.try_exchange(manager, payload, binds=True)

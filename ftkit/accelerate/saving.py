@@ -12,7 +12,7 @@ from ftkit.data.proxy import patched
 from ftkit.frameworks.group import first_rank_folders, shared_folder
 from ftkit.frameworks.prepared import Prepared, holds_shards
 from ftkit.frameworks.saving import LoadFailure, numbered, readable, staged, with_older
-from ftkit.manager import driver_of
+from ftkit.manager import adapter_interface
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class Checkpoints:
         self._prepared, self._project, self._manager = prepared, project, prepared.manager
         self._failure = LoadFailure()
         self._loaded: dict[str, Any] = {}
-        driver_of(self._manager).on_quorum(self.check_loaded)
+        adapter_interface(self._manager).on_quorum(self.check_loaded)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step and the position in the data."""

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from ftkit.errors import ConfigError
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, passes_of, wrapper_interface
 
 
 class GradScaler(torch.amp.GradScaler):
@@ -41,7 +41,7 @@ class GradScaler(torch.amp.GradScaler):
                 'write GradScaler(manager, "cuda")'
             )
         super().__init__(device, **kwargs)
-        self._passes = driver_of(manager).passes
+        self._passes = passes_of(manager)
         self._passes.share_scale()
         self._passes.norms.follow(self)
         self._committed = False
@@ -54,7 +54,7 @@ class GradScaler(torch.amp.GradScaler):
         manager.register_state_dict_fn(name, self._load, self.state_dict)
         manager.on_commit(lambda: self._vote(True))
         manager.on_abort(lambda: self._vote(False))
-        driver_of(manager).on_give_up(self._forget)
+        wrapper_interface(manager).on_give_up(self._forget)
 
     def _vote(self, committed: bool) -> None:
         self._committed = committed

@@ -28,7 +28,7 @@ from ftkit.algorithms.buffer_table import Backup, BufferTable, ExtraStates, Mark
 from ftkit.algorithms.gradients import Flag
 from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.ballots import BallotBox
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, passes_of, wrapper_interface
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.divergence import highest_of_many
 
@@ -102,7 +102,8 @@ class Buffers(Feature):
         travel as one extra element in a gradient all-reduce. `has_bucket_flag` says whether that is possible.
         It is not possible with quantized gradients.
         """
-        self._manager, self._driver = manager, driver_of(manager)
+        self._manager, self._runtime = manager, wrapper_interface(manager)
+        self._passes = passes_of(manager)
         self.broadcasts, self._has_bucket_flag = broadcasts, has_bucket_flag
         self._table = BufferTable((), frozenset())
         self._extra_states = ExtraStates(())
@@ -158,7 +159,7 @@ class Buffers(Feature):
 
     def back_up(self, *, broadcasts: bool = False) -> None:
         """Back up the buffers in case the step fails. With `broadcasts`, broadcast them first."""
-        self._extra_states.save(self._driver.passes.step)
+        self._extra_states.save(self._passes.step)
         if not self._known.is_active:
             return
         self._enter_step()
@@ -210,10 +211,10 @@ class Buffers(Feature):
         self.is_due = True
         if not (self._known.is_active or self._table.has_any()):
             return
-        self._driver.need_step()
+        self._runtime.need_step()
         self._enter_step()
         known = self._known
-        if self._manager.errored() is not None or (self.broadcasts and self._driver.shardings_differ()):
+        if self._manager.errored() is not None or (self.broadcasts and self._runtime.shardings_differ()):
             return
         if not known.is_active and not self._guess():  # a module has registered its first buffer
             return
@@ -223,15 +224,15 @@ class Buffers(Feature):
             self._review(forgets=is_periodic)
         elif self._communicates() and not self.uses_bucket_flag:
             self._broadcast()
-        elif not self._driver.has_peers and self.wants_review():
+        elif not self._runtime.has_peers and self.wants_review():
             self._review(forgets=False)
         self._known = replace(self._known, age=known.age + 1)
 
     def on_abort(self) -> None:
         """After a failed step, restore the buffers and the record of which buffers change."""
         self.is_due, self._message = True, None  # an aborted collective may still write to the message
-        self._extra_states.restore(self._driver.passes.step)
-        if self._step != self._driver.passes.step:
+        self._extra_states.restore(self._passes.step)
+        if self._step != self._passes.step:
             return
         self._failed_guesses += self._has_guessed
         self._known, self._has_guessed = self._before, False
@@ -272,12 +273,12 @@ class Buffers(Feature):
     # -- internals -----------------------------------------------------------------------------------
 
     def _enter_step(self) -> None:
-        if self._step != self._driver.passes.step:
-            self._step, self._before, self._backup = self._driver.passes.step, self._known, None
+        if self._step != self._passes.step:
+            self._step, self._before, self._backup = self._passes.step, self._known, None
             self._flags, self._has_guessed = [], False
 
     def _communicates(self) -> bool:
-        return self.broadcasts and self._driver.has_peers and not self._driver.shardings_differ()
+        return self.broadcasts and self._runtime.has_peers and not self._runtime.shardings_differ()
 
     def _guess(self) -> bool:
         """Return True if this replica may start a comparison of buffers without asking its peers first.
@@ -346,7 +347,7 @@ class Buffers(Feature):
         names: list[str] | None = [name for name in slots if name in changed]
         if self._communicates():
             question = partial(_agree, slots=slots, marks=marks, changed=changed)
-            names = self._driver.ask(question, binds=True)  # so the first member stays the same
+            names = self._runtime.ask(question, binds=True)  # so the first member stays the same
         if names is None:
             return
         if mismatched := changed.difference(names, self._mismatched):
@@ -369,7 +370,7 @@ class Buffers(Feature):
         fails the step instead.
         """
         own = [int(self.wants_review())]
-        found = self._driver.ask(lambda votes: votes.highest(own), binds=bool(self._known.changing))
+        found = self._runtime.ask(lambda votes: votes.highest(own), binds=bool(self._known.changing))
         if found == [1]:
             self._review(forgets=False)
         elif found is not None and self._known.changing:
@@ -381,7 +382,7 @@ class Buffers(Feature):
         if self._message is None or self._message.layouts is not changing:
             self._message = _Message(changing, self._device)
         message, tensors = self._message, [slots[name].tensor for name in changing]
-        is_first = self._driver.place()[0] == 0
+        is_first = self._runtime.place()[0] == 0
         if is_first:
             with torch.no_grad():
                 copy_all(message.views, tensors)

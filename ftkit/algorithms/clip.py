@@ -17,7 +17,7 @@ from torch.distributed.tensor import DTensor
 
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.torch_inside import scale_all
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, passes_of, wrapper_interface
 
 
 def clip_grad_norm_(
@@ -41,8 +41,7 @@ def clip_grad_norm_(
     """
     parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
     pipeline = None if stages is None else stages.get_group()
-    driver = driver_of(manager)
-    passes = driver.passes
+    passes = passes_of(manager)
     for replica in passes.replicas:
         if not (parameters and replica.parameters.isdisjoint(parameters)):  # A stage may have no parameters.
             replica.average_what_is_owed()
@@ -53,7 +52,7 @@ def clip_grad_norm_(
     nothing = torch.zeros(1, device=parameters[0].device if parameters else None)
     total = _group_norm(grads, norm_type, pipeline, nothing)
     # Between the `step()` calls of two optimizers, a collective would begin the next step.
-    if not passes.updates.is_between_steps or driver.shardings_differ():
+    if not passes.updates.is_between_steps or wrapper_interface(manager).shardings_differ():
         total = _agree(manager, total)
     if error_if_nonfinite and not total.isfinite():
         raise RuntimeError(
@@ -106,7 +105,7 @@ def _agree(manager: Manager, own: torch.Tensor) -> torch.Tensor:
     The norms can differ by rounding, but all groups must clip by the same number. If the step has failed,
     return `own`, which is this group's norm.
     """
-    index, num_copies = driver_of(manager).place()
+    index, num_copies = wrapper_interface(manager).place()
     numbers = own.new_zeros(num_copies)
     numbers[index] = own
     return numbers.max() if manager.allreduce(numbers, average=False).wait() else own

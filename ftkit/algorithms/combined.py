@@ -23,7 +23,7 @@ class CombinedOptimizer(torch.optim.Optimizer):
         taken: set[torch.Tensor] = set()
         for member in self.optimizers:
             name = type(member).__name__
-            if not isinstance(member, torch.optim.Optimizer) or "_driver" in vars(member):
+            if not isinstance(member, torch.optim.Optimizer) or "_runtime" in vars(member):
                 raise ConfigError(f"the list must contain unwrapped torch optimizers, but has a {name}")
             if needs_closure(member):
                 raise ConfigError(

@@ -20,7 +20,7 @@ from ftkit.algorithms.replica import Replica
 from ftkit.algorithms.torch_inside import ignored_names, move_inputs
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Quantize, codec_of
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, wrapper_interface
 
 _NO_JOIN = (
     "join() is not supported, because all replicas must take part in every step. Give all replicas the "
@@ -85,7 +85,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
             by_wrapper=True,
         )
         self._replica.watch(self)
-        driver_of(manager).declare_model(module, sent=self._replica.sent, is_ddp=True)
+        wrapper_interface(manager).declare_model(module, sent=self._replica.sent, is_ddp=True)
         self.device = next(module.parameters()).device
         self.device_type = self.device.type
         self.device_ids = list(options.device_ids) if options.device_ids else None

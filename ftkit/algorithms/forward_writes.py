@@ -25,7 +25,7 @@ import torch
 from torch import nn
 
 from ftkit.algorithms.torch_inside import versions
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
 from ftkit.runtime.state.digest import checksums, large_frozen
 
 logger = logging.getLogger(__name__)
@@ -42,9 +42,10 @@ class ForwardWrites:
     """
 
     def __init__(self, manager: Manager) -> None:
-        self._driver = driver_of(manager)
+        self._runtime = wrapper_interface(manager)
+        self._passes = passes_of(manager)
         self._digest_every = manager.settings.digest_every
-        self._divergence = self._driver.state.divergence
+        self._divergence = state_of(manager).divergence
         self._names: Mapping[torch.Tensor, str] = {}
         self._watched: list[torch.Tensor] = []
         self._written: set[torch.Tensor] = set()
@@ -79,17 +80,17 @@ class ForwardWrites:
 
     def before_forward(self) -> None:
         """Record the parameters' version counters and checksums, to detect writes by the forward pass."""
-        step, summed = self._driver.passes.step, self._divergence.suspects
+        step, summed = self._passes.step, self._divergence.suspects
         if step != self._step:
             self._step, self._num_steps = step, self._num_steps + 1
-            self.is_thorough = self._num_steps <= _FIRST_STEPS or self._driver.compares_states()
+            self.is_thorough = self._num_steps <= _FIRST_STEPS or self._runtime.compares_states()
             if self.is_thorough:
                 # A joiner must find the same writes as its peers, so the job's step number decides.
-                is_early = self._driver.current_step() < _FIRST_STEPS
+                is_early = self._runtime.current_step() < _FIRST_STEPS
                 summed = summed | (set(self._watched) - set(() if is_early else large_frozen(self._watched)))
             if self._written:
                 self._backups = {p: p.detach().clone() for p in self._written - self._idempotent}
-        if summed and self._driver.role.may_contribute:
+        if summed and self._runtime.role.may_contribute:
             self._checksums = self._hash([p for p in summed - self._written if p in self._names])
         self._versions = versions(self._watched)
 
@@ -100,11 +101,11 @@ class ForwardWrites:
         does nothing and returns False.
         """
         before, self._versions = self._versions, None
-        if before is None or self._step != self._driver.passes.step:
+        if before is None or self._step != self._passes.step:
             return False
         after = versions(self._watched)
         # A replica that catches up downloads weights during the pass. Its heal tells it the real writes.
-        if after != before and self._driver.role.may_contribute:
+        if after != before and self._runtime.role.may_contribute:
             self.add(p for p, old, new in zip(self._watched, before, after, strict=True) if old != new)
         if self._checksums:
             earlier, self._checksums = self._checksums, {}
@@ -118,7 +119,7 @@ class ForwardWrites:
         """After a failed step, restore the parameters that the forward pass is known to modify."""
         backups, self._backups = self._backups, {}
         for parameter, backup in backups.items():
-            if self._step == self._driver.passes.step and parameter.shape == backup.shape:
+            if self._step == self._passes.step and parameter.shape == backup.shape:
                 parameter.data.copy_(backup)
 
     def state_dict(self) -> list[str]:

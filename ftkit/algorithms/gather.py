@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, passes_of, wrapper_interface
 
 _KIND_BITS = 32
 """The number of bits in the hash of a tensor's dtype and row shape.
@@ -61,15 +61,15 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
         ConfigError: the replica groups shard the model differently, as groups of different sizes do.
         FtkitError: the replicas pass different dtypes, or rows of different shapes.
     """
-    driver = driver_of(manager)
-    counts = driver.fraction() > 0 and not driver.passes.stands_in
-    if driver.shardings_differ():
+    runtime = wrapper_interface(manager)
+    counts = runtime.fraction() > 0 and not passes_of(manager).stands_in
+    if runtime.shardings_differ():
         raise ConfigError("all_gather needs replica groups that all have the same number of ranks")
     found = Gathered(x, slice(0, len(x))) if counts else Gathered(x[:0], slice(0, 0))
-    if mesh is not None and driver.copies == 1:
+    if mesh is not None and runtime.copies == 1:
         found = _gather_in_group(found.rows, mesh)
     kind = crc32(f"{x.dtype} {tuple(x.shape[1:])}".encode())
-    told = driver.gather(len(found.rows) << _KIND_BITS | kind)
+    told = runtime.gather(len(found.rows) << _KIND_BITS | kind)
     if any(number % 2**_KIND_BITS != kind for number in told):
         raise FtkitError(
             "all_gather needs the same dtype and row shape on all replicas; this replica has "
@@ -77,21 +77,23 @@ def all_gather(manager: Manager, x: torch.Tensor, *, mesh: DeviceMesh | None = N
         )
 
     def average(grads: torch.Tensor) -> None:
-        by_script = driver.passes.by_script
-        driver.passes.norms.add_shared(grads)
+        by_script = passes_of(manager).by_script
+        runtime.check_shared(grads)
         manager.allreduce(grads).wait()
-        driver.passes.reset_averaged(by_script)  # the parameters' gradients have yet to be averaged
-        grads.div_(driver.fraction())  # averaging the parameters' gradients applies this weight again
+        passes_of(manager).reset_averaged(by_script)  # the parameters' gradients have yet to be averaged
+        grads.div_(runtime.fraction())  # averaging the parameters' gradients applies this weight again
 
     if len(told) > 1:
-        lengths, place = [number >> _KIND_BITS for number in told], driver.place()[0]
+        lengths, place = [number >> _KIND_BITS for number in told], runtime.place()[0]
         rows, start = _collect(found.rows, lengths, place)
-        driver.passes.norms.add_shared(x)
-        driver.passes.note_gathered(len(rows), start)
+        runtime.check_shared(x)
+        passes_of(manager).note_gathered(len(rows), start)
         if len(rows) and manager.allreduce(_bytes(rows), average=False).wait():
             whole = _attach(rows, found.rows, start, average)
             return Gathered(whole, slice(start + found.own.start, start + found.own.stop))
-    return _stand_in(found if len(found.rows) else Gathered(x, slice(0, len(x))), *driver.passes.gathered)
+    return _stand_in(
+        found if len(found.rows) else Gathered(x, slice(0, len(x))), *passes_of(manager).gathered
+    )
 
 
 def _stand_in(found: Gathered, num_rows: int, start: int) -> Gathered:

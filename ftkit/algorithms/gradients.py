@@ -17,7 +17,7 @@ from torch.distributed.tensor import DTensor
 from ftkit.algorithms.buckets import BUCKET_BYTES, FIRST_BUCKET_BYTES, plan_buckets
 from ftkit.algorithms.sparse import restore_sparse
 from ftkit.algorithms.torch_inside import copy_all
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, passes_of, wrapper_interface
 from ftkit.runtime.state.host_copy import HostCopy
 from ftkit.runtime.step.collectives import Collective
 from transport.state.tensors import contiguous_stride
@@ -306,17 +306,17 @@ def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torc
     If the step fails, the gradients stay unchanged and the step is not committed.
     """
     given = [parameters] if isinstance(parameters, torch.Tensor) else parameters
-    driver, trained = driver_of(manager), list(dict.fromkeys(p for p in given if p.requires_grad))
+    runtime, trained = wrapper_interface(manager), list(dict.fromkeys(p for p in given if p.requires_grad))
     buckets, own = make_buckets(trained, has_flag=True), [p.grad for p in trained]
     if buckets:
         buckets[-1].flag = any(grad is not None and grad.is_sparse for grad in own)
-        driver.need_step()
+        runtime.need_step()
     averages = []
     for bucket in buckets:
         flat, last = bucket.fill(), bucket is buckets[-1]
-        driver.passes.norms.add(bucket.gradients, last=last)
-        averages.append(driver.reduce_bucket(flat, bucket.refill, last))
+        runtime.measure(bucket.gradients, last=last)
+        averages.append(runtime.reduce_bucket(flat, bucket.refill, last))
     is_flagged = hand_out(manager, buckets, averages)
     if is_flagged():
         restore_sparse(manager, trained, own)
-    driver.passes.note_averaged(math.inf)
+    passes_of(manager).note_averaged(math.inf)

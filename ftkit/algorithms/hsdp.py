@@ -13,7 +13,7 @@ from ftkit.algorithms.buckets import BUCKET_BYTES
 from ftkit.algorithms.ddp_options import DDPOptions
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, wrapper_interface
 
 
 def replicate(
@@ -62,7 +62,7 @@ def replicate(
         if part is module:
             replica.watch(part)
         # Pipeline stages exist only on this rank, so other groups cannot shard them differently.
-        driver_of(manager).declare_model(part, any_cut=part is module, sent=replica.sent)
+        wrapper_interface(manager).declare_model(part, any_cut=part is module, sent=replica.sent)
     return replica
 
 

@@ -23,7 +23,7 @@ from ftkit.algorithms.gradients import average_gradients
 from ftkit.algorithms.rollback import Rollback
 from ftkit.algorithms.torch_inside import creates_state, unscales_gradients, versions
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
 from ftkit.runtime.drivers.pace import steps_left
 from ftkit.runtime.state.objects import load_object, save_object
 from ftkit.runtime.state.optimizer_state import (
@@ -118,8 +118,9 @@ class Optimizer(torch.optim.Optimizer):
         for member in members:
             _refuse_state_across_groups(member, manager.settings.group_world_size)
         self._manager = manager
-        self._driver = driver_of(manager)
-        self._updates = self._driver.passes.updates
+        self._runtime = wrapper_interface(manager)
+        self._passes = passes_of(manager)
+        self._updates = self._passes.updates
         self._name = name
         self._schedulers: list[Scheduler] = []
         """The schedulers that advance with each update."""
@@ -142,12 +143,12 @@ class Optimizer(torch.optim.Optimizer):
         self._warned_of_averaging = self._warned_of_schedule = False
         self.optimizer = optimizer
         for member in members:
-            self._driver.declare_optimizer(member, create_state=prepare_optimizer_state)
+            state_of(manager).declare_optimizer(member, create_state=prepare_optimizer_state)
         self._heal_nested_state()
         self._updates.add(self)
-        self._driver.on_give_up(self.optimizer.zero_grad)  # Some scripts reset gradients only after `step`.
+        self._runtime.on_give_up(self.optimizer.zero_grad)  # Some scripts reset gradients only after `step`.
         known = weakref.ref(self)  # The script may replace this optimizer with a new one.
-        self._driver.passes.on_end(lambda: _average_what_is_left(known()))
+        self._passes.on_end(lambda: _average_what_is_left(known()))
         for scheduler in schedulers:
             self.register_scheduler(scheduler)
 
@@ -179,7 +180,7 @@ class Optimizer(torch.optim.Optimizer):
         if type(self.optimizer).__name__ == "ZeroRedundancyOptimizer":
             return
         for attribute, nested in nested_optimizers(self.optimizer).items():
-            if nested.state is not self.optimizer.state and not self._driver.joined:
+            if nested.state is not self.optimizer.state and not self._runtime.joined:
                 name = f"{self._name}.{len(self._updates.wrappers)}.{attribute}"
                 self._manager.register_state_dict_fn(
                     name, functools.partial(self._load_nested, nested), nested.state_dict
@@ -222,20 +223,20 @@ class Optimizer(torch.optim.Optimizer):
         `manager.steps`, which begin the steps themselves.
         """
         begins = not self._saves_or_loads()
-        if begins and self._driver.passes.has_loop:
-            self._driver.passes.drop()
+        if begins and self._passes.has_loop:
+            self._passes.drop()
             begins = False
         if begins and self._updates.is_incomplete:
             begins = not self._updates.has_stepped(self.optimizer)
             if begins:
                 self._manager.finish_step()
-        if begins and not self._driver.data_has_ended():  # A script may call this after its last step.
-            step = self._driver.start_step()
-            self._driver.passes.drop()
+        if begins and not self._runtime.data_has_ended():  # A script may call this after its last step.
+            step = self._runtime.start_step()
+            self._passes.drop()
             if self._averages is not None:
                 self._averages = None
         else:
-            step = self._driver.current_step()
+            step = self._runtime.current_step()
         self.optimizer.zero_grad(set_to_none)
         self.mark_averaged()
         return step
@@ -260,9 +261,9 @@ class Optimizer(torch.optim.Optimizer):
                 return self.step_with_rollback(lambda c: self.optimizer.step(c, *args, **kwargs), closure)
             with torch.enable_grad():
                 loss = closure()
-        if "found_inf" in self.__dict__ and not self._driver.passes.shares_scale:
-            self._driver.passes.share_scale()  # Warn only once.
-            self._driver.passes.norms.note_unknown_scaler()
+        if "found_inf" in self.__dict__ and not self._passes.shares_scale:
+            self._passes.share_scale()  # Warn only once.
+            self._passes.norms.note_unknown_scaler()
             logger.warning(
                 "torch's GradScaler keeps a separate loss scale on each replica. After a replica restarts, "
                 "gradients with different scales would be averaged; use ftkit.GradScaler(manager, device) "
@@ -287,18 +288,17 @@ class Optimizer(torch.optim.Optimizer):
         The optimizer sees the loss averaged over the replicas, so it takes the same decisions on every
         replica.
         """
-        passes = self._driver.passes
 
         def evaluate() -> Any:
             self._averages = None
             loss = closure()
-            passes.end()
+            self._passes.end()
             return self._average_loss(loss)
 
         self.committed = False
         if not needs_closure(self.optimizer):  # SAM begins with the gradients of an earlier backward pass.
-            passes.end()
-        self._driver.start_step()
+            self._passes.end()
+        self._runtime.start_step()
         rollback = Rollback(self.optimizer)
         committed = False
         try:
@@ -317,7 +317,7 @@ class Optimizer(torch.optim.Optimizer):
         """Return a closure's loss averaged over the replicas, or the local loss if the step has failed."""
         if not isinstance(loss, torch.Tensor | float):
             return loss
-        passes, device = self._driver.passes, parameters_of(self.optimizer)[0].device
+        passes, device = self._passes, parameters_of(self.optimizer)[0].device
         if isinstance(loss, torch.Tensor):
             average = loss.detach().to(device, copy=True)
         else:
@@ -335,7 +335,7 @@ class Optimizer(torch.optim.Optimizer):
         The method may step an inner optimizer. In that case, the replicas first agree on whether to commit
         the training step.
         """
-        if self._driver.in_state_callback():
+        if self._runtime.in_state_callback():
             return method(*args, **kwargs)
         voted = False
 
@@ -394,7 +394,7 @@ class Optimizer(torch.optim.Optimizer):
         For example, torch's `get_state_dict` calls `step` only to create missing optimizer state. Such a call
         must not count as a training step.
         """
-        return self._driver.in_state_callback() or creates_state()
+        return self._runtime.in_state_callback() or creates_state()
 
     def _unwrapped(self) -> list[torch.Tensor]:
         """Return this optimizer's trainable parameters that are not in a model wrapped by ftkit.
@@ -402,7 +402,7 @@ class Optimizer(torch.optim.Optimizer):
         No backward hook averages their gradients, so the optimizer has to do that.
         """
         left = [p for p in parameters_of(self.optimizer) if p.requires_grad]
-        for replica in self._driver.passes.replicas:
+        for replica in self._passes.replicas:
             left = [parameter for parameter in left if parameter not in replica.parameters]
         return left
 
@@ -431,7 +431,7 @@ class Optimizer(torch.optim.Optimizer):
         Without this, each replica would update those parameters from its own gradients, and the replicas
         would diverge. Nothing is averaged if the script has already averaged these gradients.
         """
-        manager, passes = self._manager, self._driver.passes
+        manager, passes = self._manager, self._passes
         left = self._unwrapped() if passes.computes else []
         if not left:
             return
@@ -440,9 +440,9 @@ class Optimizer(torch.optim.Optimizer):
                 return
         elif self._is_averaged_in(passes.step) and not self.has_new_gradients():
             return
-        self._driver.start_step()  # New replicas may join here.
+        self._runtime.start_step()  # New replicas may join here.
         is_done = passes.by_script >= sum(parameter.numel() for parameter in left)
-        if not is_done and (self._driver.has_peers or passes.norms.is_exact):
+        if not is_done and (self._runtime.has_peers or passes.norms.is_exact):
             if not (self._warned_of_averaging or passes.has_framework):
                 self._warn_of_averaging(len(left))
             by_script = passes.by_script

@@ -39,7 +39,7 @@ from ftkit.algorithms.torch_inside import (
 )
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Codec
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
 from ftkit.runtime.state.host_copy import HostCopy, to_device
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id
 from ftkit.runtime.step.collectives import Collective
@@ -93,7 +93,9 @@ class Replica:
         other backward pass.
         """
         self._manager, self._modules = manager, modules
-        self._driver = driver_of(manager)
+        self._runtime = wrapper_interface(manager)
+        self._passes = passes_of(manager)
+        self._divergence = state_of(manager).divergence
         self._options = options
         self._model = Inventory(modules)
         self._model.check(manager.settings.group_world_size)
@@ -162,16 +164,16 @@ class Replica:
         """
         self._gradient_hooks: list[Any] = []
         self._hooks = [] if by_wrapper else [follow_schedules(modules, self._scheduled)]
-        num_wrappers = len(self._driver.passes.replicas)
-        self._driver.passes.add_replica(self, self.end)
+        num_wrappers = len(self._passes.replicas)
+        self._passes.add_replica(self, self.end)
         self._follow_model()
-        if len(self._driver.passes.replicas) > num_wrappers:  # otherwise all replicas wrap the model again
+        if len(self._passes.replicas) > num_wrappers:  # otherwise all replicas wrap the model again
             self._adopt_peer_state()
-        self._driver.on_give_up(self._forget)
+        self._runtime.on_give_up(self._forget)
         manager.on_vote(self._before_vote)
         manager.on_abort(self._roll_back)
         manager.on_heal(self._healed)
-        self._driver.add_feature(self.buffers)
+        self._runtime.add_feature(self.buffers)
 
     # -- what scripts and adapters call --------------------------------------------------------------
 
@@ -216,9 +218,9 @@ class Replica:
 
         The buffers are broadcast before the block, and restored if the step fails.
         """
-        self._driver.start_step()
+        self._runtime.start_step()
         self._before_forward(accumulates=not self.syncs_gradients)
-        before, self._redirected_in = self._redirected_in, self._driver.passes.step
+        before, self._redirected_in = self._redirected_in, self._passes.step
         try:
             yield
         finally:
@@ -248,39 +250,38 @@ class Replica:
             hook.remove()
         self._hooks, self._gradient_hooks = [], []
         self._batch_norms.remove()
-        self._driver.remove_feature(self.buffers)
+        self._runtime.remove_feature(self.buffers)
 
     def watch(self, module: nn.Module) -> None:
         """Install hooks so that a training forward pass of `module` starts the step.
 
         The hooks also report when a backward pass through the module begins and ends.
         """
-        passes = self._driver.passes
-        passes.watch()
+        self._passes.watch()
 
         def begun() -> None:
             self.last_backward = number = backward_id()
             self._held_back = not self._fsdp_averages()
-            passes.begin_backward(accumulates=self._held_back or not self.syncs_gradients)
-            if not self._by_wrapper or passes.by_hand or passes.more_follow:
+            self._passes.begin_backward(accumulates=self._held_back or not self.syncs_gradients)
+            if not self._by_wrapper or self._passes.by_hand or self._passes.more_follow:
                 return
             if not accumulates_all_gradients():
                 # The script may assign the result of `autograd.grad` to `.grad`, or compute its loss from it.
-                self._owes_in = self._expects_in = passes.step
+                self._owes_in = self._expects_in = self._passes.step
             elif self._pass is None or self._pass.number != number:
                 self._begin(number)
 
         def start(module: nn.Module, _: object) -> None:
             if module.training and torch.is_grad_enabled() and not self._in_schedule:
-                self._driver.start_step()
+                self._runtime.start_step()
                 accumulates = not (self.syncs_gradients and self._fsdp_averages())
-                passes.begin_forward(accumulates=accumulates)
-                self._expects_in = 0 if accumulates else passes.step
-                if self._redirected_in != passes.step and backward_id() == OUTSIDE:
+                self._passes.begin_forward(accumulates=accumulates)
+                self._expects_in = 0 if accumulates else self._passes.step
+                if self._redirected_in != self._passes.step and backward_id() == OUTSIDE:
                     self._before_forward(accumulates=accumulates)
-            elif torch.is_grad_enabled() and self._redirected_in != passes.step:
+            elif torch.is_grad_enabled() and self._redirected_in != self._passes.step:
                 self._writes.before_forward()  # a script may train in evaluation mode
-                if self._driver.in_step:
+                if self._runtime.in_step:
                     self.buffers.back_up()
             elif module.training and self._is_plain_pass_of_a_step():
                 self.buffers.back_up()
@@ -289,11 +290,11 @@ class Replica:
         def follow(module: nn.Module, _: object, output: object) -> None:
             if not torch.is_grad_enabled() or self._in_schedule:
                 return
-            if self._redirected_in != passes.step:
+            if self._redirected_in != self._passes.step:
                 self._after_forward()
-            mutes = passes.is_muted and self._driver.in_step
-            if not watch_backward(output, begun, passes.end_backward, mutes):
-                passes.end_backward()  # the output has no tensor on which a backward pass could be seen
+            mutes = self._passes.is_muted and self._runtime.in_step
+            if not watch_backward(output, begun, self._passes.end_backward, mutes):
+                self._passes.end_backward()  # the output has no tensor on which a backward pass could be seen
 
         # A heal may happen in `start`, so it must run before FSDP gathers the weights.
         self._hooks.append(
@@ -316,7 +317,7 @@ class Replica:
         self._gradient_hooks = hook_gradients(model.averaged, self._arrived)
         self._see_what_is_trained()
         for parameter in model.names.keys() - model.averaged.keys():
-            self._driver.state.divergence.excuse(parameter)
+            self._divergence.excuse(parameter)
         self.buffers.follow(model.modules, model.ignored, model.device)
         if not model.is_sharded:
             self._writes.follow(model.averaged, model.modules.values())
@@ -342,7 +343,7 @@ class Replica:
 
         They are not planned until the first backward pass. By then, the parameters are on their final device.
         """
-        differ = self._driver.shardings_differ()
+        differ = self._runtime.shardings_differ()
         key = differ, self.buffers.uses_bucket_flag and not differ
         if key not in self._planned:
             if differ:
@@ -359,7 +360,7 @@ class Replica:
             self._check_hooks()
         if self._model.is_outdated():
             self.refresh()
-        self.buffers.before_forward(accumulates=accumulates or self._driver.passes.more_follow)
+        self.buffers.before_forward(accumulates=accumulates or self._passes.more_follow)
         self._writes.before_forward()
 
     def _is_plain_pass_of_a_step(self) -> bool:
@@ -367,8 +368,8 @@ class Replica:
 
         The result is False inside a backward pass, and inside a `with forward_pass()` block.
         """
-        is_redirected = self._redirected_in == self._driver.passes.step
-        return self._by_wrapper and self._driver.in_step and not is_redirected and backward_id() == OUTSIDE
+        is_redirected = self._redirected_in == self._passes.step
+        return self._by_wrapper and self._runtime.in_step and not is_redirected and backward_id() == OUTSIDE
 
     def _after_forward(self) -> None:
         if self._writes.after_forward() and self._writes.is_thorough and self._model.is_outdated():
@@ -403,7 +404,7 @@ class Replica:
         This method runs before every state transfer. Before the first step, it also backs up the tensors that
         must keep their local values, such as the parameters that DDP ignores.
         """
-        if not self._driver.current_step() and not self._initial:
+        if not self._runtime.current_step() and not self._initial:
             own = self._model.ignored_tensors()
             own += [] if self._options.syncs_initial_buffers else self.buffers.tensors()
             self._initial = [(tensor, tensor.detach().clone()) for tensor in own]
@@ -413,13 +414,13 @@ class Replica:
         initial, self._initial = self._initial, []
         if self._is_removed:
             return
-        for tensor, copy in () if self._driver.current_step() else initial:
+        for tensor, copy in () if self._runtime.current_step() else initial:
             tensor.data.copy_(copy)
         self.refresh()
         self._adopt_peer_state()
 
     def _adopt_peer_state(self) -> None:
-        state = self._driver.passes.received_for(self)
+        state = self._passes.received_for(self)
         if isinstance(state, Mapping):
             self.buffers.load_state_dict(state["buffers"])
             self._writes.load_state_dict(state["written"])
@@ -433,9 +434,9 @@ class Replica:
         On entry, this context manager begins the training step. On exit, it averages the gradients over the
         replica groups.
         """
-        passes, self.pipeline = self._driver.passes, step.ranks
+        passes, self.pipeline = self._passes, step.ranks
         if step.trains:
-            self._driver.start_step()
+            self._runtime.start_step()
             accumulates = not (self.syncs_gradients and step.is_last)
             passes.begin_forward(accumulates=accumulates)
             passes.begin_backward(accumulates=accumulates)
@@ -468,7 +469,7 @@ class Replica:
         This is the autograd hook that is installed on each parameter. For a sharded parameter, FSDP2 has
         already reduced the gradient within the replica group.
         """
-        passes, number, running = self._driver.passes, backward_id(), self._pass
+        passes, number, running = self._passes, backward_id(), self._pass
         if (
             self._by_wrapper
             and self.last_backward != number
@@ -520,7 +521,7 @@ class Replica:
     def _make_ready(self) -> None:
         """Prepare for a backward pass, and clean up if an exception interrupted the previous one."""
         if self._pass is not None and self._pass.sent:
-            self._driver.break_off_backward()
+            self._runtime.break_off_backward()
         self._pass = None
         self._see_what_is_trained()
 
@@ -555,7 +556,7 @@ class Replica:
             return False
         if self._model.has_ddp:
             return False
-        if len(self._driver.passes.replicas) > 1:  # replicas may use the models in any order (H4)
+        if len(self._passes.replicas) > 1:  # replicas may use the models in any order (H4)
             return False
         if self._finds_unused and self._batch_norms.layers:  # their collectives must keep their order, too
             return False
@@ -569,15 +570,15 @@ class Replica:
             torch.cuda.current_stream(stream.device).wait_stream(stream)
         # Copying first and dividing afterwards is faster on a GPU, and for buckets that fit in the cache.
         two_goes = running.streams or bucket.nbytes <= FIRST_BUCKET_BYTES
-        divisor = 1 if two_goes else self._driver.num_contributors()
+        divisor = 1 if two_goes else self._runtime.num_contributors()
         if bucket.has_flag:
             bucket.flag = self.buffers.wants_review()
         buffer = bucket.fill(divisor)
-        self._driver.need_step()
-        self._driver.passes.norms.add(bucket.gradients, divided_by=divisor, last=last)
-        differ = self._driver.shardings_differ()
+        self._runtime.need_step()
+        self._runtime.measure(bucket.gradients, divided_by=divisor, last=last)
+        differ = self._runtime.shardings_differ()
         parts = dict(zip(bucket.parameters, bucket.views, strict=True)) if differ else None
-        call = self._driver.reduce_bucket(
+        call = self._runtime.reduce_bucket(
             buffer, bucket.refill, last, divided_by=divisor, codec=self._codec, parts=parts
         )
         running.sent.append(call)
@@ -592,11 +593,11 @@ class Replica:
         unused = () if self._finds_unused else [p for p in self._names if p.grad is None]
         is_flagged = hand_out(self._manager, running.buckets, running.sent, copies=self._model.has_ddp)
         for parameter in unused:
-            self._driver.passes.note_unused(parameter, self._names[parameter])
+            self._passes.note_unused(parameter, self._names[parameter])
         if running.buckets and running.buckets[-1].has_flag:
             self.buffers.note_flag(is_flagged)
         sparse = [p for p in self._model.sparse if p.requires_grad]
-        if sparse and not self._driver.shardings_differ():
+        if sparse and not self._runtime.shardings_differ():
             average_sparse(self._manager, sparse)
         if missing and users is not None:  # as in torch's DDP, only then does the CPU wait for the counts
             self._drop_unused(missing, users)
@@ -632,7 +633,7 @@ class Replica:
         running, held_back = self._pass, self._held_back
         self._forget()
         if running is not None and running.averages:
-            self._driver.break_off_backward()  # the pass raised, so its gradients are incomplete
+            self._runtime.break_off_backward()  # the pass raised, so its gradients are incomplete
         if self._is_removed or self._manager.errored() is not None:
             return
         if held_back:
@@ -645,5 +646,5 @@ class Replica:
 
     def average_what_is_owed(self) -> None:
         """Average the gradients that were accumulated but not averaged in this step."""
-        if self._owes_in == self._driver.passes.step:
+        if self._owes_in == self._passes.step:
             self.average()

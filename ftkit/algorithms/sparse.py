@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, wrapper_interface
 
 
 def sparse_parameters(module: nn.Module) -> set[torch.Tensor]:
@@ -59,8 +59,8 @@ def average_sparse(manager: Manager, parameters: Sequence[torch.Tensor]) -> None
         return
     values = [_values(*each) for each in zip(parameters, grads, all_rows, strict=True)]
     for part in values:
-        driver_of(manager).passes.norms.add(part, last=part is values[-1])
-    fraction = driver_of(manager).fraction()
+        wrapper_interface(manager).measure(part, last=part is values[-1])
+    fraction = wrapper_interface(manager).fraction()
     works = [manager.allreduce(part.mul_(fraction), average=False) for part in values if part.numel()]
     if all(work.wait() for work in works):
         for parameter, rows, part in zip(parameters, all_rows, values, strict=True):

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 from ftkit.algorithms.torch_inside import check_batch_norm_input, outside_compiler
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, passes_of, wrapper_interface
 from ftkit.runtime.state.host_copy import to_device
 
 
@@ -28,7 +28,8 @@ class SyncBatchNorms:
     """
 
     def __init__(self, manager: Manager) -> None:
-        self._manager, self._driver = manager, driver_of(manager)
+        self._manager, self._runtime = manager, wrapper_interface(manager)
+        self._passes = passes_of(manager)
         self.layers: list[nn.SyncBatchNorm] = []
         self._surplus_in = 0
         """The last training step in which this replica had more micro-batches than some other replica.
@@ -55,13 +56,13 @@ class SyncBatchNorms:
 
     def _forward(self, layer: nn.SyncBatchNorm, x: torch.Tensor) -> torch.Tensor:
         check_batch_norm_input(layer, x)
-        driver, channels = self._driver, x.shape[1]
+        runtime, channels = self._runtime, x.shape[1]
         if torch.is_grad_enabled():
-            driver.need_step()
+            runtime.need_step()
         shape = (1, channels, *[1] * (x.dim() - 2))
         wide = x.to(torch.promote_types(x.dtype, torch.float32))
         own = _moments(wide)
-        is_filler = driver.in_step and (driver.passes.stands_in or not driver.fraction())
+        is_filler = runtime.in_step and (self._passes.stands_in or not runtime.fraction())
         total = self._sum(own * 0 if is_filler else own)
         if total is None:
             total = own
@@ -82,18 +83,18 @@ class SyncBatchNorms:
         The result is None if the step has failed or no rank has a sample. The call makes the CPU wait for the
         GPU once, as torch's SyncBatchNorm does.
         """
-        driver = self._driver
-        if self._manager.settings.group_world_size > driver.copies and dist.is_initialized():
+        runtime = self._runtime
+        if self._manager.settings.group_world_size > runtime.copies and dist.is_initialized():
             moments = _sum_with(moments, _sum_in_group)
-        if not driver.in_step:  # a pass without gradients between two steps, such as `update_bn`
+        if not runtime.in_step:  # a pass without gradients between two steps, such as `update_bn`
             own = moments.tolist()
-            found = driver.ask(lambda votes: votes.totals(own)) if driver.quorum_id else None
+            found = runtime.ask(lambda votes: votes.totals(own)) if runtime.has_quorum else None
             return _unless_empty(moments if found is None else moments.new_tensor(found))
-        if not driver.has_peers:
+        if not runtime.has_peers:
             return _unless_empty(moments)
-        driver.passes.norms.add_shared(moments)
-        more_follow = driver.passes.more_follow
-        while not (more_follow and self._surplus_in == driver.passes.step):
+        runtime.check_shared(moments)
+        more_follow = self._passes.more_follow
+        while not (more_follow and self._surplus_in == self._passes.step):
             # Replicas may have different numbers of micro-batches. Their last ones are always paired, and
             # surplus ones are normalized locally.
             place = to_device([more_follow, not more_follow], moments.dtype, moments.device)
@@ -104,7 +105,7 @@ class SyncBatchNorms:
             if not (num_earlier and num_last):
                 return _attach(moments, total[:-2], self._sum_gradients) if count else None
             if more_follow:
-                self._surplus_in = driver.passes.step
+                self._surplus_in = self._passes.step
         return _unless_empty(moments)
 
     def _sum_gradients(self, grad: torch.Tensor) -> torch.Tensor:
@@ -114,8 +115,8 @@ class SyncBatchNorms:
         weights are those of the gradient average. The division is needed because averaging the parameters'
         gradients later applies this replica's weight again.
         """
-        fraction = self._driver.fraction()
-        self._driver.passes.norms.add_shared(grad)
+        fraction = self._runtime.fraction()
+        self._runtime.check_shared(grad)
         total = grad * fraction
         return total / fraction if self._manager.allreduce(total, average=False).wait() and fraction else grad
 

@@ -3,21 +3,33 @@
 from __future__ import annotations
 
 import functools
+import operator
 import pkgutil
 from collections.abc import Callable
 from typing import Any
 
 from ftkit.compat import deprecated
 
+_CLASSES = {
+    "": "engine:Engine",
+    "driver": "drivers.driver:StepDriver",
+    "loaders": "interfaces.loaders:LoaderInterface",
+    "standing": "step.standing:Standing",
+    "state": "state.registry:StateRegistry",
+    "step": "step.training_step:TrainingStep",
+    "wrappers": "interfaces.wrappers:WrapperInterface",
+}
+"""The class of each part, from which a forwarded method takes its signature."""
+
 
 class _Forward:
-    """A descriptor that forwards a deprecated attribute of `Manager` to the manager's driver or engine."""
+    """A descriptor that forwards a deprecated attribute of `Manager` to a part of the manager's engine."""
 
-    def __init__(self, target: str = "", *, of_engine: bool = False) -> None:
-        self._target, self._of_engine = target, of_engine
+    def __init__(self, path: str) -> None:
+        self._path = path
 
     def __set_name__(self, owner: type, name: str) -> None:
-        self._name, self._target = name, self._target or name
+        self._name = name
 
     def __get__(self, manager: Any, owner: type | None = None) -> Any:
         if manager is None:  # a subclass may call `Manager.name(self, ...)`
@@ -25,37 +37,37 @@ class _Forward:
             def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
                 return forward(self)(*args, **kwargs)
 
-            path = "engine:Engine" if self._of_engine else "drivers.driver:StepDriver"
-            forward, kind = self.__get__, pkgutil.resolve_name(f"ftkit.runtime.{path}")
-            return functools.wraps(getattr(kind, self._target, call))(call)
+            part, _, target = self._path.rpartition(".")
+            forward, kind = self.__get__, pkgutil.resolve_name(f"ftkit.runtime.{_CLASSES[part]}")
+            return functools.wraps(getattr(kind, target, call))(call)
         deprecated(f"Manager.{self._name}", "it is internal to ftkit")
-        return getattr(manager._engine if self._of_engine else manager._driver, self._target)
+        return operator.attrgetter(self._path)(manager._engine)
 
 
 class DeprecatedManagerNames:
     """The deprecated attributes of `Manager`."""
 
-    break_off_backward = _Forward()
-    cuts_differ = _Forward("shardings_differ")
-    data_has_ended = _Forward()
-    dealer = _Forward("allocator")
-    declare_data = _Forward()
-    declare_model = _Forward()
-    declare_optimizer = _Forward()
-    gather = _Forward()
-    give_step_up = _Forward()
-    highest = _Forward()
-    in_state_callback = _Forward()
-    is_left_out = _Forward()
-    note_merge = _Forward()
-    num_contributors = _Forward()
-    on_epoch = _Forward("on_quorum")
-    on_give_up = _Forward()
-    passes = _Forward()
-    reduce_bucket = _Forward()
-    share = _Forward("fraction")
-    step_members = _Forward()
-    train_locally = _Forward(of_engine=True)
+    break_off_backward = _Forward("wrappers.break_off_backward")
+    cuts_differ = _Forward("wrappers.shardings_differ")
+    data_has_ended = _Forward("loaders.data_has_ended")
+    dealer = _Forward("loaders.allocator")
+    declare_data = _Forward("loaders.declare_data")
+    declare_model = _Forward("wrappers.declare_model")
+    declare_optimizer = _Forward("state.declare_optimizer")
+    gather = _Forward("wrappers.gather")
+    give_step_up = _Forward("driver.give_step_up")
+    highest = _Forward("wrappers.highest")
+    in_state_callback = _Forward("wrappers.in_state_callback")
+    is_left_out = _Forward("standing.is_left_out")
+    note_merge = _Forward("driver.note_merge")
+    num_contributors = _Forward("step.num_contributors")
+    on_epoch = _Forward("wrappers.on_quorum")
+    on_give_up = _Forward("wrappers.on_give_up")
+    passes = _Forward("step.passes")
+    reduce_bucket = _Forward("wrappers.reduce_bucket")
+    share = _Forward("wrappers.fraction")
+    step_members = _Forward("wrappers.step_members")
+    train_locally = _Forward("train_locally")
 
     def register_update(self, fn: Callable[[], bool | None]) -> None:
         """Do nothing; `fn` is never called.

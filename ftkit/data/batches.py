@@ -29,7 +29,7 @@ from ftkit.data.loader import Iteration
 from ftkit.data.proxy import LoaderProxy, length_of
 from ftkit.data.sharding import has_indices
 from ftkit.data.streamed import StreamedEpoch
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, loader_interface, passes_of
 from ftkit.runtime.activity.timer import Use
 
 logger = logging.getLogger(__name__)
@@ -89,13 +89,14 @@ class Batches(LoaderProxy):
         is_rebuilt: bool = False,
     ) -> None:
         self._is_rebuilt = is_rebuilt
-        self._manager, self._driver, self._follow = manager, driver_of(manager), follow
+        self._manager, self._runtime, self._follow = manager, loader_interface(manager), follow
+        self._passes = passes_of(manager)
         self._name = name
         self._restarts = restarts
         self._epoch_of, self._on_iter = epoch_of, on_iter
         self._is_plain = is_plain
         if not is_plain:
-            self._driver.passes.note_framework()
+            self._passes.note_framework()
         manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
         self._feed = Dealer(manager, name, tensor_parallel, self._describe_left)
         self._ledger = self._feed.ledger
@@ -124,8 +125,8 @@ class Batches(LoaderProxy):
             self._note = _NO_LENGTH
         manager.on_commit(self._commit)
         manager.on_abort(self._abort)
-        self._driver.on_quorum(self._agree)
-        self._driver.declare_data(lambda: False, self._close)
+        self._runtime.on_quorum(self._agree)
+        self._runtime.declare_data(lambda: False, self._close)
 
     def replace(self, loader: Any) -> None:
         """Replace the wrapped loader with one that the framework has built for a new epoch."""
@@ -191,7 +192,7 @@ class Batches(LoaderProxy):
         if loop is not None and self._restarts:
             self._manager.finish_step()
             after = self._ledger.after
-            has_trained = after is not None and self._driver.passes.num_begun > 0
+            has_trained = after is not None and self._passes.num_begun > 0
             has_voted = self._ledger.num_votes > self._votes_before
             if not (has_trained or has_voted or self._is_exhausted):
                 self.put_back()
@@ -224,13 +225,13 @@ class Batches(LoaderProxy):
         """Return this rank's next batch. If no training step is running, begin one first."""
         self._manager.finish_step()  # for a script that calls `should_commit` and updates the model itself
         self._stop_at_end()  # without beginning a step, because the peers may have finished
-        self._driver.start_step()
+        self._runtime.start_step()
         self._follow_framework()
         while True:
             self._stop_at_end()
             if self._epochs.lanes:
                 return self._draw_from(self._epochs.lanes)
-            own = self._driver.acts_for, self._feed.rank
+            own = self._runtime.acts_for, self._feed.rank
             owners = self._feed.owners() if self._epochs.source.is_shared else [own]
             epoch, total = self._epochs.read(len(owners))
             start = self._ledger.head
@@ -246,7 +247,7 @@ class Batches(LoaderProxy):
     def _stop_at_end(self) -> None:
         if self.is_at_end:
             self.end_loop()
-            self._driver.complete_state()
+            self._runtime.end_loop()
             raise StopIteration
 
     def end_loop(self) -> None:
@@ -279,7 +280,7 @@ class Batches(LoaderProxy):
                 self._restart(self._place.loop + 1)
 
     def _draw(self, epoch: Epoch, start: Place, owners: list[tuple[str, int]], total: int | None) -> Any:
-        count, me = len(owners), self._driver.acts_for
+        count, me = len(owners), self._runtime.acts_for
         spans, within = start.within.take(count, total)
         positions = [at for span in spans for at in range(*span)]
         after = start.drawn(within).wrapped(total, self._planned)
@@ -296,8 +297,8 @@ class Batches(LoaderProxy):
         self._index = start.index
         slot = owners.index((me, self._feed.rank))
         self._stands_in = slot >= len(positions)
-        self._driver.passes.begin_batch(is_last=True, stands_in=self._stands_in)
-        with self._driver.passes.timer.spend(Use.DATA):  # The loader need not be torch's.
+        self._passes.begin_batch(is_last=True, stands_in=self._stands_in)
+        with self._runtime.spend(Use.DATA):  # The loader need not be torch's.
             batch = epoch.get(positions[slot % len(positions)], count)
         is_stream = isinstance(epoch, StreamedEpoch)
         if positions[0] == 0 and self._epochs.source.is_shared and (is_stream or self._is_plain):
@@ -314,7 +315,7 @@ class Batches(LoaderProxy):
         """Draw from lanes. They decide which ranks have a batch, so the ledger's positions only count."""
         start = self._ledger.head
         owners = self._feed.owners()
-        with self._driver.passes.timer.spend(Use.DATA):
+        with self._runtime.spend(Use.DATA):
             draw = lanes.deal(start, owners, (self._manager.replica_id, self._feed.rank))
         if self._loop is None:
             self._loop = max(start.loop, self._next_loop)
@@ -332,9 +333,9 @@ class Batches(LoaderProxy):
             in_lanes=True,
         )
         self._index = start.index
-        self._stands_in = (self._driver.acts_for, self._feed.rank) not in draw.served
+        self._stands_in = (self._runtime.acts_for, self._feed.rank) not in draw.served
         # A rank may stand in for many steps, and a weight cannot single out a rank of a sharded group.
-        self._driver.passes.begin_batch(is_last=True, stands_in=self._stands_in, mutes=True)
+        self._passes.begin_batch(is_last=True, stands_in=self._stands_in, mutes=True)
         self._follow(0 if draw.is_last else None)
         return copy.copy(draw.batch)  # A repeated step needs the keys that the script pops.
 
@@ -357,7 +358,7 @@ class Batches(LoaderProxy):
     def _agree(self) -> None:
         self._epochs.agree()
         # A script that leaves its loop after some batches counts them from where this replica joined.
-        if (loop := self._driver.highest(self._place.loop)) > self._place.loop:
+        if (loop := self._runtime.highest(self._place.loop)) > self._place.loop:
             self._restart(loop)
         self._feed.skip_disputed()
 

@@ -18,7 +18,7 @@ from ftkit.data.ledger import TRIES, Deal, Place
 from ftkit.data.read_ahead import ReadAhead
 from ftkit.data.stream import Draw, Part, Stream, StreamPosition, check_group_rank, least_of
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager
+from ftkit.manager import Manager, state_of
 from ftkit.runtime.drivers.pace import Batch
 from ftkit.runtime.feature import Numbers
 
@@ -162,9 +162,9 @@ class Cursor(Feed):
         """How many batches in a row this replica has not trained on."""
         manager.register_state_dict_fn(name, self.load_state_dict, self._state_with_loop)
         super().__init__(manager, name, "samples", self._describe_left)
-        self._driver.passes.on_drop(self._hear_drop)
-        self._read_ahead = ReadAhead(self._driver.passes)
-        self._driver.add_feature(self._read_ahead)
+        self._passes.on_drop(self._hear_drop)
+        self._read_ahead = ReadAhead(self._passes)
+        self._runtime.add_feature(self._read_ahead)
         self._weighed = 0, 0
         """The attempt at a step and the draw that last set a weight. A peek must not set it twice."""
 
@@ -217,7 +217,7 @@ class Cursor(Feed):
     @property
     def takers_per_group(self) -> int:
         """How many ranks of a group take their samples as if each were a replica."""
-        return self._driver.copies if self._by_copies else 1
+        return self._runtime.copies if self._by_copies else 1
 
     @property
     def finished(self) -> bool:
@@ -225,7 +225,7 @@ class Cursor(Feed):
         total = self.stream.total
         is_planned = total is not None and self._loop is None and self._manager.settings.planned_epochs
         is_due = is_planned and self.ledger.place.index * self._planned_size >= (total or 0)
-        return (is_due or self.place.ended(total)) and self._driver.role is not Role.REHEARSING
+        return (is_due or self.place.ended(total)) and self._runtime.role is not Role.REHEARSING
 
     def draw(self, loop: int | None = None) -> Draw | None:
         """Return this rank's samples from the next global batch, and begin a step if none is in progress.
@@ -240,7 +240,7 @@ class Cursor(Feed):
         while not self.finished:
             if self._is_left_out():
                 self._give_up()
-            self._driver.start_step()
+            self._runtime.start_step()
             follows = bool(self.draws) and not self._voted
             start = self.ledger.head if loop is None else self.ledger.head.in_loop(loop)
             if not start.within.ended(self.stream.total):
@@ -253,10 +253,10 @@ class Cursor(Feed):
             # All remaining samples are skipped. A vote moves the position, so all members stop or none does.
             self._forget_draws()
             self.ledger.draw(start)
-            self._driver.passes.skip_gradients()
+            self._passes.skip_gradients()
             if self._manager.should_commit():
                 self._manager.finish_step()
-        self._driver.complete_state()
+        self._runtime.end_loop()
         return None
 
     def _draw_at(self, start: Place) -> Draw:
@@ -264,7 +264,7 @@ class Cursor(Feed):
             self._forget_draws()
         per_group = self.takers_per_group
         takers = [member for member in self.takers() for _ in range(per_group)]
-        taker = takers.index(self._driver.acts_for) + self._manager.settings.group_rank % per_group
+        taker = takers.index(self._runtime.acts_for) + self._manager.settings.group_rank % per_group
         drawn = Draw.at(
             start.within,
             batch_size=self._at_once,
@@ -277,7 +277,7 @@ class Cursor(Feed):
         )
         self.draws.append(drawn)
         self._read_ahead.note_draw(self._name, ends=self._loop is not None or self.stream.total is not None)
-        key = self._driver.passes.step, len(self.draws)
+        key = self._passes.step, len(self.draws)
         self.ledger.draw(start.drawn(drawn.after), Deal(0, takers, drawn.of_replica))
         if (drawn.short or self._global_batch_size is not None) and key != self._weighed:
             self._weighed = key
@@ -292,13 +292,13 @@ class Cursor(Feed):
         other replicas repeat the step.
         """
         if self.lost:  # this replica sends no weight, but its peers wait for one before any gradient
-            self._driver.break_off_backward()
+            self._runtime.break_off_backward()
         try:
             self._manager.set_weight(weight)
         except FtkitError as error:
             # The only member with samples has died, so the step is repeated with a new split.
             self._repeat(error)
-        if self._global_batch_size is not None and self._manager.members() != self._driver.step_members():
+        if self._global_batch_size is not None and self._manager.members() != self._runtime.step_members():
             self._repeat(
                 FtkitError("a replica that held samples of this step has died, so the step is repeated")
             )
@@ -318,7 +318,7 @@ class Cursor(Feed):
         """
         if self._voted or not self.draws:
             return
-        if self._driver.passes.num_begun:
+        if self._passes.num_begun:
             self._give_up()  # an exception has ended the last iteration
         else:  # the script has only looked at a batch, which does not affect its peers
             self._read_ahead.note_peek()
@@ -336,10 +336,9 @@ class Cursor(Feed):
 
         The cursor later uses this record to find batches that had no backward pass.
         """
-        passes = self._driver.passes
-        self._handed.append((part, passes.num_ended))
-        self._num_forwards = passes.num_forwards
-        passes.begin_batch(is_last=part.is_last, stands_in=not part.mine)
+        self._handed.append((part, self._passes.num_ended))
+        self._num_forwards = self._passes.num_forwards
+        self._passes.begin_batch(is_last=part.is_last, stands_in=not part.mine)
 
     def skip(self) -> None:
         """Skip the last batch permanently, so that no replica trains on it."""
@@ -362,7 +361,7 @@ class Cursor(Feed):
 
     def _without_pass(self) -> list[Part]:
         """Return the micro-batches of this step that were not directly followed by a backward pass."""
-        ended = [number for _, number in self._handed] + [self._driver.passes.num_ended]
+        ended = [number for _, number in self._handed] + [self._passes.num_ended]
         return [part for (part, before), now in zip(self._handed, ended[1:], strict=True) if now == before]
 
     def _lacks_gradients(self) -> bool:
@@ -371,8 +370,7 @@ class Cursor(Feed):
         There are two signs. The script did not fetch all micro-batches, or it ran fewer backward passes than
         it usually does.
         """
-        passes = self._driver.passes
-        if not self._gives_up or passes.num_forwards == passes.num_ended == 0:
+        if not self._gives_up or self._passes.num_forwards == self._passes.num_ended == 0:
             return False
         drawn = self.draws[-1].num_parts if self.whole else len(self.draws)
         return len(self._handed) < drawn or self._num_together() > self._together
@@ -402,20 +400,19 @@ class Cursor(Feed):
             return False
         if self.whole:
             return True
-        passes = self._driver.passes
-        if not (self._gives_up and passes.watched):
+        if not (self._gives_up and self._passes.watched):
             return self.lost
-        if passes.by_hand or self._accumulates or self._driver.role is Role.REHEARSING:
+        if self._passes.by_hand or self._accumulates or self._runtime.role is Role.REHEARSING:
             return False  # the script continues to the end of its step, where the vote checks it
         # Without a forward pass the script may be reading ahead, unless it took one batch per step before.
-        return self.lost or passes.num_forwards > self._num_forwards or self._habit == _ONE
+        return self.lost or self._passes.num_forwards > self._num_forwards or self._habit == _ONE
 
     def _give_up(self) -> None:
         # If all members draw again, they accumulate by hand. Otherwise the peers wait for this one's vote.
         habit = self._habit if self.lost or self._without_pass() else _SEVERAL
         if not self.lost:
             self._note_failure()
-        self._driver.give_step_up("a batch was not followed by optimizer.step(), so the step is repeated")
+        self._runtime.give_step_up("a batch was not followed by optimizer.step(), so the step is repeated")
         self._habit = habit
 
     def _note_failure(self) -> None:
@@ -450,13 +447,13 @@ class Cursor(Feed):
         if self._lacks_gradients():
             self._note_failure()
             self._lose("a batch of the step had no backward pass")
-        elif self._driver.passes.num_ended:
+        elif self._passes.num_ended:
             self._together = self._num_together()
 
     def ballot(self) -> Numbers:
         """Return the position in the data. The step fails if the replicas' positions differ."""
         position = self.ledger.fingerprint
-        if self.draws and self._driver.passes.num_ended and not (self._voted or self.lost):
+        if self.draws and self._passes.num_ended and not (self._voted or self.lost):
             position += self._together  # If only one replica discards batches, the vote fails.
         return Numbers(position=position)
 
@@ -468,7 +465,7 @@ class Cursor(Feed):
         """
         if self._accumulates and self.draws and not self._voted:
             self.lost = True
-            self._driver.break_off_backward()
+            self._runtime.break_off_backward()
 
     def on_quorum(self) -> None:
         """Agree with the other replicas on how to read the data, in the first step of each quorum.
@@ -480,19 +477,19 @@ class Cursor(Feed):
         if not self._habit:
             self._warn_of_equal_samples()
         self.takes, self._least = self._own, None
-        if self._driver.shardings_differ():  # replica groups may have different numbers of ranks
-            self.takes = self._driver.highest(self._own) or self._own
-            self._least = self._driver.highest(least_of(self._at_once)) or None
-        if habit := self._driver.highest(self._habit):
+        if self._runtime.shardings_differ():  # replica groups may have different numbers of ranks
+            self.takes = self._runtime.highest(self._own) or self._own
+            self._least = self._runtime.highest(least_of(self._at_once)) or None
+        if habit := self._runtime.highest(self._habit):
             self._accumulates = habit == _SEVERAL
             if self._habit:  # otherwise this member has just joined
                 self._habit = habit  # this member may have had a gradient when it skipped a batch
-        if known := self._driver.highest(_ANY - self._together):
+        if known := self._runtime.highest(_ANY - self._together):
             self._together = _ANY - known
         super().on_quorum()
 
     def _warn_of_equal_samples(self) -> None:
-        shards = max((replica.num_shards for replica in self._driver.passes.replicas), default=1)
+        shards = max((replica.num_shards for replica in self._passes.replicas), default=1)
         if self._ranks == 1 and shards > 1:
             logger.warning(
                 "the %d ranks over which FSDP shards the model all train on the same samples of %r; to "
@@ -500,7 +497,7 @@ class Cursor(Feed):
                 shards,
                 self._name,
             )
-        elif self._ranks == 1 and self._driver.ranks_look_alike:
+        elif self._ranks == 1 and self._runtime.ranks_look_alike:
             logger.warning(_SAME_SAMPLES, self._name)
 
     # -- the replicated state --------------------------------------------------------------------------
@@ -523,7 +520,7 @@ class Cursor(Feed):
 
     def load_state_dict(self, state: Any) -> None:
         """Load a saved data position. Raise `JobMismatch` if a peer's dataset or shuffling differs."""
-        within = self.stream.place_of(state, self._name, self._driver.state.edits)
+        within = self.stream.place_of(state, self._name, state_of(self._manager).edits)
         if isinstance(state.get("batch_size"), tuple | list):
             state = state | dict(zip(("batch_size", "loop", "index"), state["batch_size"], strict=True))
         # Older releases did not count the draws.
@@ -553,12 +550,12 @@ class Cursor(Feed):
 
     def _note_habit(self) -> None:
         if self.draws:
-            self._habit = _SEVERAL if len(self.draws) > 1 and not self._driver.passes.dropped else _ONE
+            self._habit = _SEVERAL if len(self.draws) > 1 and not self._passes.dropped else _ONE
 
     def on_abort(self) -> None:
         """Forget the draws of a failed step, so that its samples are drawn again."""
         self._note_habit()
-        if self._driver.role is Role.REHEARSING:  # The peers must not adopt anything from it.
+        if self._runtime.role is Role.REHEARSING:  # The peers must not adopt anything from it.
             self._habit, self._together, self._num_failed = 0, _ANY, 0
         super().on_abort()
         self._voted, self.lost = True, False

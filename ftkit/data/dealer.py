@@ -74,17 +74,17 @@ class Dealer(Feed):
         takers = [taker for taker, _ in served]
         deal = Deal(start.epoch, takers, lambda i: [(positions[i], positions[i] + 1)], can_move=not in_lanes)
         self.ledger.draw(after, deal)
-        self._own_ranks += [rank for taker, rank in served if taker == self._driver.acts_for]
-        own = self._own_ranks.count(self.rank) if self._driver.copies > 1 else len(self._own_ranks)
+        self._own_ranks += [rank for taker, rank in served if taker == self._runtime.acts_for]
+        own = self._own_ranks.count(self.rank) if self._runtime.copies > 1 else len(self._own_ranks)
         # The fillers of lanes add nothing to a gradient, so a partly idle replica keeps its weight.
         weight = self.num_ranks if in_lanes and own else own
         is_uneven = bool(self._ranks) or any(len(deal.takers) < count for deal in self.ledger.deals)
-        self._driver.passes.note_share(self._name, weight, is_uneven=is_uneven)
+        self._passes.note_share(self._name, weight, is_uneven=is_uneven)
         if self.is_new("deal", start) and (after.epoch > start.epoch or self._is_weighted()):
             self._bind()
 
     def _is_weighted(self) -> bool:
-        return any(is_uneven for _, is_uneven in self._driver.passes.shares.values())
+        return any(is_uneven for _, is_uneven in self._passes.shares.values())
 
     def _bind(self) -> None:
         """Make sure that the current step is repeated if a replica dies during the step.
@@ -99,10 +99,10 @@ class Dealer(Feed):
         manager = self._manager
         try:
             if self._is_weighted():
-                manager.set_weight(float(max(weight for weight, _ in self._driver.passes.shares.values())))
+                manager.set_weight(float(max(weight for weight, _ in self._passes.shares.values())))
             else:
-                self._driver.gather(0)
-            if manager.members() != self._driver.step_members():
+                self._runtime.gather(0)
+            if manager.members() != self._runtime.step_members():
                 raise FtkitError(
                     "a replica has died during the last step of an epoch, so the step is repeated"
                 )
@@ -111,9 +111,9 @@ class Dealer(Feed):
 
     def exchange(self, payload: bytes) -> list[bytes] | None:
         """All-gather bytes over all ranks, or make the step fail and return None."""
-        with self._driver.channel() as channel:
+        with self._runtime.channel() as channel:
             found = channel.exchange(payload)
-        if found is None and self._driver.role is not Role.REHEARSING and not self._driver.errored():
+        if found is None and self._runtime.role is not Role.REHEARSING and not self._manager.errored():
             self._manager.report_error(FtkitError("the ranks could not agree on their lanes"), at_once=False)
         return found
 
@@ -122,7 +122,7 @@ class Dealer(Feed):
         has_wrong_weight = len(self.ledger.deals) > 1 and self._is_weighted()
         self.ledger.put_back()
         if has_wrong_weight:
-            self._driver.give_step_up("the script has read the data without training on it")
+            self._runtime.give_step_up("the script has read the data without training on it")
 
     def note_first(self, first: object) -> None:
         """Record the first batch of an epoch, or its indices, for `on_vote`."""
@@ -136,7 +136,7 @@ class Dealer(Feed):
         Under DDP, Accelerate reads a stream on one rank, so a shuffle buffer may seed itself from the clock.
         """
         own = self._first_hash
-        if own and self.ledger.deals and self._driver.highest(own) > own:
+        if own and self.ledger.deals and self._runtime.highest(own) > own:
             logger.warning(_OTHER_ORDER, self._name)
 
     def on_commit(self) -> None:
@@ -150,16 +150,16 @@ class Dealer(Feed):
         """Put back the batches of a failed step."""
         super().on_abort()
         self._asked.clear()
-        self._num_failed += self._driver.role is not Role.REHEARSING
+        self._num_failed += self._runtime.role is not Role.REHEARSING
 
     def on_quorum(self) -> None:
         """Agree on how many ranks each replica has, and on which batches are skipped."""
         super().on_quorum()
-        highest, own = self._driver.highest, self.num_ranks
+        highest, own = self._runtime.highest, self.num_ranks
         self._ranks = {}
-        if self._driver.shardings_differ():
+        if self._runtime.shardings_differ():
             me = self._manager.replica_id
-            ranks = {member: highest(own * (member == me)) or own for member in self._driver.step_members()}
+            ranks = {member: highest(own * (member == me)) or own for member in self._runtime.step_members()}
             self._ranks = ranks if len(set(ranks.values())) > 1 else {}
 
     def skip_disputed(self) -> None:
@@ -169,7 +169,7 @@ class Dealer(Feed):
         than the others, so the positions never match. All replicas skip to the lowest position that any of
         them reached.
         """
-        highest, place = self._driver.highest, self.ledger.place
+        highest, place = self._runtime.highest, self.ledger.place
         if not highest(int(self._num_failed >= TRIES)):
             return
         has_failed = self._num_failed > 0

@@ -24,7 +24,7 @@ from ftkit.data.replay import Replay
 from ftkit.data.stream import StreamPosition, num_positions
 from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate, iterate_whole
 from ftkit.errors import ConfigError, JobMismatch
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, loader_interface, state_of
 from ftkit.runtime.features.library_check import check_split_by_node
 
 logger = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ class Epochs:
         sets_epoch: Callable[[], bool],
     ) -> None:
         self._manager = manager
-        self._driver = driver_of(manager)
+        self._runtime = loader_interface(manager)
         self._dealer = dealer
         self._ledger = dealer.ledger
         self._name = name
@@ -80,7 +80,7 @@ class Epochs:
         The framework may build a new loader before the next batch is read. The RNG states are then loaded
         again, for the new loader.
         """
-        self._driver.state.around_load.append(lambda: self._positions.not_loading())
+        self._runtime.around_load(lambda: self._positions.not_loading())
 
     def _use(self, loader: Any) -> None:
         split, planned = None, self._planned_size()
@@ -138,9 +138,9 @@ class Epochs:
 
     def agree(self) -> None:
         """Agree with a new quorum on the world size, and check that the replicas' own streams differ."""
-        highest = self._driver.highest
+        highest = self._runtime.highest
         self._agreed_world_size = highest(self._world_size())
-        if not self.source.is_shared and len(self._driver.step_members()) > 1:
+        if not self.source.is_shared and len(self._runtime.step_members()) > 1:
             check_split_by_node(inner_loader(self.loader), highest, is_start=not self._manager.current_step())
 
     def describe_left(self, planned: int) -> str:
@@ -181,7 +181,7 @@ class Epochs:
     def _agree_on_order(self, start: Place) -> Epoch:
         """Return an epoch in the first rank's order. The ranks may have shuffled with different seeds."""
         if isinstance(self.source, IndexedSource):
-            with self._driver.channel() as channel:
+            with self._runtime.channel() as channel:
                 orders = channel.all_gather(self.source.order_of(start.epoch).encode())
             if orders and self.source.adopt_order(start.epoch, orders[0].decode()):
                 self._open.pop(start.epoch).close()
@@ -198,7 +198,7 @@ class Epochs:
         if self._received is not None and self._received[0] is not self.source:
             self.source.load_state_dict(self._received[1])  # the peers use the loader that was built since
         self._received = None
-        replaying = nullcontext if self.source.is_shared else self._driver.state.replaying
+        replaying = nullcontext if self.source.is_shared else state_of(self._manager).replaying
         with replaying():
             for _ in range(self._first_epoch if self._next_unseen is None else self._next_unseen, number):
                 self.source.skip_epoch(has_state=bool(self._positions.found))
@@ -299,7 +299,7 @@ class Epochs:
         place = self._ledger.place
         self.source.reseed(place.epoch + bool(place.within.position))
         has_resumed = (
-            self._driver.current_step() and not self._dealer.has_committed
+            self._runtime.current_step() and not self._dealer.has_committed
         )  # Its random states follow a peek.
         if isinstance(self.source, IndexedSource) and not has_resumed:
             self.source.draw_worker_seed()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator
 from ftkit.core.role import Role
 from ftkit.data.ledger import Entry, Ledger
 from ftkit.data.stream import num_positions
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, loader_interface, passes_of
 from ftkit.runtime.feature import Feature, Numbers
 
 logger = logging.getLogger(__name__)
@@ -27,12 +27,13 @@ class Feed(Feature):
     def __init__(self, manager: Manager, name: str, unit: str, left: Callable[[], str]) -> None:
         self.ledger = Ledger()
         self._manager = manager
-        self._driver = driver_of(manager)
+        self._runtime = loader_interface(manager)
+        self._passes = passes_of(manager)
         self._name = name
         self._unit = unit
         self._left = left
         self._owes_summary = manager.settings.planned_epochs
-        self._driver.add_feature(self)
+        self._runtime.add_feature(self)
 
     def takers(self) -> tuple[str, ...]:
         """Return the replicas in the order in which they take their shares of the running step.
@@ -40,13 +41,13 @@ class Feed(Feature):
         The result includes replicas that have died since the step began. This keeps it equal on all
         survivors, which notice a death at different times.
         """
-        return self._driver.takers()
+        return self._runtime.takers()
 
     def can_move(self) -> bool | None:
         """Return whether the replicas could swap the running step's batches, or None if it has none."""
         if not self.ledger.deals:
             return None
-        return all(deal.can_move for deal in self.ledger.deals) and not self._driver.shardings_differ()
+        return all(deal.can_move for deal in self.ledger.deals) and not self._runtime.shardings_differ()
 
     def skip_batches_of(self, replicas: Collection[str]) -> None:
         """Skip for good what these replicas have drawn in the running step, which the caller makes fail."""
@@ -62,7 +63,7 @@ class Feed(Feature):
 
     def _all_proposals(self) -> Iterator[Entry]:
         """Yield the proposals of all replicas in descending order, with one all-reduce for each number."""
-        highest = self._driver.highest
+        highest = self._runtime.highest
         own = {(epoch + 1, *span) for epoch, span in self.ledger.proposed}
         while epoch := highest(max(own, default=(0,))[0]):
             start = highest(max((one[1] for one in own if one[0] == epoch), default=0))
@@ -83,7 +84,7 @@ class Feed(Feature):
 
     def on_abort(self) -> None:
         """Put back the positions of a failed step. The peers must not adopt anything from a rehearsal."""
-        self.ledger.abort(withdraws=self._driver.role is Role.REHEARSING)
+        self.ledger.abort(withdraws=self._runtime.role is Role.REHEARSING)
 
     def before_exit(self, *, ended: bool) -> None:
         """Say how much data the planned epochs have left untrained."""

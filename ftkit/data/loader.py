@@ -24,7 +24,7 @@ from ftkit.data.cursor import Cursor
 from ftkit.data.prefetch import MapDataset, Plan, Prefetcher
 from ftkit.data.stream import Draw, Part, Stream, StreamPosition, mixed
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import Manager, driver_of, loops_of
+from ftkit.manager import Manager, loader_interface, loops_of, passes_of
 
 logger = logging.getLogger(__name__)
 
@@ -234,7 +234,7 @@ class DataLoader:
         if mesh is not None:
             group_rank, group_world_size = mesh.get_local_rank(), mesh.size()
         self._manager = manager
-        self._driver = driver_of(manager)
+        self._runtime = loader_interface(manager)
         self._part: Part | None = None
         """The micro-batch that the script received last."""
         self._name = name
@@ -243,8 +243,8 @@ class DataLoader:
         self._stream = Stream(
             len(dataset), shuffle=shuffle, seed=seed, epochs=None if epochs is ... else epochs
         )
-        if group_world_size is None and self._driver.allocator is not None:
-            group_world_size = self._driver.copies
+        if group_world_size is None and self._runtime.allocator is not None:
+            group_world_size = self._runtime.copies
             group_rank += manager.settings.group_rank % group_world_size
         place: dict[str, Any] = {
             "batch_size": batch_size,
@@ -252,7 +252,7 @@ class DataLoader:
             "group_world_size": group_world_size,
         }
         self._cursor: Cursor | SampleAllocator
-        if not isinstance(self._driver.allocator, SampleAllocator):
+        if not isinstance(self._runtime.allocator, SampleAllocator):
             self._cursor = Cursor(
                 manager,
                 self._stream,
@@ -267,7 +267,7 @@ class DataLoader:
                 "local training does not support planned_epochs; each replica steps at its own pace"
             )
         elif accumulate is None and global_batch_size is None:  # local training assigns samples ahead
-            self._cursor = self._driver.allocator.open(self._stream, **place)
+            self._cursor = self._runtime.allocator.open(self._stream, **place)
         else:
             raise ConfigError(
                 "local training does not support accumulate and global_batch_size, because the replicas "
@@ -292,14 +292,14 @@ class DataLoader:
             **(of_workers if num_workers else {}),
         )
         self._prefetcher = Prefetcher(loader)
-        self._driver.declare_data(lambda: cursor.finished, self._prefetcher.close)
+        self._runtime.declare_data(lambda: cursor.finished, self._prefetcher.close)
 
     def __iter__(self) -> Iterator[Any]:
         """Start a loop over the batches that the job has not trained on yet.
 
         Unlike torch's DataLoader, this does not go back to the first sample.
         """
-        if self._gives_up and self._cursor.finished and not self._driver.passes.has_loop:
+        if self._gives_up and self._cursor.finished and not passes_of(self._manager).has_loop:
             logger.warning(
                 "this DataLoader has no samples left, because one loop covers all its `epochs`; remove any "
                 "outer loop over epochs"
@@ -317,7 +317,7 @@ class DataLoader:
         loops = loops_of(self._manager)
         if loops.pace.waits:
             loops.end_batch()
-        if not self._driver.passes.has_loop:
+        if not passes_of(self._manager).has_loop:
             if cursor.place.position >= self._stream.length:
                 self._warn(_ENDLESS)
         elif isinstance(cursor, Cursor) and loops.runs_dry(self._name):
@@ -386,7 +386,7 @@ class DataLoader:
 
     def _per_batch(self) -> int:
         """Return how many samples all replicas take in a step."""
-        present = () if self._manager.settings.planned_epochs else self._driver.step_members()
+        present = () if self._manager.settings.planned_epochs else self._runtime.step_members()
         replicas = len(present) or self._manager.planned_replicas()
         takes = self._group_takes
         if isinstance(self._cursor, Cursor) and not self._global_batch_size:
@@ -430,7 +430,7 @@ class DataLoader:
     @property
     def epoch(self) -> int:
         """The epoch that the job has reached in the data, counted from 0. Only committed steps advance it."""
-        if not (self._driver.joined or self._driver.is_local):
+        if not (self._runtime.joined or self._runtime.allocator is not None):
             self._warn(_READ_EARLY)
         return self._cursor.place.position // self._stream.length
 

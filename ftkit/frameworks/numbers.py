@@ -14,7 +14,7 @@ from ftkit.algorithms.gradients import local
 from ftkit.algorithms.torch_inside import scale_all
 from ftkit.frameworks.group import gather_in_group
 from ftkit.frameworks.prepared import holds_shards, place_of
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, adapter_interface
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ def reduce(manager: Manager, tensor: torch.Tensor, operation: Any) -> torch.Tens
         reduced = found.amax(0) if kind == "max" else found.amin(0)
     else:
         values = [1.0, *own.flatten().tolist()]
-        with driver_of(manager).channel() as channel:
+        with adapter_interface(manager).channel() as channel:
             count, *sums = channel.totals(values) or _alone(manager, values)
         factor = place_of(manager)[1] if kind == "sum" else 1  # The sum may not cover all ranks.
         reduced = torch.tensor(sums, dtype=torch.double).reshape(own.shape) / count * factor
@@ -80,10 +80,14 @@ def exchange(manager: Manager, payload: bytes) -> list[bytes]:
 
 def try_exchange(manager: Manager, payload: bytes, *, binds: bool = False) -> list[bytes] | None:
     """Run `Channel.all_gather` over all ranks of all replicas, also within a step of a sharded model."""
-    driver = driver_of(manager)
-    with driver.channel() as channel:
+    runtime = adapter_interface(manager)
+    with runtime.channel() as channel:
         parts = channel.all_gather(payload, binds=binds)
-    if not holds_shards(manager) or driver.shardings_differ() or not (driver.in_step or driver.is_committing):
+    if (
+        not holds_shards(manager)
+        or runtime.shardings_differ()
+        or not (runtime.in_step or runtime.is_committing)
+    ):
         return parts
     planes = [msgspec.msgpack.decode(part) for part in gather_in_group(msgspec.msgpack.encode(parts or []))]
     if not parts or any(len(plane) != len(parts) for plane in planes):
@@ -107,8 +111,8 @@ def clip_alike(manager: Manager, parameters: list[Any], max_norm: float, norm: t
 
 def _alone(manager: Manager, own: T) -> T:
     """Return this replica's own values in place of an answer. A step that has failed needs no warning."""
-    driver = driver_of(manager)
-    if driver.role.may_decide and not driver.in_step:
+    runtime = adapter_interface(manager)
+    if runtime.role.may_decide and not runtime.in_step:
         logger.warning(_NO_ANSWER)
     return own
 

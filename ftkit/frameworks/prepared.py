@@ -33,7 +33,7 @@ from ftkit.errors import ConfigError, JobMismatch, Overtaken
 from ftkit.frameworks.rounds import Round, part_of
 from ftkit.frameworks.torch_inside import device_of
 from ftkit.frameworks.unprepared import OptimizerCheck
-from ftkit.manager import Manager, driver_of, loops_of
+from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, state_of
 from ftkit.runtime.drivers.pace import Batch
 from ftkit.runtime.state.objects import PlainDict
 from ftkit.runtime.state.optimizer_state import is_zero
@@ -63,13 +63,13 @@ def is_sharded(module: nn.Module) -> bool:
 def replicate_model(manager: Manager, module: nn.Module, **ddp_options: Any) -> Replica:
     """Average a model's gradients over all ranks of all replicas, whether or not the model is sharded."""
     if not is_sharded(module):
-        driver_of(manager).replicate_ranks()
+        adapter_interface(manager).replicate_ranks()
     return replicate(manager, module, **ddp_options)
 
 
 def holds_shards(manager: Manager) -> bool:
     """Return whether this replica has several ranks that each hold only a part of the model."""
-    return driver_of(manager).copies < manager.settings.group_world_size
+    return adapter_interface(manager).copies < manager.settings.group_world_size
 
 
 def check_ranks(manager: Manager, saved: Mapping[str, Any]) -> None:
@@ -78,7 +78,7 @@ def check_ranks(manager: Manager, saved: Mapping[str, Any]) -> None:
     Accelerate and the Trainer derive their schedules and loss scales from one size for all replicas.
     """
     own = manager.settings.group_world_size
-    if driver_of(manager).state.edits is None and saved.get("ranks", own) != own:
+    if state_of(manager).edits is None and saved.get("ranks", own) != own:
         raise JobMismatch(
             f"this replica has {own} rank(s), but its peers have {saved['ranks']}. With Accelerate and the "
             "Trainer, start all replicas with the same number of ranks"
@@ -102,7 +102,7 @@ def place_of(manager: Manager) -> tuple[int, int]:
     `replica-2`.
     """
     if manager.quorum_id:
-        replica, number = driver_of(manager).participating_rank(), manager.num_participants()
+        replica, number = adapter_interface(manager).participating_rank(), manager.num_participants()
     else:
         digits = re.search(r"[-_](\d+)$", manager.replica_id)
         replica, number = int(digits[1]) if digits else 0, manager.planned_replicas()
@@ -133,8 +133,8 @@ class Prepared:
         self.manager, self.tensor_parallel = manager or Manager(**settings), tensor_parallel
         self._loops = loops_of(self.manager)
         if manager is None:
-            driver_of(self.manager).passes.note_framework()
-            driver_of(self.manager).passes.note_loop()
+            passes_of(self.manager).note_framework()
+            passes_of(self.manager).note_loop()
         self._replicas: dict[nn.Module, Replica] = {}
         self._num_optimizers = self._num_schedules = 0
         self._loaders: list[PreparedLoader] = []
@@ -152,7 +152,7 @@ class Prepared:
         self._round = Round(self.manager, self._undone_parts)
         self._loops.on_iteration.append(self._round.begin)
         self._loops.on_step.append(self._end_iteration)
-        self._loops.on_epoch.append(OptimizerCheck(driver_of(self.manager)).end_epoch)
+        self._loops.on_epoch.append(OptimizerCheck(self.manager).end_epoch)
         self._lengths: dict[str, int | None] = {}
         """The planned length of each loader in this epoch. A sampler may be slow to compute it."""
         self._loops.on_epoch.append(self._lengths.clear)
@@ -171,14 +171,14 @@ class Prepared:
         self._has_failed = self.needs_equal_ranks = False
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
         self.manager.on_abort(self._note_failure)
-        self.read_ahead = ReadAhead(driver_of(self.manager).passes)
-        driver_of(self.manager).add_feature(self.read_ahead)
+        self.read_ahead = ReadAhead(passes_of(self.manager))
+        adapter_interface(self.manager).add_feature(self.read_ahead)
         # A peer may be healed before the next batch, for example while the script reduces its loss.
-        driver_of(self.manager).state.before_save.append(self._take_back)
+        adapter_interface(self.manager).before_save(self._take_back)
 
     def _undone_parts(self) -> list[Any]:
         """Return `parts` and the other objects in `state`, such as an EMA. The loaders rewind any stream."""
-        objects = driver_of(self.manager).state.objects.by_name.values()
+        objects = adapter_interface(self.manager).objects().values()
         others = [
             item
             for item in objects
@@ -300,8 +300,8 @@ class Prepared:
             announce((length_of(batches) or 1) - 1)
             return example
         if batches.is_at_end:
-            driver_of(self.manager).end_data()
-        self.is_dealing, begins = True, not driver_of(self.manager).in_step
+            adapter_interface(self.manager).end_data()
+        self.is_dealing, begins = True, not adapter_interface(self.manager).in_step
         begins &= self._loops.iterations.current is None  # Such an iteration is undone as a whole.
         if begins:
             self.manager.finish_step()
@@ -377,7 +377,7 @@ class PreparedLoader(LoaderProxy):
             sets_epoch=lambda: not (self._is_plain and loops.is_in_epoch),
         )
         self._loader = real_loader(self._batches)
-        redirect_state(loader, self._batches, driver_of(prepared.manager).in_state_callback)
+        redirect_state(loader, self._batches, adapter_interface(prepared.manager).in_state_callback)
         self._num_iterations = self._cut_iteration = 0
         """How many training iterations have begun, and the latest one whose epoch another one has ended."""
         self._looked_in: int | None = None
@@ -389,10 +389,10 @@ class PreparedLoader(LoaderProxy):
         """Whether the latest pass yielded all batches, or is doing so."""
         self._whole_length = 0
         """The number of all batches, if `len()` has returned it."""
-        driver_of(prepared.manager).passes.note_loop()
+        passes_of(prepared.manager).note_loop()
         prepared.manager.on_commit(self._note_commit)
         loops.on_epoch.append(self._end_epoch)
-        driver_of(prepared.manager).state.positions.add(name)
+        adapter_interface(prepared.manager).declare_position(name)
 
     @property
     def batches(self) -> Batches:
@@ -421,7 +421,7 @@ class PreparedLoader(LoaderProxy):
     def is_at_end(self) -> bool:
         """Whether the current training loop has drawn its last batch from this loader."""
         return self._prepared.is_training() and (
-            self._batches.is_at_end or driver_of(self._prepared.manager).is_dry
+            self._batches.is_at_end or adapter_interface(self._prepared.manager).is_dry
         )
 
     def __len__(self) -> int:
@@ -442,7 +442,7 @@ class PreparedLoader(LoaderProxy):
         self._has_evaluated = True
         try:
             for batch in iterate_whole(inner_loader(self._loader)):
-                driver_of(self._prepared.manager).before_validation_batch()
+                adapter_interface(self._prepared.manager).before_validation_batch()
                 yield batch
         except GeneratorExit:  # The script has only looked at some batches.
             self._has_evaluated = False
@@ -465,7 +465,7 @@ class PreparedLoader(LoaderProxy):
         number = self._begin_iteration()
         try:
             batch = self._prepared.draw(name, self._batches)
-            self._looked_in = None if loops.is_running else driver_of(self._prepared.manager).passes.step
+            self._looked_in = None if loops.is_running else passes_of(self._prepared.manager).step
             while True:
                 yield batch
                 if number == self._cut_iteration:
@@ -486,8 +486,8 @@ class PreparedLoader(LoaderProxy):
 
     def _begin_iteration(self) -> int:
         """Put back the batches that the script has only looked at, and return the new iteration's number."""
-        driver, loops = driver_of(self._prepared.manager), loops_of(self._prepared.manager)
-        if loops.is_running and driver.in_step and self._looked_in == driver.passes.step:
+        runtime, loops = adapter_interface(self._prepared.manager), loops_of(self._prepared.manager)
+        if loops.is_running and runtime.in_step and self._looked_in == passes_of(self._prepared.manager).step:
             self._batches.put_back()
             loops.take_back()
             loops.keep()  # A failure of this step must not undo the code since the peek.

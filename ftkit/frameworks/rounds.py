@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, adapter_interface, passes_of
 from ftkit.runtime.state.objects import load_object, save_object
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 from ftkit.runtime.state.tree import deep_copy
@@ -42,14 +42,15 @@ class Round:
 
         `parts` is a function that returns the objects to back up, such as models and optimizers.
         """
-        self._driver, self._parts = driver_of(manager), parts
+        self._runtime, self._parts = adapter_interface(manager), parts
+        self._passes = passes_of(manager)
         self._before: list[tuple[Callable[[Any], object], Any]] = []
         self._results: set[bool] = set()
         """The outcomes of this batch's optimizer updates: True for committed, False for aborted."""
         self._was_healed = False
         manager.on_commit(lambda: self._results.add(True))
         manager.on_abort(lambda: self._results.add(False))
-        self._driver.on_quorum(self._agree)
+        self._runtime.on_quorum(self._agree)
 
     @property
     def can_undo(self) -> bool:
@@ -67,7 +68,7 @@ class Round:
         Call this method after drawing the first batch of a step.
         """
         self.end()
-        if self._driver.passes.turns.has_top:
+        if self._passes.turns.has_top:
             self._before = [(load, deep_copy(save())) for load, save in map(part_of, self._parts())]
 
     def undo(self) -> None:
@@ -95,6 +96,6 @@ class Round:
 
         A replica has no backup if it received a peer's state between two updates of a batch.
         """
-        if self._driver.highest(int(self._was_healed)):
+        if self._runtime.highest(int(self._was_healed)):
             self.end()
         self._was_healed = False

@@ -9,7 +9,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ftkit.errors import ConfigError
-from ftkit.runtime.drivers.driver import StepDriver
+from ftkit.manager import Manager, adapter_interface, state_of
 from ftkit.runtime.state.optimizer_state import calls_closure_once, nested_optimizers, parameters_of
 
 logger = logging.getLogger(__name__)
@@ -24,36 +24,36 @@ _UNPREPARED = (
 class OptimizerCheck:
     """Looks at the first update of each optimizer in this process, through torch's global hook."""
 
-    def __init__(self, driver: StepDriver) -> None:
-        self._driver = weakref.ref(driver)
+    def __init__(self, manager: Manager) -> None:
+        self._manager = weakref.ref(manager)
         self._seen: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
         self._named: dict[int, str] = {}
         """The class of each optimizer that has got a warning, by the job's step at that time."""
         handle = register_optimizer_step_pre_hook(self._before_update)
-        weakref.finalize(driver, handle.remove)
+        weakref.finalize(manager, handle.remove)
 
     def _before_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if torch.compiler.is_compiling() or optimizer in self._seen:
+        if torch.compiler.is_compiling() or optimizer in self._seen or (manager := self._manager()) is None:
             return
-        driver = self._driver()
-        if driver is None or driver.closed or driver.in_state_callback() or not driver.step_members():
+        runtime = adapter_interface(manager)
+        if runtime.closed or runtime.in_state_callback() or not runtime.step_members():
             return
         self._seen.add(optimizer)
-        declared = driver.state.optimizers()
+        declared = state_of(manager).optimizers()
         if optimizer in declared:  # The script may have kept the object that it has passed to `prepare`.
-            is_protected = not (driver.in_step and calls_closure_once(optimizer))
+            is_protected = not (runtime.in_step and calls_closure_once(optimizer))
         else:
             is_protected = any(optimizer in nested_optimizers(one).values() for one in declared)
-        is_ours = not set(parameters_of(optimizer)).isdisjoint(driver.state.declared_parameters())
-        if is_ours and not (is_protected or driver.is_committing):
+        is_ours = not set(parameters_of(optimizer)).isdisjoint(state_of(manager).declared_parameters())
+        if is_ours and not (is_protected or runtime.is_committing):
             logger.warning(_UNPREPARED, type(optimizer).__name__)
-            self._named[driver.current_step()] = type(optimizer).__name__
+            self._named[runtime.current_step()] = type(optimizer).__name__
 
     def end_epoch(self) -> None:
         """Raise `ConfigError` if no prepared optimizer has stepped since an unprepared one did.
 
         Until then, a warning must do, because the inner loop of meta-learning may have such an optimizer.
         """
-        driver = self._driver()
-        if driver is not None and driver.in_step and (name := self._named.get(driver.current_step())):
+        runtime = None if (manager := self._manager()) is None else adapter_interface(manager)
+        if runtime is not None and runtime.in_step and (name := self._named.get(runtime.current_step())):
             raise ConfigError(_UNPREPARED % name)

@@ -16,7 +16,7 @@ from typing import Any
 from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.prepared import holds_shards
 from ftkit.frameworks.saving import staged
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, adapter_interface
 
 logger = logging.getLogger(__name__)
 
@@ -52,12 +52,12 @@ def is_confirmed(manager: Manager, *, wrote: bool) -> bool:
     All replicas call this after a save, in place of DDP's barrier. During a training step, the function
     returns True without waiting, because a replica that has just joined might not make the same call.
     """
-    driver = driver_of(manager)
-    if driver.closed or driver.in_step or not manager.quorum_id:
+    runtime = adapter_interface(manager)
+    if runtime.closed or runtime.in_step or not manager.quorum_id:
         return True
     limit = manager.settings.heal_timeout
-    answer = driver.ask(lambda votes: votes.totals([float(wrote)], timeout_s=limit))
-    is_missing = not wrote and answer is None and not driver.is_left_out()
+    answer = runtime.ask(lambda votes: votes.totals([float(wrote)], timeout_s=limit))
+    is_missing = not wrote and answer is None and not runtime.is_left_out()
     return not (any_in_group(is_missing) if holds_shards(manager) else is_missing)
 
 

@@ -12,7 +12,7 @@ from ftkit.frameworks.numbers import gather, reduce
 from ftkit.lightning.objects import broadcast
 from ftkit.lightning.options import TIMER_REFUSAL, refuse_group
 from ftkit.lightning.sections import Sections
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, adapter_interface
 
 _OWN_BARRIERS = ("pre_setup", "post_setup", "run-stage", "_CheckpointConnector.resume_end")
 """Lightning's barriers before the loop. If they waited, a replica that hangs there would stop the job."""
@@ -73,10 +73,14 @@ class Collectives(Sections):
         # A joining replica sets up its loaders later than its peers, and a save has already waited.
         if str(name).endswith(("_dataloader()", ".save_checkpoint")):
             return
-        if name not in _OWN_BARRIERS and self.manager is not None and not driver_of(self.manager).joined:
+        if (
+            name not in _OWN_BARRIERS
+            and self.manager is not None
+            and not adapter_interface(self.manager).joined
+        ):
             self.manager.barrier()  # The script has called it in a hook such as `setup`.
         manager = self._reachable
-        if manager is not None and not driver_of(manager).in_step:
+        if manager is not None and not adapter_interface(manager).in_step:
             manager.barrier()
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:

@@ -41,7 +41,7 @@ from ftkit.lightning.ranks import (
     whole_model,
     whole_optimizer,
 )
-from ftkit.manager import Manager, driver_of, is_main_process
+from ftkit.manager import Manager, adapter_interface, is_main_process
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 
@@ -109,7 +109,7 @@ def _strategy_of(package: Any, shard: bool | None) -> Any:
 def _rank_zero_first(fabric: Any, original: Any, local: bool = False) -> Iterator[None]:
     """Replace `Fabric.rank_zero_first`, which bypasses the strategy and waits only within a replica."""
     strategy = fabric.strategy
-    if not isinstance(strategy, _ReplicaStrategy) or driver_of(strategy.manager).closed:
+    if not isinstance(strategy, _ReplicaStrategy) or adapter_interface(strategy.manager).closed:
         with original(fabric, local):
             yield
         return
@@ -143,9 +143,9 @@ class _ReplicaStrategy(CommonStrategy):
         """
         prepared = Prepared(tensor_parallel=self.tensor_parallel, **self._options.manager)
         if not self.shards:
-            driver_of(prepared.manager).replicate_ranks()
-        driver_of(prepared.manager).on_quorum(self._update_rank)
-        driver_of(prepared.manager).on_quorum(self._check_recovery)
+            adapter_interface(prepared.manager).replicate_ranks()
+        adapter_interface(prepared.manager).on_quorum(self._update_rank)
+        adapter_interface(prepared.manager).on_quorum(self._check_recovery)
         return prepared
 
     @property
@@ -298,7 +298,7 @@ class _ReplicaStrategy(CommonStrategy):
         own = (tensor if sync_grads else tensor.detach())[None]
         if not self._prepared.is_training():
             return own
-        if driver_of(self.manager).in_step or sync_grads or self.shards:
+        if adapter_interface(self.manager).in_step or sync_grads or self.shards:
             return all_gather(self.manager, own, mesh=self._mesh).rows
         if not self.manager.quorum_id:
             self.manager.join()
@@ -306,12 +306,12 @@ class _ReplicaStrategy(CommonStrategy):
 
     @property
     def _is_in_job(self) -> bool:
-        return bool(self.manager.quorum_id) and not driver_of(self.manager).closed
+        return bool(self.manager.quorum_id) and not adapter_interface(self.manager).closed
 
     def barrier(self, name: str | None = None) -> None:
         """Wait for the other replicas, except in the middle of a training step."""
-        driver = driver_of(self.manager)
-        if not (driver.closed or driver.in_step):
+        runtime = adapter_interface(self.manager)
+        if not (runtime.closed or runtime.in_step):
             self.manager.barrier()
             self._update_rank()
 

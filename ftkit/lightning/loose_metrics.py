@@ -17,7 +17,7 @@ import torch
 from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import Prepared
 from ftkit.lightning.metrics import MetricsBefore, wrap_all_metrics
-from ftkit.manager import driver_of
+from ftkit.manager import adapter_interface
 
 _IS_DIVIDED = "_ftkit_is_divided"
 """The name of a flag that ftkit sets on a metric.
@@ -47,7 +47,7 @@ class _Job:
 
     @property
     def has_ended(self) -> bool:
-        return driver_of(self._prepared.manager).closed
+        return adapter_interface(self._prepared.manager).closed
 
     @classmethod
     def running(cls) -> _Job | None:
@@ -78,7 +78,7 @@ class _Job:
     def gather(self, tensor: torch.Tensor, group: Any = None) -> list[torch.Tensor]:
         """Return a metric's state from each process."""
         manager = self._prepared.manager
-        return [tensor] if driver_of(manager).is_left_out() else gather(manager, tensor)
+        return [tensor] if adapter_interface(manager).is_left_out() else gather(manager, tensor)
 
 
 def connect_metrics(prepared: Prepared) -> None:

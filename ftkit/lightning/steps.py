@@ -25,7 +25,7 @@ from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import MetricsBefore, metrics_of
 from ftkit.lightning.progress import count_batches, count_updates
-from ftkit.manager import Manager, driver_of, loops_of
+from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
 from ftkit.runtime.state.optimizer_state import ScheduleBefore, needs_closure, nested_optimizers
 
 logger = logging.getLogger(__name__)
@@ -136,7 +136,7 @@ class Steps(CommonStrategy):
     def backward(self, closure_loss: torch.Tensor, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         """Run the backward pass, which averages the gradients unless more passes follow in this step."""
         if self.manager is not None:  # `training_step` need not call `forward`, whose hooks would do this.
-            driver_of(self.manager).passes.mute_filler(closure_loss)
+            passes_of(self.manager).mute_filler(closure_loss)
         with self._replica.no_sync() if self._replica is not None and self._accumulates else nullcontext():
             return super().backward(closure_loss, optimizer, *args, **kwargs)
 
@@ -151,16 +151,16 @@ class Steps(CommonStrategy):
         update = partial(super().optimizer_step, optimizer, model=model, **kwargs)
         automatic = self.lightning_module.automatic_optimization
         assert self.manager is not None, "a fit is running"
-        driver = driver_of(self.manager)
+        runtime = adapter_interface(self.manager)
         while True:
             self._accumulates = False
             try:
                 output = self._vote_and_update(optimizer, closure, update)
             except _NotCommitted:
-                if driver.role is Role.REHEARSING and automatic:
+                if runtime.role is Role.REHEARSING and automatic:
                     raise _Rehearsed from None
-                if driver.role is Role.REHEARSING and self._in_training_step:
-                    if driver.passes.turns.following:
+                if runtime.role is Role.REHEARSING and self._in_training_step:
+                    if runtime.awaits_optimizer:
                         return None  # the other optimizers rehearse too
                     raise
                 if automatic:
@@ -196,7 +196,7 @@ class Steps(CommonStrategy):
     def _vote_and_update(self, optimizer: Any, closure: Callable[[], Any], update: Callable[..., Any]) -> Any:
         manager = self.manager
         assert manager is not None, "a fit is running"
-        updates = driver_of(manager).passes.updates
+        updates = passes_of(manager).updates
         wrapper = next((w for w in self.states if w.optimizer is optimizer), None)
         if wrapper is not None and (needs_closure(optimizer) or nested_optimizers(optimizer)):  # LBFGS, SAM
             output = wrapper.step_with_rollback(update, closure)
@@ -242,7 +242,7 @@ class Steps(CommonStrategy):
         for optimizer in self.optimizers:
             optimizer.zero_grad()
         assert self.manager is not None, "a fit is running"
-        driver_of(self.manager).passes.turns.restart()
+        adapter_interface(self.manager).restart_turns()
         self._num_batches = 0
         return advance(fetcher)
 
@@ -298,7 +298,7 @@ class Steps(CommonStrategy):
         """
         module = self.lightning_module
         assert self.manager is not None, "a fit is running"
-        driver, trainer, owed = driver_of(self.manager), module.trainer, 0
+        runtime, trainer, owed = adapter_interface(self.manager), module.trainer, 0
         while True:
             self._stepped = []
             if self._num_batches == 1:
@@ -308,13 +308,13 @@ class Steps(CommonStrategy):
             except _NotCommitted:
                 trainer.profiler.stop("optimizer_step")
                 inside.untoggle(module)
-                if driver.role is Role.REHEARSING:
+                if runtime.role is Role.REHEARSING:
                     raise _Rehearsed from None
                 self._undo_updates()
                 owed += self._num_batches
                 self._begin_again()
             else:
-                if driver.role is Role.REHEARSING and not driver.in_step:
+                if runtime.role is Role.REHEARSING and not runtime.in_step:
                     raise _Rehearsed
                 while self._failed:
                     self._failed.pop().restore()
@@ -335,7 +335,7 @@ class Steps(CommonStrategy):
     def _undo_updates(self) -> None:
         """Undo the optimizer updates that the current `training_step` has made, so that it can run again."""
         assert self.manager is not None, "a step was voted on"
-        driver_of(self.manager).passes.turns.restart()
+        adapter_interface(self.manager).restart_turns()
         if self._stepped:
             self.round.undo()
             count_updates(self.lightning_module.trainer, begun=-len(self._stepped), ended=-len(self._stepped))

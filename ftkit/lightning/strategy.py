@@ -28,7 +28,7 @@ from ftkit.lightning.options import check_converted, check_trainer
 from ftkit.lightning.place import one_at_a_time, tell_rank
 from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, adapter_interface
 
 
 class ReplicaStrategy(Steps, Collectives):
@@ -79,7 +79,9 @@ class ReplicaStrategy(Steps, Collectives):
         Lightning's loop may then be at an old epoch or batch. Such a replica must not write logs or
         checkpoints.
         """
-        return self.manager is not None and (self._shared.is_behind or driver_of(self.manager).is_left_out())
+        return self.manager is not None and (
+            self._shared.is_behind or adapter_interface(self.manager).is_left_out()
+        )
 
     # -- one fit -------------------------------------------------------------------------------------
 
@@ -120,10 +122,10 @@ class ReplicaStrategy(Steps, Collectives):
         )
         self.loaders = TrainingLoaders(manager, trainer, splits=self._splits_data, on_step=self._follow)
         self.round = Round(manager, self._updated_parts)
-        driver_of(manager).on_quorum(self._share_folders)
+        adapter_interface(manager).on_quorum(self._share_folders)
         manager.__enter__()  # this allows skipping a fit that the peers have finished
         if not self.shards:
-            driver_of(manager).replicate_ranks()
+            adapter_interface(manager).replicate_ranks()
         if before is not None:
             manager.load_state_dict(before)
         self._choose_device(manager)
@@ -144,7 +146,8 @@ class ReplicaStrategy(Steps, Collectives):
         update = partial(self._update_schedulers, epoch_loop.update_lr_schedulers)
         self._until_teardown.enter_context(patched(epoch_loop, update_lr_schedulers=update))
         if manager.settings.checkpoint_dir is not None:
-            driver_of(manager).reports_validation, loop = True, trainer.fit_loop.epoch_loop.val_loop
+            adapter_interface(manager).declare_validation()
+            loop = trainer.fit_loop.epoch_loop.val_loop
             self._until_teardown.enter_context(patched(loop, run=partial(self._shared.validate, loop.run)))
 
     def _share_folders(self) -> None:
@@ -198,7 +201,7 @@ class ReplicaStrategy(Steps, Collectives):
         assert len(self.states) == len(self.optimizers), "wrapping an optimizer declares it to the manager"
         self._replica = replicate(manager, self.lightning_module, **self._options.ddp)
         self._options.register_hook(self._replica)
-        driver_of(manager).passes.norms.follow(getattr(self.precision_plugin, "scaler", None))
+        adapter_interface(manager).follow_scaler(getattr(self.precision_plugin, "scaler", None))
         self._metrics = SharedMetrics(
             self.lightning_module,
             lambda: self._reachable is not None and trainer.training,
@@ -225,11 +228,11 @@ class ReplicaStrategy(Steps, Collectives):
             signal.signal(signal.SIGTERM, self._on_sigterm)
         if self.manager is not None:
             self._shared.attributes.observe()
-            driver = driver_of(self.manager)
-            driver.join()
-            if driver.role is Role.REHEARSING:
+            runtime = adapter_interface(self.manager)
+            runtime.join()
+            if runtime.role is Role.REHEARSING:
                 self._update_rank()
-                driver.join(may_rehearse=not self._trainer.fit_loop.done)
+                runtime.join(may_rehearse=not self._trainer.fit_loop.done)
                 loop = self._trainer.fit_loop.epoch_loop
                 self._until_teardown.enter_context(
                     patched(loop, advance=partial(self._advance, loop.advance))
@@ -255,7 +258,7 @@ class ReplicaStrategy(Steps, Collectives):
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a validation step. A replica that has been asked to leave may first write a checkpoint."""
         if self.manager is not None:
-            self._shared.pause_validation(driver_of(self.manager).before_validation_batch)
+            self._shared.pause_validation(adapter_interface(self.manager).before_validation_batch)
         return super().validation_step(*args, **kwargs)
 
     def on_train_end(self) -> None:

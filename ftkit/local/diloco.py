@@ -31,7 +31,7 @@ from ftkit.local.inner_average import InnerAverage
 from ftkit.local.outer import GivenOptimizer, GlobalParameters, Nesterov
 from ftkit.local.round_thread import RoundThread
 from ftkit.local.rounds import FragmentRound, Place
-from ftkit.manager import Manager, driver_of, train_locally
+from ftkit.manager import Manager, train_locally, wrapper_interface
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.checkpoints.switch import DATA_RESTARTS, LOCAL
 from ftkit.runtime.features.restore_check import StateProbe
@@ -103,7 +103,7 @@ class DiLoCo:
                     f"the inner optimizer must be a torch.optim.Optimizer, not {type(optimizer).__name__}"
                 )
         self._manager = manager
-        self._driver = driver_of(manager)
+        self._runtime = wrapper_interface(manager)
         self._rank = f"rank {manager.settings.group_rank}"
         self._schedulers = list(schedulers)
         if any(isinstance(s, torch.optim.lr_scheduler.ReduceLROnPlateau) for s in self._schedulers):
@@ -130,7 +130,7 @@ class DiLoCo:
         how = "float32" if codec is None else codec.name
         sent = f"as {how} in {len(fragments)} fragments, in buckets of {bucket} numbers"
         for module in modules:
-            self._driver.declare_model(module, sent=sent, is_ddp=True)
+            self._runtime.declare_model(module, sent=sent, is_ddp=True)
         self._modules = nn.ModuleList(modules)
         self._allocator = SampleAllocator(manager.replica_id, len(fragments), self._wait_for_round)
         self._round = FragmentRound(self._global, self._schedule, self._allocator, bucket=bucket, codec=codec)
@@ -140,7 +140,7 @@ class DiLoCo:
             self._peers.inner[1] if is_restored and self._peers.inner is not None else dict,
             lambda: [list(optimizer.state.values()) for optimizer in self._inner],
         )
-        self._timer, self._meter = self._driver.passes.timer, self._peers.meter
+        self._timer, self._meter = self._peers.timer, self._peers.meter
         self._meter.train_locally(holds_up=fragment_sync_delay is not None)
         self._timed = [module for module in modules if not isinstance(module, torch.jit.ScriptModule)]
         """The modules that get a forward pre-hook to measure data loading, which ends at the forward pass."""
@@ -208,11 +208,11 @@ class DiLoCo:
         self._adopt()
         self._global.take_rest(self._whole_model())
         self._probe.at(self.local_step)
-        self._driver.start_timer()
+        self._peers.start_timer()
         self._hooks = [optimizer.register_step_pre_hook(self._before_step) for optimizer in self._inner]
         self._hooks.append(self._inner[-1].register_step_post_hook(self._after_step))
         self._hooks += [m.register_forward_pre_hook(ModuleHook(self._before_forward)) for m in self._timed]
-        if self._driver.copies > 1:
+        if self._runtime.copies > 1:
             self._hooks += InnerAverage(self._peers, self._trained(), self._inner).hooks
         return self
 
@@ -399,7 +399,7 @@ class DiLoCo:
                 optimizer.state.clear()
         self._needs_round = False
         self._rounds.taken()
-        self._driver.note_merge(place.number, saves=place.members[:1] == (self._manager.replica_id,))
+        self._peers.note_merge(place.number, saves=place.members[:1] == (self._manager.replica_id,))
 
     def _adopt(self) -> None:
         """Bring this replica in line with the others, for example after it has joined the job.
@@ -415,7 +415,7 @@ class DiLoCo:
             warnings.simplefilter("ignore")  # torch warns about scheduler steps without optimizer steps
             self._load_schedules()
             self._follow_schedule()
-        self._driver.note_merge(self.last_round.number, healed=healed)
+        self._peers.note_merge(self.last_round.number, healed=healed)
 
     def _reported_place(self) -> Place:
         assert self._rounds.place is not None, "a quorum was joined"
@@ -563,7 +563,7 @@ class DiLoCo:
         if len(self._modules) == 1:
             return self._modules[0]
         tensors = {*self._modules.parameters(), *self._modules.buffers()}
-        known = self._driver.state.objects.modules().values()
+        known = self._peers.registered_modules().values()
         return next((one for one in known if {*one.parameters(), *one.buffers()} == tensors), self._modules)
 
     def _resume_at(self, local_step: int) -> None:

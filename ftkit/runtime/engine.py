@@ -1,6 +1,6 @@
 """Implement `ftkit.Manager` for one rank, by creating and connecting the parts of the runtime.
 
-Only `Manager` sees the `Engine`. Wrappers and adapters use its `StepDriver`. Nothing here is public API.
+Only `Manager` sees the `Engine`. Other code uses `ftkit.runtime.interfaces`. Nothing here is public API.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from types import FrameType
@@ -40,7 +39,7 @@ from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.loops import Loops
-from ftkit.runtime.drivers.peers import Peers
+from ftkit.runtime.drivers.peers import Peers, refuse_shared
 from ftkit.runtime.exit_code import (
     before_thread_pools_close,
     describe_exit,
@@ -63,6 +62,9 @@ from ftkit.runtime.features.rank_check import RankCheck
 from ftkit.runtime.features.restore_check import RestoreCheck
 from ftkit.runtime.features.unused_gradients import UnusedGradients
 from ftkit.runtime.gpu_claim import claim_gpu
+from ftkit.runtime.interfaces.adapters import AdapterInterface
+from ftkit.runtime.interfaces.loaders import LoaderInterface
+from ftkit.runtime.interfaces.wrappers import WrapperInterface
 from ftkit.runtime.joining.catch_up import CatchUp
 from ftkit.runtime.joining.copy_ahead import CopyAhead
 from ftkit.runtime.joining.copy_source import CopySource
@@ -78,9 +80,11 @@ from ftkit.runtime.shared_signals import SharedSignals
 from ftkit.runtime.sigterm import install_sigterm
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.untrained import mark_untrained
+from ftkit.runtime.step.standing import Standing
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.watchdog import Watchdog
-from ftkit.runtime.telemetry import Timeline, TimelineEvent
+from ftkit.runtime.step.writer import Writer
+from ftkit.runtime.telemetry import Timeline
 from ftkit.runtime.validation import ValidationSave
 from ftkit.runtime.warm_up import warm_up
 from ftkit.runtime.writer import Succession
@@ -191,14 +195,35 @@ class Engine:
         fall_back = (lambda: False) if self.checkpoints is None else self.checkpoints.replace_partial_copy
         self.copy_ahead = CopyAhead(quorums, self.state, fall_back)
         self.rehearsal = Rehearsal(self.step, self.copy_ahead)
+        self.standing = Standing(self.step)
+        self.writer = Writer(self.step, self.standing)
         self.driver = StepDriver(
-            self.step, self.rehearsal, self.state, self._copies, loop, self._enter_job, opened
+            self.step, self.standing, self.writer, self.rehearsal, self.state, loop, self._enter_job, opened
         )
+        parts = self.driver, self.step, self.state, self._copies
+        self.loaders = LoaderInterface(*parts, opened)
+        self.wrappers = WrapperInterface(*parts, self.standing, self.loaders.data_has_ended)
+        self.adapters = AdapterInterface(*parts, self.standing, self.writer)
         self.lone_exit = LoneExit(self.state, self.copy_ahead, self.confirm_end)
         opened.callback(self.lone_exit.close)
-        self.loops = Loops(self.driver, loop, self.save_final_checkpoint, self.lone_exit)
+        self.loops = Loops(
+            self.driver,
+            self.step,
+            self.state,
+            self.writer,
+            self.loaders.has_loader,
+            loop,
+            self.save_final_checkpoint,
+            self.lone_exit,
+        )
         self.succession = Succession(
-            self.driver, quorums, self.loops, membership, lambda: self.bootstrap.group_store
+            self.driver,
+            self.step,
+            self.standing,
+            self.writer,
+            self.loops,
+            membership,
+            lambda: self.bootstrap.group_store,
         )
         self._add_features()
         opened.callback(Watchdog(self.step).close)
@@ -212,54 +237,56 @@ class Engine:
 
     def _add_features(self) -> None:
         """Add ftkit's own features to the step, in the order in which they are called."""
-        driver, step, num_ranks = self.driver, self.step, self.settings.group_world_size
-        driver.add_feature(self.copy_ahead)
-        driver.add_feature(self.rehearsal)
-        self._batch_check = BatchCheck(self.state.models, lambda: driver.place()[0], driver.has_loader)
+        features, step, num_ranks = self.step.quorums.features, self.step, self.settings.group_world_size
+        features.add(self.copy_ahead)
+        features.add(self.rehearsal)
+        self._batch_check = BatchCheck(
+            self.state.models, lambda: self.standing.place()[0], self.loaders.has_loader
+        )
         self.meter = Meter(step.quorums, step.fraction, step.leave)
         if self.settings.alone:
-            step.quorums.features.add_idle(self._batch_check)
+            features.add_idle(self._batch_check)
         else:
-            driver.add_feature(self._batch_check)
-            driver.add_feature(LibraryCheck(step, driver.has_loader, self.state.models))
-        driver.add_feature(Arbiter(step.rank))
-        driver.add_feature(GradientCheck(step, self.meter))
-        driver.add_feature(self.meter)
-        driver.add_feature(self.loops)
+            features.add(self._batch_check)
+            features.add(LibraryCheck(step, self.loaders.has_loader, self.state.models))
+        features.add(Arbiter(step.rank))
+        features.add(GradientCheck(step, self.meter))
+        features.add(self.meter)
+        features.add(self.loops)
         self._compilations = Compilations(step.rank)
-        driver.add_feature(self._compilations)
-        driver.add_feature(UnusedGradients(step.passes))
+        features.add(self._compilations)
+        features.add(UnusedGradients(step.passes))
         if self.checkpoints is not None or not self.settings.alone:
-            driver.add_feature(RestoreCheck(self.state, step.rank))
+            features.add(RestoreCheck(self.state, step.rank))
         if self.settings.digest_every:
-            driver.add_feature(HyperparameterCheck(self.state, step.num_replicas))
-            driver.add_feature(FrozenSums(self.state, step))
-            driver.add_feature(FinalCheck(step.quorums, self.state))
+            features.add(HyperparameterCheck(self.state, step.num_replicas))
+            features.add(FrozenSums(self.state, step))
+            features.add(FinalCheck(step.quorums, self.state))
         streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
-        driver.add_feature(streams)
+        features.add(streams)
         source: CopySource | None = None
         self.catch_up = CatchUp(step, self.state, self.copy_ahead, lambda: source.step_s() if source else 0.0)
         if (live := self._healer.live) is not None:
             source = CopySource(
                 live, self.state, step.quorums, self.catch_up.shown_id, lambda: self.lone_exit.num_loops_left
             )
-            driver.add_feature(source)
+            features.add(source)
         if self.checkpoints is not None:
             self.checkpoints.contents.own = streams
-            driver.add_feature(self.checkpoints)
-            saver = ValidationSave(driver, step.quorums, self.checkpoints, lambda: self.bootstrap.group_store)
-            driver.add_feature(saver)
-            driver.before_validation_batch = saver.before_batch
+            features.add(self.checkpoints)
+            saver = ValidationSave(
+                self.adapters, step, self.state, self.checkpoints, lambda: self.bootstrap.group_store
+            )
+            features.add(saver)
             self.opened.callback(saver.stop)
-        driver.add_feature(self.catch_up)
-        driver.complete_state = self.catch_up.complete
+        features.add(self.catch_up)
         self.opened.callback(self.catch_up.close)
         if num_ranks > 1 and self.settings.replicated_ranks is None:
-            driver.add_feature(RankCheck(num_ranks, self._unsharded_weights))
+            features.add(RankCheck(num_ranks, self._unsharded_weights))
 
     def _unsharded_weights(self) -> list[torch.Tensor]:
         is_pipeline = any(replica.pipeline is not None for replica in self.step.passes.replicas)
-        return [] if is_pipeline or self.driver.copies > 1 else self.state.unsharded_weights()
+        return [] if is_pipeline or self._copies.number > 1 else self.state.unsharded_weights()
 
     def _move(self, transport: Transport, address: Address, *, is_ours: bool) -> None:
         """After the host's address has changed, listen on the new one, announce it, and reconnect."""
@@ -331,7 +358,7 @@ class Engine:
                 "FTKIT_CHECKPOINT_DIR, or use `ftkit launch --checkpoint-dir`"
             )
         driver, step = self.driver, self.step
-        if driver.role is Role.REHEARSING:
+        if self.step.rank.role is Role.REHEARSING:
             return False
         if not (driver.is_local or driver.in_commit_hooks):
             driver.finish_update()
@@ -394,21 +421,17 @@ class Engine:
                 "this manager has already joined the job or is used by another LocalSGD or DiLoCo; "
                 "create a new Manager for each LocalSGD or DiLoCo, and do not start a step with it first"
             )
-        self.driver.refuse_shared(*(name for name in self.state.names if name not in ("ftkit", "user")))
+        refuse_shared(*(name for name in self.state.names if name not in ("ftkit", "user")))
         if not self.connections.data.takes_host_tensors:
             raise ConfigError(
                 f"LocalSGD and DiLoCo average in host memory, which {type(self.connections.data).__name__} "
                 "cannot send: omit `pg`, so that the manager creates a gloo group"
             )
         self.driver.train_locally(dealer)
-        peers = Peers(self.step, self.state, self.driver.join_job, self.meter, self.checkpoints)
-        self.driver.add_feature(peers)
+        peers = Peers(self.step, self.state, self.driver, self.meter, self.checkpoints)
+        self.step.quorums.features.add(peers)
         self._healer.settle, self._healer.live = peers.settle, None
         return peers
-
-    def subscribe(self, fn: Callable[[TimelineEvent], None]) -> None:
-        """Call `fn` with each event of the timeline."""
-        self.timeline.subscribers.append(fn)
 
     def shutdown(self) -> None:
         """Leave the job gracefully, and record whether training has finished."""
@@ -432,7 +455,7 @@ class Engine:
         """
         try:
             self.driver.refuse_failed_end()
-            if self.driver.role is Role.REHEARSING:
+            if self.step.rank.role is Role.REHEARSING:
                 self.step.started = False
                 self.driver.join(may_rehearse=False)
             quorum = self.step.quorums.quorum
@@ -455,9 +478,9 @@ class Engine:
 
         That is assumed only if all data loaders are exhausted, or if `epochs` or `steps` has ended.
         """
-        if self.driver.data_has_ended() or self.loops.is_complete:
+        if self.loaders.data_has_ended() or self.loops.is_complete:
             return True
-        if self.driver.saves and not (self.driver.closed or self.mailbox.gone):
+        if self.writer.saves and not (self.driver.closed or self.mailbox.gone):
             logger.warning(
                 "the script has called sys.exit(), so it is not known whether training has finished. A "
                 "replica that restarts now would train from the start. Call manager.shutdown() before exiting"
@@ -472,15 +495,9 @@ class Engine:
         if self.driver.closed:
             return
         ended = ended and not self.driver.keeps_failing
-        # A replica that was lost since the last step may have been responsible for recording the end.
-        tells = self.driver.saves or (
-            self.driver.committed
-            and (self.driver.errored() is not None or self.driver.participating_rank() == 0)
-        )
-        tells = tells or (self.driver.committed and self.step.rank.outlasts_writer)
-        finished = ended and tells and not self.driver.is_left_out()
+        finished = ended and self.writer.records_end()
         reached_end = self._forbids_new_start(ended=ended)
-        where = " while rehearsing its first step" if self.driver.role is Role.REHEARSING else ""
+        where = " while rehearsing its first step" if self.step.rank.role is Role.REHEARSING else ""
         self.rehearsal.end()
         self.driver.close(ended=ended)
         try:
@@ -503,11 +520,11 @@ class Engine:
 
     def _forbids_new_start(self, *, ended: bool) -> bool:
         """Return whether a replica that restarts without a state must exit, should the writer fail."""
-        is_complete = self.loops.is_complete or self.driver.data_has_ended()
+        is_complete = self.loops.is_complete or self.loaders.data_has_ended()
         if self.checkpoints is not None:  # The writer resumes at the end, unless it needs its peers.
             return ended and is_complete and self.settings.min_replicas > 1
         is_over = is_complete or (self.loops.has_stopped_early and not self.step.signalled)
-        return self.driver.committed and (ended or (is_over and has_crashed()))
+        return self.writer.committed and (ended or (is_over and has_crashed()))
 
     def _before_exit(self, *, ended: bool) -> None:
         """Let the features act before an orderly exit, for example to write a checkpoint."""
@@ -523,7 +540,7 @@ def _position(reference: weakref.ref[Engine]) -> tuple[int | None, int | None]:
     engine = reference()
     if engine is None or not hasattr(engine, "driver"):
         return None, None
-    return engine.driver.quorum_id, engine.driver.current_step()
+    return engine.standing.quorum_id, engine.driver.current_step()
 
 
 def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None:
@@ -532,7 +549,7 @@ def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None
     if engine is None:
         return
     ended = has_run_to_its_end(script)
-    if ended is None and not engine.driver.data_has_ended() and (failure := failed_exit(engine.callers)):
+    if ended is None and not engine.loaders.data_has_ended() and (failure := failed_exit(engine.callers)):
         try:
             raise failure
         except SystemExit:  # The engine now sees what a `with` block would show it.

@@ -38,7 +38,7 @@ class Feature:
 
     The methods of each section are listed in the order in which they are called. The methods whose names
     begin with `on_` run on the training thread, except `on_tick`. In local training, all others run on the
-    round thread, and of the `on_` methods only `on_heal`, `on_commit` and `on_tick` are called.
+    round thread, and of the `on_` methods of a step only `on_heal` and `on_commit` are called.
     """
 
     in_local_training = True
@@ -135,6 +135,12 @@ class Feature:
         """Take this feature's entries from those of all features. An older checkpoint may lack them."""
 
     # -- at any time, and at the exit --------------------------------------------------------------------
+
+    def on_loop_end(self) -> None:
+        """Act when the script leaves a training loop, after which it may evaluate or save the model."""
+
+    def on_validation_batch(self) -> None:
+        """Act before a validation batch that an adapter reports, outside of any forward pass."""
 
     def on_tick(self) -> None:
         """Check something on the watchdog's thread, about 20 times per second. This must not block."""

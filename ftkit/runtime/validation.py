@@ -29,11 +29,12 @@ from ftkit.errors import GroupError
 from ftkit.groups.link import StoreLink
 from ftkit.runtime.checkpoints.checkpointer import Checkpointer
 from ftkit.runtime.checkpoints.contents import Reason
-from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.batch_check import UncopiedHook
-from ftkit.runtime.quorum.quorums import Quorums
+from ftkit.runtime.interfaces.adapters import AdapterInterface
 from ftkit.runtime.state.digest import plain_tensors
+from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.step.training_step import TrainingStep
 
 logger = logging.getLogger(__name__)
 
@@ -51,11 +52,20 @@ class ValidationSave(Feature):
     in_local_training = False
 
     def __init__(
-        self, driver: StepDriver, quorums: Quorums, checkpoints: Checkpointer, store: Callable[[], str]
+        self,
+        adapters: AdapterInterface,
+        step: TrainingStep,
+        state: StateRegistry,
+        checkpoints: Checkpointer,
+        store: Callable[[], str],
     ) -> None:
         """`store` returns the address of the rendezvous store of this replica group."""
-        self._driver, self._quorums, self._checkpoints, self._store = driver, quorums, checkpoints, store
-        self._num_ranks = quorums.settings.group_world_size
+        self._adapters = adapters
+        self._step = step
+        self._state = state
+        self._checkpoints = checkpoints
+        self._store = store
+        self._num_ranks = step.quorums.settings.group_world_size
         self._since = math.inf
         """The time at which this replica was first seen between two steps although it wants to leave."""
         self._tried, self._meetings = BROKEN, 0
@@ -69,7 +79,7 @@ class ValidationSave(Feature):
         self._watched = []
         self.on_commit()
         resumed = self._checkpoints.resumed
-        is_repeated = self._driver.reports_validation or self._checkpoints.contents.loop.repeats_end
+        is_repeated = self._adapters.reports_validation or self._checkpoints.contents.loop.repeats_end
         if resumed and resumed.info.get("reason") == Reason.VALIDATION.value and not is_repeated:
             logger.warning(
                 "the checkpoint %s was written during a validation. Whatever the script does between that "
@@ -79,8 +89,8 @@ class ValidationSave(Feature):
 
     def on_commit(self) -> None:
         """Remember a sample of the weights. This does not wait for the GPU."""
-        if not self._watched or self._driver.compares_states():  # The script may unfreeze parameters.
-            trained = [one for one in self._driver.state.stored_parameters() if one.requires_grad]
+        if not self._watched or self._step.rank.compares():  # The script may unfreeze parameters.
+            trained = [one for one in self._state.stored_parameters() if one.requires_grad]
             self._watched = [*trained[:: len(trained) // _WATCHED + 1]]
         self._trained = self._sample()
         self.stop()
@@ -95,7 +105,7 @@ class ValidationSave(Feature):
         """Return whether the model holds other weights than after the step, such as a moving average."""
         pairs = zip(self._sample(), self._trained, strict=False)
         is_equal = all(now.cpu().view(torch.uint8).equal(old.cpu().view(torch.uint8)) for now, old in pairs)
-        return not (is_equal and set(self._driver.state.trained()).issuperset(self._watched))
+        return not (is_equal and set(self._state.trained()).issuperset(self._watched))
 
     @property
     def _is_idle(self) -> bool:
@@ -103,19 +113,19 @@ class ValidationSave(Feature):
 
         A step may have begun, because a script may call `zero_grad()` before it validates.
         """
-        driver, passes = self._driver, self._driver.passes
-        computes = driver.in_step and passes.num_forwards + passes.num_begun > 0
-        return not (computes or driver.is_committing or passes.turns.following or driver.in_state_callback())
+        passes = self._step.passes
+        computes = self._step.started and passes.num_forwards + passes.num_begun > 0
+        return not (computes or self._step.committing or passes.turns.following or self._state.in_callback)
 
     def on_tick(self) -> None:
         """Notice a long pause of a leaving replica, and hook the models."""
-        if not (self._quorums.rank.leaving and self._watched and self._is_idle) or self._driver.closed:
+        if not (self._step.rank.leaving and self._watched and self._is_idle) or self._adapters.closed:
             self._since = math.inf
             return
         self._since = min(self._since, time.monotonic())
-        if self._is_due and not (self._hooks or self._driver.reports_validation):
+        if self._is_due and not (self._hooks or self._adapters.reports_validation):
             is_sharded = self._num_ranks > 1 or any(isinstance(one, DTensor) for one in self._watched)
-            for model in self._driver.state.models():
+            for model in self._state.models():
                 with suppress(RuntimeError):  # TorchScript modules do not accept hooks.
                     for module in [model] if is_sharded else [*model.modules()]:
                         hook = UncopiedHook(partial(self._before_forward, is_sharded, module))
@@ -123,7 +133,7 @@ class ValidationSave(Feature):
 
     @property
     def _is_due(self) -> bool:
-        return time.monotonic() > self._since + PAUSE_S and self._tried != self._driver.version
+        return time.monotonic() > self._since + PAUSE_S and self._tried != self._step.rank.held
 
     def stop(self) -> None:
         """Remove the hooks."""
@@ -141,12 +151,12 @@ class ValidationSave(Feature):
             return
         frames = (frame for frame, _ in traceback.walk_stack(None) if frame.f_code.co_name == "forward")
         callers = {id(frame.f_locals.get("self")) for frame in frames if is_sharded}
-        if not any(id(part) in callers for model in self._driver.state.models() for part in model.modules()):
-            self.before_batch()
+        if not any(id(part) in callers for model in self._state.models() for part in model.modules()):
+            self.on_validation_batch()
 
-    def before_batch(self) -> None:
+    def on_validation_batch(self) -> None:
         """Save if the replica has been kept from leaving. Call this outside of any forward pass."""
-        quorums = self._quorums
+        quorums = self._step.quorums
         is_trainer = quorums.timer.thread == threading.get_ident()
         # The lock keeps the salvager from using the group's connection, and from changing the quorum.
         if not (self._is_due and self._is_idle and is_trainer and quorums.driving.acquire(blocking=False)):
@@ -154,17 +164,17 @@ class ValidationSave(Feature):
         try:
             self._meetings += 1
             if self._meet():
-                self._tried = self._driver.version
+                self._tried = self._step.rank.held
                 with torch.inference_mode(False), suppress(GroupError):  # The next step notices a lost rank.
                     self._save()
             elif self._meetings >= MEETINGS:
-                self._tried = self._driver.version
+                self._tried = self._step.rank.held
                 logger.warning("cannot save during the validation, because not all ranks take part in it")
         finally:
             quorums.driving.release()
 
     def _save(self) -> None:
-        if self._quorums.connections.agree([self._are_weights_replaced()])[0]:
+        if self._step.quorums.connections.agree([self._are_weights_replaced()])[0]:
             logger.warning(
                 "cannot save during the validation, because the weights have changed since the last step, "
                 "for example to a moving average. The checkpoint is written when the next step begins"
@@ -178,12 +188,12 @@ class ValidationSave(Feature):
         The ranks may notice the signal at different batches, and some may not validate at all. They therefore
         meet at the store, where a rank can give up without disturbing the order of the group's votes.
         """
-        settings = self._quorums.settings
+        settings = self._step.quorums.settings
         if self._num_ranks == 1:
             return True
-        if (gpu := self._driver.state.gpu()) is not None:  # This rank may be a batch ahead of its GPU.
+        if (gpu := self._state.gpu()) is not None:  # This rank may be a batch ahead of its GPU.
             torch.cuda.current_stream(gpu).synchronize()
-        name = f"validation/{self._driver.version}"
+        name = f"validation/{self._step.rank.held}"
         return all_ranks_meet(self._store(), name, settings, wait_s=MEET_S)
 
 

@@ -12,7 +12,9 @@ from ftkit.core.model import FRESH
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.loops import Loops
-from ftkit.runtime.quorum.quorums import Quorums
+from ftkit.runtime.step.standing import Standing
+from ftkit.runtime.step.training_step import TrainingStep
+from ftkit.runtime.step.writer import Writer
 from ftkit.runtime.validation import all_ranks_meet
 
 
@@ -22,13 +24,19 @@ class Succession:
     def __init__(
         self,
         driver: StepDriver,
-        quorums: Quorums,
+        step: TrainingStep,
+        standing: Standing,
+        writer: Writer,
         loops: Loops,
         membership: Membership,
         store: Callable[[], str],
     ) -> None:
         """`store` returns the address of the group's rendezvous store."""
-        self._driver, self._quorums, self._loops = driver, quorums, loops
+        self._driver = driver
+        self._step = step
+        self._standing = standing
+        self._writer = writer
+        self._loops = loops
         self._membership, self._store = membership, store
         self._asked_in = self._missed_in = -1
         """The attempts at a step in which the script has last asked, and in which the ranks did not meet."""
@@ -36,31 +44,37 @@ class Succession:
 
     def includes_rank(self) -> bool:
         """Return whether this rank knows that the writer has died, and that its replica is next in line."""
-        driver, quorum = self._driver, self._quorums.quorum
-        is_current = (driver.committed or self._loops.is_running) and driver.version >= FRESH
-        if quorum is None or not is_current or not driver.role.may_save or driver.is_local or driver.closed:
+        driver, quorum = self._driver, self._step.quorums.quorum
+        is_current = (self._writer.committed or self._loops.is_running) and self._step.rank.held >= FRESH
+        if (
+            quorum is None
+            or not is_current
+            or not self._step.rank.role.may_save
+            or driver.is_local
+            or driver.closed
+        ):
             return False
-        chosen = driver.step_members() if driver.in_step else driver.members()
-        names: Sequence[str] = driver.members()  # The survivors may have regrouped within the step.
+        chosen = self._step.begun_by if self._step.started else self._standing.members()
+        names: Sequence[str] = self._standing.members()  # The survivors may have regrouped within the step.
         # A writer that has left gracefully has saved before.
-        if (error := driver.errored()) is not None and not is_graceful_exit(str(error)):
+        if (error := self._standing.errored()) is not None and not is_graceful_exit(str(error)):
             names = [entry.replica_id for entry in self._membership.remaining(quorum, quorum.members)]
         successor = next((name for name in chosen if name in names), "")
-        return successor == self._quorums.settings.replica_id != chosen[0]
+        return successor == self._step.quorums.settings.replica_id != chosen[0]
 
     def includes_group(self) -> bool:
         """Return whether `includes_rank` holds on all ranks at this call. All ranks get the same result (H5).
 
         Only ranks that know of a death communicate. They give up if another rank has asked too early to know.
         """
-        attempt, settings = self._driver.passes.step, self._quorums.settings
+        attempt, settings = self._step.passes.step, self._step.quorums.settings
         self._num_questions = self._num_questions + 1 if attempt == self._asked_in else 1
         self._asked_in = attempt
-        if attempt == self._missed_in or not self.includes_rank() or self._driver.is_left_out():
+        if attempt == self._missed_in or not self.includes_rank() or self._standing.is_left_out():
             return False
         name = f"writer/{attempt}/{self._num_questions}"
         if all_ranks_meet(self._store(), name, settings, wait_s=settings.timeout / 4):
-            self._driver.succeed_writer()
+            self._writer.take_over()
             return True
         self._missed_in = attempt
         return False

@@ -26,7 +26,7 @@ from ftkit.accelerate.processes import Processes
 from ftkit.errors import ConfigError
 from ftkit.frameworks import numbers
 from ftkit.frameworks.prepared import place_of
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, loader_interface
 
 LOCAL_TO_TRL = frozenset({"_buffered_inputs", "_current_train_step_time", "_entropy_window_stats", "_step"})
 """The attributes of TRL's trainers that differ between replicas. A replica that joins keeps its own."""
@@ -53,7 +53,7 @@ class PromptBatches:
     """
 
     def __init__(self, manager: Manager, trainer: Any, loader: Any, processes: Processes) -> None:
-        self._manager, self._driver = manager, driver_of(manager)
+        self._manager, self._runtime = manager, loader_interface(manager)
         self._trainer, self._loader, self._processes = trainer, loader, processes
         args = trainer.args
         self._rank, self._ranks = manager.settings.group_rank, manager.settings.group_world_size
@@ -90,7 +90,7 @@ class PromptBatches:
         manager.on_vote(self._share_completions)
         manager.on_commit(self._commit)
         manager.on_abort(self._rewind)
-        self._driver.on_quorum(self._begin_quorum)
+        self._runtime.on_quorum(self._begin_quorum)
 
     def __len__(self) -> int:
         """Return the number of micro-batches in an epoch, assuming the expected number of replicas."""
@@ -108,7 +108,7 @@ class PromptBatches:
             ConfigError: the dataset has too few prompts for the replicas.
         """
         self._manager.start_step()
-        members, position = self._driver.step_members(), self._position
+        members, position = self._runtime.step_members(), self._position
         if position == self._committed:
             self._trainer._step = position["count"]
         if self._must_restore:
@@ -119,7 +119,7 @@ class PromptBatches:
             position.update(epoch=position["epoch"] + 1, first=0)
             if self._batch(position["epoch"], len(members) - 1) is None:
                 raise ConfigError(f"train_dataset has too few prompts for {len(members)} replicas")
-        batch = self._batch(position["epoch"], position["first"] + members.index(self._driver.acts_for))
+        batch = self._batch(position["epoch"], position["first"] + members.index(self._runtime.acts_for))
         position["count"] += 1
         if position["count"] % self._repeats == 0:
             position["first"] += len(members)

@@ -11,7 +11,7 @@ import logging
 from typing import Any
 
 from ftkit.frameworks.prepared import check_ranks
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, state_of
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ class Limits:
         if self._has_finished:
             return
         if has_same_arguments and saved["replicas"] == replicas:
-            edits, steps = driver_of(self._manager).state.edits, self._totals[0]
+            edits, steps = state_of(self._manager).edits, self._totals[0]
             if edits is None or saved.get("steps", steps) == steps:
                 return
             edits.append(f"the data makes {steps} steps instead of {saved['steps']}")

@@ -23,7 +23,7 @@ from ftkit.frameworks.group import any_in_group, first_rank_folders
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.prepared import place_of, replicate_model
 from ftkit.frameworks.saving import LoadFailure
-from ftkit.manager import Manager, driver_of
+from ftkit.manager import Manager, adapter_interface, passes_of
 from ftkit.runtime.state.registry import reshard
 from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
@@ -55,7 +55,7 @@ class Run:
     _limits: Limits
 
     def __init__(self, manager: Manager, trainer: Any) -> None:
-        self._manager, self._driver, self._trainer = manager, driver_of(manager), trainer
+        self._manager, self._runtime, self._trainer = manager, adapter_interface(manager), trainer
         # Before its first step, a replica cannot know whether its peers are setting up or already training.
         self._processes = Processes(manager, trainer.accelerator.state, distributed=False)
         self._failure = LoadFailure()
@@ -70,7 +70,7 @@ class Run:
         self._has_ended_epoch = False
         self._before_evaluation: dict[str, Any] = {}
         """What a checkpoint needs to repeat the running evaluation; see `TrainerParts.unfinished`."""
-        self._driver.reports_validation = True
+        self._runtime.declare_validation()
         self._repeated_inputs: Any = None
         """The last batch of a step that had to be repeated.
 
@@ -144,7 +144,7 @@ class Run:
         optimizer = Optimizer(manager, getattr(trainer.optimizer, "optimizer", trainer.optimizer))
         options = {} if trainer.is_fsdp_enabled else ddp_options(trainer.accelerator)
         self._replica = replicate_model(manager, trainer.model, **options)
-        self._driver.passes.norms.follow(trainer.accelerator.scaler)
+        self._runtime.follow_scaler(trainer.accelerator.scaler)
         self._limits = Limits(manager, trainer)
         self._parts = TrainerParts(trainer, optimizer, self._limits)
         manager.register_state_dict_fn("trainer", self._parts.load_state_dict, self._parts.state_dict)
@@ -167,10 +167,10 @@ class Run:
         No batches are returned if the job has resumed from a state in which training is complete.
         """
         if self._was_complete is None:
-            self._driver.join()
-            if self._driver.role is Role.REHEARSING:
+            self._runtime.join()
+            if self._runtime.role is Role.REHEARSING:
                 self._choose_writer()
-                self._driver.join(may_rehearse=not self._limits.are_reached)
+                self._runtime.join(may_rehearse=not self._limits.are_reached)
             is_stopped = bool(self._parts.unfinished) and self._repeat_evaluation()
             self._was_complete = is_stopped or self._limits.are_reached
         if self._was_complete:
@@ -191,7 +191,7 @@ class Run:
         After the last micro-batch of a step, the replicas agree on whether the step succeeded. If it failed,
         this method repeats it until it succeeds.
         """
-        self._driver.passes.turn_to_next_batch()
+        passes_of(self._manager).turn_to_next_batch()
         if not self._trainer.accelerator.sync_gradients:
             with self._replica.no_sync():
                 return method(*args, **kwargs)
@@ -218,7 +218,7 @@ class Run:
             trainer.accelerator.sync_gradients = is_last = index == len(samples) - 1
             if index == 0:
                 trainer.control = handler.on_step_begin(args, trainer.state, trainer.control)
-            self._driver.passes.turn_to_next_batch()
+            passes_of(self._manager).turn_to_next_batch()
             with nullcontext() if is_last else self._replica.no_sync():
                 loss = loss + training_step(trainer.model_wrapped, inputs, num_tokens)
             if not is_last:
@@ -238,7 +238,7 @@ class Run:
 
     def check_committed(self) -> None:
         """Raise a `ConfigError` if the optimizer is about to apply a step that is not committed."""
-        if not self._driver.is_committing:
+        if not self._runtime.is_committing:
             raise ConfigError(
                 "the Trainer is about to update the weights, but the replicas have not agreed that the step "
                 "succeeded. They agree in ftkit's wrapper around trainer.training_step, so the last backward "
@@ -296,7 +296,7 @@ class Run:
     def evaluate(self, method: Method, *args: Any, **kwargs: Any) -> Any:
         """Evaluate on all samples, and remember what a checkpoint needs to repeat the evaluation."""
         before = self._before_evaluation  # with several datasets, `evaluate` calls itself
-        if not before and self._driver.joined and self._manager.settings.checkpoint_dir is not None:
+        if not before and self._runtime.joined and self._manager.settings.checkpoint_dir is not None:
             todo = {
                 "control": dataclasses.asdict(self._trainer.control),
                 "has_ended_epoch": self._has_ended_epoch,
@@ -310,7 +310,7 @@ class Run:
         """Let a replica that has been asked to leave write a checkpoint between two evaluation batches."""
         if self._before_evaluation:
             with patched(self._parts, unfinished=self._before_evaluation):
-                self._driver.before_validation_batch()
+                self._runtime.before_validation_batch()
 
     def _repeat_evaluation(self) -> bool:
         """Run the evaluation in which the checkpoint was written, and the work that follows it.
@@ -386,14 +386,14 @@ class Run:
         The replica that logs and saves may have died, so that role is assigned again afterwards.
         """
         # An excluded replica has no peers until its next step.
-        if not any_in_group(self._driver.is_left_out()):
+        if not any_in_group(self._runtime.is_left_out()):
             numbers = self._manager.average_metrics(numbers, by_all_ranks=True)
         self._choose_writer()
         return numbers
 
     def _choose_writer(self) -> None:
         state = self._trainer.state
-        is_writer = not self._driver.is_left_out() and place_of(self._manager)[0] == 0
+        is_writer = not self._runtime.is_left_out() and place_of(self._manager)[0] == 0
         # Only the writer prints, also when several replicas share a host.
         state.is_world_process_zero = state.is_local_process_zero = is_writer
         self._processes.refresh()

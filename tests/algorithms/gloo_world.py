@@ -50,7 +50,12 @@ class GlooManager:
         self.state = StateRegistry()
         self.in_step = False
         self.has_peers = True
-        self._driver = self
+        self._engine = SimpleNamespace(
+            wrappers=self, loaders=self, state=self.state, step=SimpleNamespace(passes=self.passes)
+        )
+        self.measure = self.passes.norms.add
+        self.spend = self.passes.timer.spend
+        self.around_load = self.state.around_load.append
         self._loops = SimpleNamespace(pace=Pace(), later_epochs=None, note_batch=lambda _: None)
         self.form("first", rank, size)
 
@@ -74,9 +79,6 @@ class GlooManager:
     def in_state_callback(self) -> bool:
         """No replica heals here."""
         return False
-
-    def declare_optimizer(self, optimizer: torch.optim.Optimizer, create_state: object) -> None:
-        """States are not compared here."""
 
     def declare_model(self, module: torch.nn.Module, name: str = "", **properties: object) -> None:
         self.models.append(module)

@@ -28,7 +28,7 @@ from ftkit.algorithms.gradients import local
 from ftkit.algorithms.replica import Replica
 from ftkit.algorithms.torch_inside import shard_groups
 from ftkit.errors import ConfigError
-from ftkit.manager import driver_of
+from ftkit.manager import wrapper_interface
 from tests.algorithms.hsdp_world import Place, manager
 from tests.conftest import wait_until
 
@@ -178,13 +178,13 @@ def micro_batches(place: Place, settings: dict[str, Any], way: Callable[..., Any
 def count_buckets(m: ftkit.Manager) -> list[int]:
     """Return a list to which the size of each sent bucket is appended."""
     sent: list[int] = []
-    reduce = driver_of(m).reduce_bucket
+    reduce = wrapper_interface(m).reduce_bucket
 
     def counted(buffer: torch.Tensor, *arguments: Any, **more: Any) -> Any:
         sent.append(buffer.numel())
         return reduce(buffer, *arguments, **more)
 
-    driver_of(m).reduce_bucket = counted  # type: ignore[method-assign]
+    wrapper_interface(m).reduce_bucket = counted  # type: ignore[method-assign]
     return sent
 
 

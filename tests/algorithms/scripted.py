@@ -41,7 +41,12 @@ class ScriptedManager:
         self._begun_in = 0
         self.passes = Passes()
         self.state = StateRegistry()
-        self._driver = self
+        self._engine = SimpleNamespace(
+            wrappers=self, loaders=self, state=self.state, step=SimpleNamespace(passes=self.passes)
+        )
+        self.measure = self.passes.norms.add
+        self.spend = self.passes.timer.spend
+        self.around_load = self.state.around_load.append
         self._loops = SimpleNamespace(pace=Pace(), later_epochs=None, note_batch=lambda _: None)
         self.role = Role.MEMBER
         self.weight: float | None = None
@@ -78,14 +83,11 @@ class ScriptedManager:
     def section(self, name: str) -> nullcontext[None]:
         return nullcontext()
 
-    def complete_state(self) -> None:
+    def end_loop(self) -> None:
         """No replica catches up here."""
 
     def declare_data(self, has_ended: Callable[[], bool], close: Callable[[], None]) -> None:
         """Do nothing, because the test decides when training ends."""
-
-    def declare_optimizer(self, optimizer: object, create_state: object) -> None:
-        pass
 
     def on_vote(self, fn: Callable[[], None]) -> None:
         """Do nothing, because the test runs the votes."""
@@ -103,9 +105,6 @@ class ScriptedManager:
         self.on_quorum(feature.on_quorum)
         self.on_commit(feature.on_commit)
         self.on_abort(feature.on_abort)
-
-    def add_hook(self, event: str, fn: Callable[[], object]) -> None:
-        assert event == "ballot", "the test runs the votes"
 
     def on_quorum(self, fn: Callable[[], None]) -> None:
         self._on_quorum.append(fn)

@@ -16,7 +16,7 @@ import ftkit
 from ftkit.algorithms import buffer_table
 from ftkit.core.role import Role
 from ftkit.errors import StateDiffers
-from ftkit.manager import driver_of
+from ftkit.manager import passes_of, state_of, wrapper_interface
 
 PATIENT = {"lease_ttl": 30}
 
@@ -195,7 +195,7 @@ def test_sync_batchnorm_pairs_the_last_micro_batches_of_replicas_that_have_diffe
         ddp, optimizer = prepare(manager, model)
         optimizer.zero_grad()
         for left in reversed(range(1 + 2 * rank)):
-            driver_of(manager).passes.begin_batch(is_last=not left, stands_in=False)
+            passes_of(manager).begin_batch(is_last=not left, stands_in=False)
             y = ddp(data(rank, left).requires_grad_())
             y.pow(3).mean().backward()
         optimizer.step()
@@ -368,9 +368,9 @@ def test_a_download_during_the_forward_pass_is_not_a_write_of_the_model(monkeypa
 
     model.register_forward_pre_hook(download)
     with ftkit.Manager(state={"model": model}, alone=True) as manager:
-        net, driver = ftkit.DistributedDataParallel(manager, model), driver_of(manager)
+        net, runtime = ftkit.DistributedDataParallel(manager, model), wrapper_interface(manager)
         manager.start_step()
         with monkeypatch.context() as patch:
-            patch.setattr(type(driver), "role", Role.CATCHING_UP if catches_up else Role.MEMBER)
+            patch.setattr(type(runtime), "role", Role.CATCHING_UP if catches_up else Role.MEMBER)
             net(torch.ones(1, 2))
-        assert len(driver.state.divergence.exempt) == (not catches_up)
+        assert len(state_of(manager).divergence.exempt) == (not catches_up)

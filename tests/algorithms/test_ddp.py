@@ -20,7 +20,7 @@ from ftkit.algorithms.buckets import plan_buckets
 from ftkit.algorithms.ddp import DistributedDataParallel
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import ConfigError
-from ftkit.manager import driver_of
+from ftkit.manager import passes_of, wrapper_interface
 
 from .gloo_world import GlooManager, replicas
 
@@ -258,9 +258,9 @@ def test_gradients_that_no_backward_pass_averaged_are_averaged_at_the_end_of_the
             manager.begin()
             optimizer.zero_grad()
             called(batch(manager.rank, step)).square().mean().backward()
-            driver_of(manager).passes.end()
+            passes_of(manager).end()
             num_sent = len(manager.sent)
-            driver_of(manager).passes.end()
+            passes_of(manager).end()
             assert len(manager.sent) == num_sent, "once is enough"
         return grads(whole)
 
@@ -282,7 +282,7 @@ def test_a_layer_unfrozen_after_the_backward_pass_is_not_averaged_in_that_step()
             ddp(batch(manager.rank, step)).square().mean().backward()
             num_sent = len(manager.sent)
             whole[0].requires_grad_(True)
-            driver_of(manager).passes.end()
+            passes_of(manager).end()
             assert num_sent == len(manager.sent)
             assert (whole[0].weight.grad is not None) == unfrozen
 
@@ -306,7 +306,7 @@ def test_one_of_two_wrapped_models_may_be_called_without_its_wrapper(also_wrappe
             called = head if step == 2 and not also_wrapped else head.module
             called(hidden).square().mean().backward()
             before = len(manager.sent)
-            driver_of(manager).passes.end()
+            passes_of(manager).end()
             num_sent.append(len(manager.sent) - before)
             if step == 1:
                 got = grads(whole)
@@ -356,7 +356,7 @@ def test_only_the_called_one_of_two_models_that_share_layers_gets_gradients(
         manager.begin()
         with called.no_sync() if accumulates else nullcontext():
             called(batch(manager.rank)).square().mean().backward()
-        driver_of(manager).passes.end()
+        passes_of(manager).end()
         assert other_head.weight.grad is None
         return grads(whole)
 
@@ -422,7 +422,7 @@ def test_survivors_average_their_own_gradients_again_after_a_death(warm: int) ->
         if manager.rank == 2:  # this replica sends the first bucket and dies
             sizes = [p.numel() * 4 for p in ddp.parameters()]
             bucket = plan_buckets(sizes, [0] * len(sizes), cap=int(CAP_MB * 2**20))[0]
-            driver_of(manager).reduce_bucket(
+            wrapper_interface(manager).reduce_bucket(
                 torch.full((sum(sizes[i] // 4 for i in bucket),), 1e6), None, False
             )
             while manager.collectives.num_pending() and not manager.errors:

@@ -16,7 +16,7 @@ from torch import nn
 from ftkit.algorithms.gradients import Bucket, average_gradients, make_buckets
 from ftkit.algorithms.hsdp import _items_of_lists, replicate
 from ftkit.errors import ConfigError
-from ftkit.manager import driver_of
+from ftkit.manager import wrapper_interface
 from tests.conftest import wait_until
 
 from .gloo_world import GlooManager, replicas
@@ -128,13 +128,13 @@ def test_only_the_first_bucket_keeps_its_memory_after_the_backward_pass() -> Non
         module = Chain()
         replicate(manager, module, bucket_bytes=BUCKET)
         buffers: list[weakref.ref[torch.Tensor]] = []
-        reduce = driver_of(manager).reduce_bucket
+        reduce = wrapper_interface(manager).reduce_bucket
 
         def noted(buffer: torch.Tensor, *arguments: Any, **more: Any) -> torch.futures.Future[torch.Tensor]:
             buffers.append(weakref.ref(buffer))
             return reduce(buffer, *arguments, **more)
 
-        driver_of(manager).reduce_bucket = noted  # type: ignore[method-assign]
+        wrapper_interface(manager).reduce_bucket = noted  # type: ignore[method-assign]
         manager.begin()
         for _ in range(2):
             module(batch(manager.rank), ALL).square().mean().backward()
@@ -209,8 +209,8 @@ def test_survivors_average_their_own_gradients_again_after_a_death() -> None:
         replicate(manager, module, bucket_bytes=BUCKET)
         manager.begin()
         if manager.rank == 2:
-            driver_of(manager).reduce_bucket(torch.full((42,), 1e6), None, False)
-            driver_of(manager).reduce_bucket(torch.full((42,), 1e6), None, False)
+            wrapper_interface(manager).reduce_bucket(torch.full((42,), 1e6), None, False)
+            wrapper_interface(manager).reduce_bucket(torch.full((42,), 1e6), None, False)
             while manager.collectives.num_pending() and not manager.errors:
                 time.sleep(0.002)
             manager.abort()

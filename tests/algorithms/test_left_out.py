@@ -19,7 +19,7 @@ from torch.utils.checkpoint import checkpoint
 import ftkit
 from ftkit.algorithms.amp import GradScaler
 from ftkit.etcd.client import Etcd, EtcdSettings
-from ftkit.manager import driver_of
+from ftkit.manager import wrapper_interface
 
 from .conftest import Replicas
 
@@ -388,7 +388,7 @@ class ByHand(Script):
         self.net.train(way != "in eval mode")
         batches, number = iter(self.loader), 0
         samples: list[float] = []
-        driver_of(self.manager).on_give_up(samples.clear)
+        wrapper_interface(self.manager).on_give_up(samples.clear)
         while not self.loader.finished:
             self.optimizer.zero_grad()
             samples.clear()

@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import ftkit
-from ftkit.manager import driver_of
+from ftkit.manager import passes_of
 
 from .conftest import Replicas
 
@@ -47,7 +47,7 @@ def test_each_of_two_backward_passes_over_one_forward_averages(caplog: pytest.Lo
         out = wrapped(torch.ones(1, 2))
         out.sum().backward(retain_graph=True)
         out.square().sum().backward()
-        assert driver_of(manager).passes.num_ended == 2
+        assert passes_of(manager).num_ended == 2
     assert not caplog.records
 
 

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import ftkit
 from ftkit.errors import ConfigError, FtkitError
-from ftkit.manager import driver_of
+from ftkit.manager import passes_of, state_of
 from ftkit.runtime.checkpoints.contents import Reason
 
 # torch warns if a job's very first step fails, because the scheduler then steps before the optimizer.
@@ -137,13 +137,13 @@ def test_a_finished_job_ends_at_once_or_continues_to_a_higher_total(tmp_path: Pa
 def test_a_replica_that_receives_a_later_state_continues_in_that_epoch(source: str, target: str) -> None:
     """This happens to a replica that was suspended, wherever it is in its loop."""
     states = []
-    train(once(source, do=lambda manager: states.append(copy.deepcopy(driver_of(manager).state.save()))))
-    assert train(once(target, do=lambda manager: driver_of(manager).state.load(states[0]))) == train()
+    train(once(source, do=lambda manager: states.append(copy.deepcopy(state_of(manager).save()))))
+    assert train(once(target, do=lambda manager: state_of(manager).load(states[0]))) == train()
 
 
 def test_a_change_in_a_heal_hook_is_not_undone() -> None:
     def receive(manager: Any) -> None:
-        state = driver_of(manager).state
+        state = state_of(manager)
         manager.on_heal(lambda: state.objects.by_name["optimizer"].param_groups[0].update(lr=0.0))
         state.load(copy.deepcopy(state.save()))
 
@@ -322,7 +322,7 @@ def test_only_a_script_with_its_own_counter_gets_advice_after_a_resume(tmp_path:
         with ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
             model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), lr=0.1))
             if way == "framework":
-                driver_of(manager).passes.note_framework()
+                passes_of(manager).note_framework()
             run(model, optimizer, (DATA for _ in (manager.steps(2) if way == "steps" else range(1))))
         assert ("local counter" in caplog.text) == (way == "own")
 
@@ -339,9 +339,9 @@ def test_an_epoch_that_was_shuffled_before_a_heal_gets_the_order_of_the_peers() 
             assert manager.should_commit()
             manager.finish_step()
             if state is None:
-                state = copy.deepcopy(driver_of(manager).state.save())
+                state = copy.deepcopy(state_of(manager).save())
             else:
-                driver_of(manager).state.load(state)
+                state_of(manager).load(state)
             batches.append(next(reading).tolist())
     assert batches[0] == batches[1]
 

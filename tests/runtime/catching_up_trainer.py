@@ -14,7 +14,7 @@ import xxhash
 from torch import nn
 
 import ftkit
-from ftkit.manager import driver_of
+from ftkit.manager import adapter_interface, state_of, wrapper_interface
 from ftkit.runtime.joining import copy_ahead, sweep
 from ftkit.runtime.state import live
 
@@ -111,7 +111,7 @@ def main():
     optimizer = ftkit.Optimizer(manager, inner, [schedule])
     while not asked("last"):
         step = optimizer.zero_grad()
-        index, count = driver_of(manager).place()
+        index, count = wrapper_interface(manager).place()
         if args.weighted:
             manager.set_weight(1.0)
         rows = batch(step)[index::count][rank::ranks] if args.sharded else batch(step)[index::count]
@@ -142,8 +142,8 @@ def main():
         row = {"version": f"{manager.version}/{rank}", "step": step, "hash": digest(model, average)}
         row |= {
             "writes": manager.is_checkpoint_writer(),
-            "exempt": len(driver_of(manager).state.divergence.exempt),
-            "rank": driver_of(manager).participating_rank(),
+            "exempt": len(state_of(manager).divergence.exempt),
+            "rank": adapter_interface(manager).participating_rank(),
             **metrics,
         }
         row["quorum"] = manager.quorum_id

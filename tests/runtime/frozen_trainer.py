@@ -15,7 +15,6 @@ import xxhash
 from torch import nn
 
 import ftkit
-from ftkit.manager import driver_of
 from ftkit.runtime.joining import copy_ahead
 from ftkit.runtime.state import live
 from transport import HTTPTransport, Progress, SourceError
@@ -69,7 +68,7 @@ def main():
     manager.on_event(lambda event: say(event=event.kind, **event.detail))
     quorums = manager._engine.step.quorums
     if args.exact:
-        driver_of(manager).join_job()
+        manager._engine.driver.join_job()
         copy = manager._engine.copy_ahead.copy()
         say(event="copy", result=copy and copy._asdict(), version=manager.version, state=digest(model, loose))
     hold = args.until.with_name("hold")

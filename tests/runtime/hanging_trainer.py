@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 
 import ftkit
-from ftkit.manager import driver_of
+from ftkit.manager import wrapper_interface
 from ftkit.runtime.feature import Feature, Numbers
 
 
@@ -52,7 +52,7 @@ def main() -> None:
         def read_ballot(self, reduced: Numbers) -> None:
             stop_here("committed")
 
-    driver_of(manager).add_feature(AfterTheVote())
+    wrapper_interface(manager).add_feature(AfterTheVote())
     model[0].register_forward_hook(lambda *_: stop_here("forward"))
     model[0].weight.register_hook(lambda _: stop_here("backward"))
     inner.register_step_pre_hook(lambda *_: stop_here("update"))

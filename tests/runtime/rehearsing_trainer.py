@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from trainer import digest, say
 
 import ftkit
-from ftkit.manager import driver_of
+from ftkit.manager import passes_of
 
 SAMPLES, BATCH, FOREVER = 96, 2, 10**5
 DATA = [torch.tensor([float(index), 1.0, index % 3]) for index in range(SAMPLES)]
@@ -52,7 +52,7 @@ class Watch:
 
     def loss(self, net: Any, x: torch.Tensor) -> torch.Tensor:
         loss = net(x / SAMPLES).square().mean()
-        if not driver_of(self.manager).passes.stands_in:
+        if not passes_of(self.manager).stands_in:
             self.samples += x[:, 0].int().tolist()
         loss.register_hook(self.backward)
         return loss

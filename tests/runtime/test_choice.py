@@ -11,7 +11,7 @@ from torch._subclasses import FakeTensorMode
 
 import ftkit
 from ftkit.errors import ConfigError
-from ftkit.manager import driver_of
+from ftkit.manager import wrapper_interface
 from ftkit.runtime.state.registry import StateRegistry
 from tests.runtime import nccl_stand_in
 
@@ -43,7 +43,7 @@ def manager(etcd_url: str, job: str) -> Iterator[ftkit.Manager]:
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
 def test_without_nccl_the_first_step_raises_an_error_with_advice(manager: ftkit.Manager) -> None:
-    driver_of(manager).declare_model(on_a_gpu())
+    wrapper_interface(manager).declare_model(on_a_gpu())
     for _ in range(2):
         with pytest.raises(ConfigError, match="use ProcessGroupGloo"):
             manager.start_step()
@@ -53,7 +53,7 @@ def test_gpu_gradients_use_nccl_and_other_tensors_are_refused(
     manager: ftkit.Manager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nccl_stand_in.install(lambda where, name, what: monkeypatch.setattr(where, name, what, raising=False))
-    driver_of(manager).declare_model(on_a_gpu())
+    wrapper_interface(manager).declare_model(on_a_gpu())
     with nccl_stand_in.a_gpu():
         manager.start_step()
     with pytest.raises(ConfigError, match="ProcessGroupNCCL reduces tensors on a GPU only"):
@@ -63,7 +63,7 @@ def test_gpu_gradients_use_nccl_and_other_tensors_are_refused(
 def test_cpu_gradients_use_gloo(manager: ftkit.Manager, monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds even if NCCL is available: a model that trains on CPUs never touches a GPU."""
     nccl_stand_in.install(lambda where, name, what: monkeypatch.setattr(where, name, what, raising=False))
-    driver_of(manager).declare_model(nn.Linear(2, 2))
+    wrapper_interface(manager).declare_model(nn.Linear(2, 2))
     with nccl_stand_in.a_gpu():
         manager.start_step()
     assert manager.allreduce(torch.ones(1)).wait()
@@ -72,6 +72,6 @@ def test_cpu_gradients_use_gloo(manager: ftkit.Manager, monkeypatch: pytest.Monk
 def test_an_explicit_process_group_overrides_the_default(etcd_url: str, job: str) -> None:
     group = ftkit.ProcessGroupGloo(timeout_s=5)
     with ftkit.Manager(group, etcd=etcd_url, job=job, replica_id="a", handle_sigterm=False) as manager:
-        driver_of(manager).declare_model(on_a_gpu())
+        wrapper_interface(manager).declare_model(on_a_gpu())
         manager.start_step()
         assert manager.allreduce(torch.ones(1)).wait()

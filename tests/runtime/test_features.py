@@ -7,7 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import ftkit
-from ftkit.manager import driver_of
+from ftkit.manager import wrapper_interface
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.step.ballot import FeatureBallot
 
@@ -33,7 +33,7 @@ def test_the_example_of_the_guide_learns_the_maximum_of_all_replicas(replicas, c
 
     def run(manager, i):
         own.kib, feature = (100 + i) << 10, example["PeakMemory"]()
-        driver_of(manager).add_feature(feature)
+        wrapper_interface(manager).add_feature(feature)
         while not step(manager):
             pass
         return feature.peak_mib
@@ -63,7 +63,7 @@ def test_features_and_hooks_are_called_in_one_order():
         setattr(recorder, event, lambda *_, event=event: calls.append(event))
     with ftkit.Manager(alone=True, handle_sigterm=False) as manager:
         manager.on_commit(lambda: calls.append("earlier hook"))
-        driver_of(manager).add_feature(recorder)
+        wrapper_interface(manager).add_feature(recorder)
         manager.on_commit(lambda number: calls.append(f"later hook {number}"))
         assert step(manager)
         first = ["before_step", "on_quorum", "on_vote", "before_ballot", "ballot"]

@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 import ftkit
 from ftkit.core.role import Role
-from ftkit.manager import driver_of
+from ftkit.manager import wrapper_interface
 from transport import wire
 
 
@@ -157,7 +157,7 @@ def main() -> None:
         )
     )
     if args.plain:
-        driver_of(manager).declare_model(model)
+        wrapper_interface(manager).declare_model(model)
     optimizer = ftkit.Optimizer(manager, inner)
     once = {"fail": args.fail_at, "report": args.report_at, "gil": args.hold_gil_at}
     once |= {"weight": args.flip_weight_at, "moment": args.flip_moment_at, "decay": args.decay_at}
@@ -211,7 +211,7 @@ def main() -> None:
             inner.step = real
         else:
             optimizer.step()
-        if driver_of(manager).role is Role.REHEARSING:
+        if wrapper_interface(manager).role is Role.REHEARSING:
             continue
         state = [v for s in inner.state.values() for v in s.values() if torch.is_tensor(v)]
         say(

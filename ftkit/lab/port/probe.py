@@ -26,7 +26,7 @@ from ftkit.lab.port.records import PLAN, SAVES, STOP, UNREGISTERED, Kind, Plan, 
 from ftkit.lab.port.state import Averages, summarize
 from ftkit.lab.port.torch_inside import surround
 from ftkit.launcher.standby_rank import run_script, use_script_path
-from ftkit.manager import Manager, driver_of, keep_group, loops_of
+from ftkit.manager import Manager, keep_group, loader_interface, loops_of, passes_of, state_of
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.library_check import LibraryCheck
@@ -73,7 +73,7 @@ class Probe(Recorder, Feature):
         if driver.is_local:
             raise ConfigError("DiLoCo and LocalSGD cannot be checked, because a fault changes their result")
         if not driver.joined:
-            driver.add_feature(self)
+            loader_interface(self._manager).add_feature(self)
             if self._is_restart and self.plan.kind is Kind.ABSENCE:
                 (self._folder / "ready").touch()
                 _wait((self._folder / "return").exists)
@@ -91,14 +91,15 @@ class Probe(Recorder, Feature):
 
     def before_step(self) -> None:
         """Summarize the state. This may run several times per step, and the last call counts."""
-        driver = driver_of(self._manager)
-        self._summary = summarize(driver.state, has_framework=driver.passes.has_framework)
-        self._summary.step = driver.current_step()
+        self._summary = summarize(
+            state_of(self._manager), has_framework=passes_of(self._manager).has_framework
+        )
+        self._summary.step = loader_interface(self._manager).current_step()
         self._summary.own[UNREGISTERED] = self._averages.checksum()
 
     def on_quorum(self) -> None:
         """Return to the job's position, with the random numbers that an undisturbed run has there."""
-        step = driver_of(self._manager).current_step()
+        step = loader_interface(self._manager).current_step()
         if 0 <= self.plan.fault_step <= step:
             self._is_after_fault = True
             self.begin(self.plan.updates_before.get(step, self.update.index))
@@ -135,10 +136,10 @@ class Probe(Recorder, Feature):
             if self._num_unmanaged >= self.plan.limit:
                 sys.exit("the script trains without an ftkit.Manager; port it first (docs/first-script.md)")
             return False
-        driver = driver_of(self._manager)
-        if driver.in_state_callback():
+        runtime = loader_interface(self._manager)
+        if runtime.in_state_callback():
             return False
-        saved = [] if driver.passes.has_framework else self.update.saved
+        saved = [] if passes_of(self._manager).has_framework else self.update.saved
         self.update = msgspec.structs.replace(
             self.update,
             is_restart=self._is_restart,
@@ -148,12 +149,14 @@ class Probe(Recorder, Feature):
             # A process that repeats a step, or has missed the previous one, has run other code since then.
             own={} if self._is_after_fault else self._summary.own | {SAVES: str(len(saved))},
             saved=saved,
-            has_loader=driver.has_loader(),
+            has_loader=runtime.has_loader(),
             has_planned_epochs=self._manager.settings.planned_epochs,
         )
         self._summary.own = {}  # Further optimizers may share this step.
         self._is_after_fault = False
-        self._averages.shapes = {weight.shape for weight in driver.state.optimized() if weight.ndim > 1}
+        self._averages.shapes = {
+            weight.shape for weight in state_of(self._manager).optimized() if weight.ndim > 1
+        }
         self._averages.written.clear()
         return True
 

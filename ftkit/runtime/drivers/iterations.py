@@ -6,8 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ftkit.runtime.drivers.driver import StepDriver
-from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.feature import Feature, Features, Numbers
 from ftkit.runtime.state.loop_state import LoopState
 
 
@@ -26,13 +25,13 @@ class Iterations(Feature):
         """The number of the running iteration."""
 
     @contextmanager
-    def counting(self, driver: StepDriver) -> Iterator[None]:
+    def counting(self, features: Features) -> Iterator[None]:
         """Take part in the steps of the block."""
-        driver.add_feature(self)
+        features.add(self)
         try:
             yield
         finally:
-            driver.remove_feature(self)
+            features.remove(self)
             self.current = None
 
     def resume(self, num_done: int | None) -> None:

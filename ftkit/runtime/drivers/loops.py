@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from ftkit.core.role import STALE_ROLES, Role
+from ftkit.core.role import STALE_ROLES, Role, RoleEvent
 from ftkit.errors import FtkitError
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.drivers.driver import StepDriver
@@ -27,6 +27,9 @@ from ftkit.runtime.exit_code import has_crashed
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.joining.lone_exit import LoneExit
 from ftkit.runtime.state.loop_state import LoopState
+from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.step.training_step import TrainingStep
+from ftkit.runtime.step.writer import Writer
 
 logger = logging.getLogger(__name__)
 
@@ -89,11 +92,23 @@ class Loops(Feature):
     """The position of a script in its loops over epochs and steps."""
 
     def __init__(
-        self, driver: StepDriver, watch: LoopWatch, save_final: Callable[[], None], lone_exit: LoneExit
+        self,
+        driver: StepDriver,
+        step: TrainingStep,
+        state: StateRegistry,
+        writer: Writer,
+        has_loader: Callable[[], bool],
+        watch: LoopWatch,
+        save_final: Callable[[], None],
+        lone_exit: LoneExit,
     ) -> None:
+        self._step = step
+        self._state = state
+        self._writer = writer
+        self._has_loader = has_loader
         self._lone_exit = lone_exit
         self._driver, self._watch, self._save_final = driver, watch, save_final
-        self.small = LoopState(driver.state.objects, driver.passes.updates)
+        self.small = LoopState(self._state.objects, self._step.passes.updates)
         self.on_epoch: list[Callable[[], None]] = []
         """The callbacks that run when the body of an epoch has ended."""
         self.on_step: list[Callable[[], None]] = []
@@ -136,9 +151,9 @@ class Loops(Feature):
         """The name of the data loop whose body runs without any effect; see `runs_dry`."""
         self._repeats = ExitStack()
         """Closing it undoes the effects of repeated code on the models and optimizers."""
-        watch.is_own = lambda: not (watch.is_managed or driver.passes.has_framework)
-        driver.state.before_save.append(self.take_back)
-        driver.state.after_load.append(self._keep_received)
+        watch.is_own = lambda: not (watch.is_managed or self._step.passes.has_framework)
+        self._state.before_save.append(self.take_back)
+        self._state.after_load.append(self._keep_received)
 
     @property
     def is_running(self) -> bool:
@@ -192,40 +207,39 @@ class Loops(Feature):
 
     def epochs(self, number: int) -> Iterator[int]:
         """Join the job, and yield the epoch numbers from the job's current epoch up to `number`."""
-        driver = self._driver
         with self._loop("epochs", number, lambda: self.epoch) as runs:
             while runs and self.epoch < number:
-                driver.join()
+                self._driver.join()
                 self._end_stale_epoch()
                 if self.epoch >= number:
                     break
                 self._undo = None if self._stage is Stage.START else self.small.copy()
                 if self._rewind is not None:
                     logger.warning(_REPEATS_END, self.epoch)
-                driver.choose_writer()
+                self._writer.choose()
                 before = self._num_commits
                 with ExitStack() as body:
                     if self._stage > Stage.START:  # The head may go on after it has looked at a batch.
-                        body.enter_context(without_new_groups(driver.state, only_known=True))
+                        body.enter_context(without_new_groups(self._state, only_known=True))
                         self._begin_repeat()
                     body.callback(self._repeats.close)
                     yield self.epoch
-                has_position = driver.has_loader() or self._has_steps or driver.passes.has_framework
+                has_position = self._has_loader() or self._has_steps or self._step.passes.has_framework
                 if self._num_commits > before and not has_position:
                     self.warn(_NO_POSITION)
-                if driver.role in STALE_ROLES:
+                if self._step.rank.role in STALE_ROLES:
                     self.take_back()
                 else:
                     self._end_epoch()
 
     def _begin_repeat(self) -> None:
         """Prepare to undo the script's next code, because the received state contains its effects."""
-        if self._driver.role.may_serve:  # Otherwise a heal follows.
-            self._repeats.enter_context(undone(self._driver.state))
-        self._repeats.enter_context(without_new_groups(self._driver.state))
+        if self._step.rank.role.may_serve:  # Otherwise a heal follows.
+            self._repeats.enter_context(undone(self._state))
+        self._repeats.enter_context(without_new_groups(self._state))
 
     def _end_stale_epoch(self) -> None:
-        self._driver.end_stale_epoch()
+        self._step.rank.change_role(RoleEvent.STALE_EPOCH_ENDED)
         self._dismissed = set()
 
     def _end_epoch(self) -> None:
@@ -246,11 +260,11 @@ class Loops(Feature):
             if self.runs_dry("steps"):
                 yield number - 1
             while runs and self.begin_step("steps", lambda: driver.current_step() >= number):
-                begun, before = driver.passes.step, self._num_commits
+                begun, before = self._step.passes.step, self._num_commits
                 yield driver.current_step()
                 for callback in self.on_step:
                     callback()
-                num_idle = num_idle + 1 if driver.in_step and driver.passes.step == begun else 0
+                num_idle = num_idle + 1 if self._step.started and self._step.passes.step == begun else 0
                 if num_idle == _IDLE_LIMIT:
                     raise FtkitError(_NO_UPDATE % num_idle)
                 if self._num_commits > before + 1:
@@ -265,19 +279,19 @@ class Loops(Feature):
         def num_done() -> int:
             return driver.current_step() if iterations.num_done is None else iterations.num_done
 
-        with self._loop("steps", number, num_done) as runs, iterations.counting(driver):
+        with self._loop("steps", number, num_done) as runs, iterations.counting(self._step.quorums.features):
             if self.runs_dry("steps"):
                 yield number - 1
             while runs and self.begin_step("steps", lambda: num_done() >= number):
-                begun = driver.passes.step
+                begun = self._step.passes.step
                 iteration = iterations.begin(num_done(), num_idle)
                 for callback in () if num_idle else self.on_iteration:
                     callback()
                 yield iteration
-                if driver.in_step and iteration + 1 == number:  # No later update could commit this step.
-                    driver.passes.skip_gradients()
+                if self._step.started and iteration + 1 == number:  # No later update could commit this step.
+                    self._step.passes.skip_gradients()
                     driver.should_commit()
-                num_idle = num_idle + 1 if driver.in_step and driver.passes.step == begun else 0
+                num_idle = num_idle + 1 if self._step.started and self._step.passes.step == begun else 0
                 driver.finish_step()
                 for callback in () if num_idle else self.on_step:
                     callback()
@@ -286,7 +300,7 @@ class Loops(Feature):
     def _loop(self, kind: str, limit: int, position: Callable[[], int]) -> Iterator[bool]:
         """Enter a loop, and yield whether it may run. The outermost loop joins, and saves at its end."""
         driver, is_outermost = self._driver, not self._running
-        driver.passes.note_loop()
+        self._step.passes.note_loop()
         self._watch.is_managed = True
         if is_outermost:
             self._completed_at = self._left_alone_at = self._stopped_at = None
@@ -305,19 +319,19 @@ class Loops(Feature):
         try:
             yield not self._finished
         except GeneratorExit:
-            self._left_at = self._num_commits if is_outermost and driver.role.may_decide else None
-            if is_outermost and not driver.role.may_decide:
+            self._left_at = self._num_commits if is_outermost and self._step.rank.role.may_decide else None
+            if is_outermost and not self._step.rank.role.may_decide:
                 self._left_alone_at = self._num_commits
-            elif driver.lacks_averages and not driver.closed:
+            elif self._step.lacks_averages and not driver.closed:
                 self.warn(_BREAK_IN_FAILED_STEP)
             raise
         finally:
             self._running.pop()
             if is_outermost:
                 self._lone_exit.note_exit(is_alone=self.has_left_alone and not driver.closed)
-                driver.end_stale_epoch()
+                self._step.rank.change_role(RoleEvent.STALE_EPOCH_ENDED)
         if is_outermost:
-            if driver.role is Role.REHEARSING:  # The rest of the script must not run on a copy.
+            if self._step.rank.role is Role.REHEARSING:  # The rest of the script must not run on a copy.
                 self._join(lambda: driver.join(may_rehearse=False))
             with driver.channel() as channel:  # If the checkpoint writer has died, this elects another one.
                 channel.average({"ended": 1.0}, 1.0, by_all_ranks=True)
@@ -329,7 +343,7 @@ class Loops(Feature):
         enter()
         if self._undo is not None:  # The script's `on_heal` hooks may have changed the received state.
             self._undo = self.small.copy()
-        self._driver.choose_writer()
+        self._writer.choose()
 
     # -- what the data loops call ----------------------------------------------------------------------
 
@@ -339,13 +353,12 @@ class Loops(Feature):
         If the job has left that loop, its body runs once without any effect. The code after it may read the
         last loss, or divide by the number of batches. That body gets examples from other loaders too.
         """
-        driver = self._driver
         if self._dry_loop:
-            return driver.is_dry and name != self._dry_loop
-        if name not in self._skips or not self._running or driver.in_step:
+            return self._step.is_dry and name != self._dry_loop
+        if name not in self._skips or not self._running or self._step.started:
             return False
         self._dry_loop = name
-        self._repeats.enter_context(driver.dry_run())
+        self._repeats.enter_context(self._driver.dry_run())
         return True
 
     def begin_step(self, name: str, has_ended: Callable[[], bool]) -> bool:
@@ -359,8 +372,8 @@ class Loops(Feature):
         self.end_batch()
         if name in self._dismissed:  # The script cycles through its loader, so it must continue from here.
             self._end_stale_epoch()
-        for enter in (None,) if driver.in_step else (driver.join, driver.start_step, None):
-            if driver.role in STALE_ROLES or name in self._skips or has_ended():
+        for enter in (None,) if self._step.started else (driver.join, driver.start_step, None):
+            if self._step.rank.role in STALE_ROLES or name in self._skips or has_ended():
                 self.end_data(name)
                 return False
             if "epochs" in self._running:
@@ -405,9 +418,9 @@ class Loops(Feature):
 
     def end_data(self, name: str) -> None:
         """Record that the script leaves the data loop `name`."""
-        self._driver.complete_state()
+        self._step.quorums.features.call(Feature.on_loop_end)
         self.take_back()
-        if self._driver.role in STALE_ROLES:
+        if self._step.rank.role in STALE_ROLES:
             self._dismissed.add(name)
             self._begin_repeat()
             return
@@ -424,11 +437,11 @@ class Loops(Feature):
         """Record that the script has broken out of a data loop, possibly after a failed step."""
         if name := self._dry_loop:
             self.end_batch()
-            if self._driver.passes.num_begun:  # Otherwise the script has only looked at a batch.
+            if self._step.passes.num_begun:  # Otherwise the script has only looked at a batch.
                 self.end_data(name)
-        self._driver.complete_state()
+        self._step.quorums.features.call(Feature.on_loop_end)
         if self._stage > Stage.START and not (
-            self._driver.role in STALE_ROLES or self._skips or self._driver.closed
+            self._step.rank.role in STALE_ROLES or self._skips or self._driver.closed
         ):
             self.end_batch()
             self.keep()
@@ -448,13 +461,14 @@ class Loops(Feature):
 
     def note_save(self) -> None:
         """Record that the script saves a checkpoint. At the end of an epoch, the epoch counts as done."""
-        self._saved_after_break = self._has_left_data and not self._driver.in_step
-        if self._rewind is not None and not self._driver.in_step:
+        self._saved_after_break = self._has_left_data and not self._step.started
+        if self._rewind is not None and not self._step.started:
             self._saved = self.small.copy()
 
     def note_read(self) -> None:
-        """Record that the script has read the step number."""
+        """Record that the script has read the step number, which may be outdated after a resume."""
         self._read_early = not self._driver.joined
+        self._watch.read(is_within_step=self._step.started and not self._step.committing)
 
     # -- events ----------------------------------------------------------------------------------------
 
@@ -478,7 +492,7 @@ class Loops(Feature):
     def on_abort(self) -> None:
         """Prepare to undo the loop body of a failed step."""
         self.pace.abort()
-        if self._driver.passes.has_loop:
+        if self._step.passes.has_loop:
             self._begun, self._undo = None, self._undo or self._begun or self.small.copy()
 
     # -- the replicated state --------------------------------------------------------------------------
@@ -498,14 +512,13 @@ class Loops(Feature):
         If the code at the end of an epoch is running, the receiver runs that code again from its start. The
         frameworks' scripts continue with the next epoch instead, as they do after their own checkpoints.
         """
-        driver = self._driver
-        finished = max(self._limit if driver.has_finished else 0, self._finished)
+        finished = max(self._limit if self._driver.has_finished else 0, self._finished)
         counts = {
             "finished": finished,
             "iterations": self.iterations.num_done,
             "pace": self.pace.state_dict(),
         }
-        if self._stage is Stage.END and (self._saved or finished or driver.passes.has_framework):
+        if self._stage is Stage.END and (self._saved or finished or self._step.passes.has_framework):
             return {"epoch": self.epoch + 1, **counts}
         within = {"stage": int(self._stage), "ended": sorted(self._ended), "rewind": self._rewind}
         return {"epoch": self.epoch, **counts, **within}
@@ -515,7 +528,8 @@ class Loops(Feature):
         epoch, stage = int(state["epoch"]), Stage(state.get("stage", Stage.START))
         has_moved = epoch != self.epoch or stage < self._stage or self._stage is Stage.END
         if has_moved and "epochs" in self._running:
-            self._driver.begin_stale_epoch()
+            self._step.rank.change_role(RoleEvent.STALE_EPOCH_BEGAN)
+            self._writer.follow_vote(committed=False)  # A `break` must not end the training.
         self.epoch, self._stage, self._finished = epoch, stage, int(state.get("finished", 0))
         self.iterations.resume(state.get("iterations"))
         self.pace.load_state_dict(state.get("pace"))
@@ -527,6 +541,6 @@ class Loops(Feature):
         if self._rewind is not None:
             self.small.restore(self._rewind)
         if self._running and (
-            self._driver.role in STALE_ROLES or self._stage > Stage.START or not self.is_in_epoch
+            self._step.rank.role in STALE_ROLES or self._stage > Stage.START or not self.is_in_epoch
         ):
             self._undo = self.small.copy()

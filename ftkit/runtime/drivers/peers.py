@@ -18,10 +18,11 @@ import torch
 from ftkit.core.heal_routes import lenders
 from ftkit.core.model import BROKEN, Version
 from ftkit.core.rank import Fault, Phase
-from ftkit.errors import Aborted, GroupError
+from ftkit.errors import Aborted, ConfigError, GroupError
 from ftkit.groups.ballots import ALL
 from ftkit.groups.quantized import Codec
 from ftkit.runtime.checkpoints.checkpointer import Checkpointer
+from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.exit_code import has_crashed
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.meter import Meter
@@ -61,15 +62,11 @@ class Peers(Feature):
         self,
         step: TrainingStep,
         state: StateRegistry,
-        join_job: Callable[[], None],
+        driver: StepDriver,
         meter: Meter,
         checkpoints: Checkpointer | None,
     ) -> None:
-        """Switch `step` to LocalSGD or DiLoCo. One step then means one synchronization of the replicas.
-
-        `join_job` is a callback that registers this replica group with the job. It does not register the
-        group twice.
-        """
+        """Switch `step` to LocalSGD or DiLoCo. One step then means one synchronization of the replicas."""
         quorums, settings = step.quorums, step.quorums.settings
         self.inner = state.take("user")
         """The load and save functions for the script's own state, or None.
@@ -87,11 +84,12 @@ class Peers(Feature):
         callback then lets it catch up. The callback returns False if this replica does not have the result.
         """
         self.meter, self.checkpoints = meter, checkpoints
+        self.timer = quorums.timer
         self._step = step
         self._rank = step.rank
         self._mailbox = quorums.mailbox
         self._connections = quorums.connections
-        self._join_job = join_job
+        self._join_job = driver.join_job
         self._quorum_timeout_s = settings.quorum_timeout
         self._attempted = BROKEN
         """The version that the parameters will have if the latest synchronization is committed."""
@@ -103,6 +101,9 @@ class Peers(Feature):
         self.members, self.note_inner_step = quorums.members, quorums.progress.inner_step
         self.vote, self.finish, self.told = step.vote, step.finish, step.told
         self.wait, self.wake = quorums.mailbox.wait, quorums.mailbox.wake
+        self.start_timer = driver.start_timer
+        self.note_merge = driver.note_merge
+        self.registered_modules = state.objects.modules
         step.in_background = True
         step.rank.drift.every = 0  # The models differ between rounds.
 
@@ -425,3 +426,17 @@ def hand_over(load: Load, state: dict[str, object]) -> None:
                 "`load_state_dict` failed on the state received from another replica or a checkpoint",
                 exc_info=True,
             )
+
+
+def refuse_shared(*names: str) -> None:
+    """Raise `ConfigError` if any `names` are given.
+
+    Each name is a piece of training state that must be kept equal on all replicas in every step. LocalSGD
+    and DiLoCo synchronize only now and then, so they cannot support such state.
+    """
+    if names:
+        raise ConfigError(
+            f"LocalSGD and DiLoCo synchronize only the global parameters, not the state {names[0]!r}; "
+            "create ftkit's DataLoader after LocalSGD or DiLoCo, and use torch's own optimizer and "
+            "GradScaler"
+        )

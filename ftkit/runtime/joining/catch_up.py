@@ -378,6 +378,8 @@ class CatchUp(Feature):
         if zeroed := freed.intersection(names):
             raise HealError(_INCOMPLETE % f"freed the tensor {min(zeroed)}")
 
+    on_loop_end = complete
+
     def close(self) -> None:
         """Stop the download and the check, and remove the hooks."""
         check, self._check = self._check, None

@@ -61,6 +61,8 @@ class Passes:
 
         Other code compares it with an earlier value to see whether a new step has begun.
         """
+        self.num_buckets = 0
+        """The number of gradient buckets that this rank has sent in all steps."""
         self.watched = False
         """Whether a wrapped model reports its passes."""
         self.has_loop = self.has_framework = False
@@ -265,6 +267,10 @@ class Passes:
     def skip_gradients(self) -> None:
         """Record that this step computes no gradients. The replicas only agree on whether to commit it."""
         self.computes = False
+
+    def note_bucket(self) -> None:
+        """Record that a bucket of gradients is sent."""
+        self.num_buckets += 1
 
     def note_gathered(self, num_rows: int, own_start: int) -> None:
         """Record the size of an `all_gather` result and the offset of this replica's rows in it."""

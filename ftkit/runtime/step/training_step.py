@@ -326,6 +326,11 @@ class TrainingStep:
         """Return how many copies of the model take part in the current step."""
         return self.num_replicas() * self._connections.copies
 
+    @property
+    def has_peers(self) -> bool:
+        """Whether several copies of the model began the current step, counting those that catch up."""
+        return len(self.begun_by) > 1 or self._connections.copies > 1 or bool(self.rank.behind)
+
     def communicates(self) -> bool:
         """Return whether the step's all-reduces involve another process, even one that only catches up."""
         return self.num_copies() > 1 or bool(self.rank.behind)

@@ -8,7 +8,7 @@ from torch import nn
 
 import ftkit
 from ftkit.errors import ConfigError
-from ftkit.manager import driver_of
+from ftkit.manager import state_of
 
 ALONE = {"alone": True, "handle_sigterm": False}
 
@@ -51,7 +51,7 @@ def test_replicas_compare_the_modules_and_optimizers_in_the_state():
     optimizer = torch.optim.Adam(model.parameters())
     with ftkit.Manager(state={"model": model, "optimizer": optimizer}, **ALONE) as manager:
         manager.join()
-        state = driver_of(manager).state
+        state = state_of(manager)
         assert any("weight [1, 3]" in line for line in state.layout())
         assert state.save()["user"].keys() == {"model", "optimizer"}
         before = state.digest()

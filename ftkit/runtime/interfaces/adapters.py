@@ -1,0 +1,79 @@
+"""Let the frameworks' adapters and `ftkit.prepare` fit a training loop to the steps."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ftkit.runtime.drivers.driver import StepDriver
+from ftkit.runtime.feature import Feature
+from ftkit.runtime.interfaces.base import StepInterface
+from ftkit.runtime.quorum.copies import Copies
+from ftkit.runtime.state.objects import Stateful
+from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.step.standing import Standing
+from ftkit.runtime.step.training_step import TrainingStep
+from ftkit.runtime.step.writer import Writer
+
+
+class AdapterInterface(StepInterface):
+    """What `ftkit.frameworks` and the adapters need from the steps."""
+
+    def __init__(
+        self,
+        driver: StepDriver,
+        step: TrainingStep,
+        state: StateRegistry,
+        copies: Copies,
+        standing: Standing,
+        writer: Writer,
+    ) -> None:
+        super().__init__(driver, step, state, copies)
+        self._writer = writer
+        self.reports_validation = False
+        self.join = driver.join
+        self.end_data = driver.end_data
+        self.ask = step.ask
+        self.is_left_out = standing.is_left_out
+        self.participating_rank = standing.participating_rank
+        self.replicate_ranks = copies.declare
+        self.restart_turns = step.passes.turns.restart
+        self.follow_scaler = step.passes.norms.follow
+        self.before_save = state.before_save.append
+        self.declare_position = state.positions.add
+
+    @property
+    def closed(self) -> bool:
+        """Whether the manager is closed or closing."""
+        return self._driver.closed
+
+    @property
+    def committed(self) -> bool:
+        """Whether the replicas accepted the last step."""
+        return self._writer.committed
+
+    @property
+    def is_committing(self) -> bool:
+        """Whether the replicas have voted to commit the step, but the update is not applied yet."""
+        return self._step.committing
+
+    @property
+    def is_dry(self) -> bool:
+        """Whether the script is inside `StepDriver.dry_run`."""
+        return self._step.is_dry
+
+    @property
+    def awaits_optimizer(self) -> bool:
+        """Whether another optimizer has its turn in this iteration of the script's loop."""
+        return bool(self._step.passes.turns.following)
+
+    def objects(self) -> Mapping[str, Stateful]:
+        """Return the objects that the script has passed as `state=` or to `register_state`."""
+        return self._state.objects.by_name
+
+    def declare_validation(self) -> None:
+        """Promise to report all validation batches, and to repeat the validation after a resume."""
+        self.reports_validation = True
+
+    def before_validation_batch(self) -> None:
+        """Let a replica that wants to leave save now. Call this outside of any forward pass."""
+        self._step.quorums.features.call(Feature.on_validation_batch)

@@ -1,0 +1,76 @@
+"""Tell where this replica stands in its quorum. Nothing here changes the step."""
+
+from __future__ import annotations
+
+from ftkit.core.role import Role
+from ftkit.errors import FtkitError, GroupError
+from ftkit.runtime.step.training_step import TrainingStep
+
+
+class Standing:
+    """This replica's place among the members, as the script sees it."""
+
+    def __init__(self, step: TrainingStep) -> None:
+        self._step = step
+
+    @property
+    def quorum_id(self) -> int:
+        """The number that identifies the current set of replicas (the quorum). It is 0 before joining."""
+        quorum = self._step.quorums.quorum
+        return 0 if quorum is None else quorum.id
+
+    def errored(self) -> Exception | None:
+        """Return the first error of the current step, or None."""
+        step = self._step
+        if self._step.rank.role is Role.REHEARSING or not (step.rank.error or step.collectives.failed):
+            return None
+        return step.quorums.error or GroupError("the step is lost")
+
+    def need_quorum(self) -> None:
+        """Raise an error if the job has not been joined yet."""
+        if self._step.quorums.quorum is None:
+            how = (
+                "enter the context of LocalSGD or DiLoCo"
+                if self._step.in_background
+                else "call manager.join()"
+            )
+            raise FtkitError(f"this replica has not joined the job, so its peers are unknown: {how} first")
+
+    def members(self) -> tuple[str, ...]:
+        """Return the ids of the replica groups that take part in the current step, in rank order."""
+        self.need_quorum()
+        return self._step.quorums.members()
+
+    def participating_rank(self) -> int:
+        """Return this replica group's rank in the current step.
+
+        A replica that does not contribute gets the last rank, but never 0, so that it does not log or save.
+        """
+        self.need_quorum()
+        plan = self._step.rank.plan
+        if plan is None or not self._step.rank.role.may_contribute:
+            return max(self._step.num_replicas() - 1, 1)
+        return plan.replica_rank
+
+    def place(self) -> tuple[int, int]:
+        """Return the index of this rank's copy of the model in the current step, and the number of copies."""
+        copies = self._step.quorums.connections.copies
+        replica = min(
+            self.participating_rank(), self._step.num_replicas() - 1
+        )  # A joiner acts for its source.
+        index = replica * copies + self._step.quorums.settings.group_rank % copies
+        return index, self._step.num_copies()
+
+    def is_left_out(self) -> bool:
+        """Return whether the peers have continued without this replica group.
+
+        That happens while a group is suspended, is cut off from the network, or rehearses. The group's state,
+        or the script's epoch, is then out of date. The group catches up with its peers at the next step.
+        """
+        if not self._step.rank.role.may_decide:
+            return True
+        if self.quorum_id:
+            self._step.quorums.mailbox.catch_up()
+        return self._step.rank.left_out or (
+            not self._step.rank.role.may_contribute and self.errored() is not None
+        )

@@ -1,0 +1,44 @@
+"""Decide whether this replica group is the one that writes the script's own checkpoints."""
+
+from __future__ import annotations
+
+from ftkit.runtime.step.standing import Standing
+from ftkit.runtime.step.training_step import TrainingStep
+
+
+class Writer:
+    """The result of the last vote, and the duty to save that follows from it."""
+
+    def __init__(self, step: TrainingStep, standing: Standing) -> None:
+        self._rank = step.rank
+        self._standing = standing
+        self.committed = self.saves = False
+        """Whether the replicas accepted the last step, and whether this group should save it."""
+
+    def follow_vote(self, *, committed: bool) -> None:
+        """Let the first member of the present quorum save a committed step.
+
+        This cannot wait, because the first member of the next quorum may have yet to heal.
+        """
+        self.committed = committed
+        self.saves = committed and self._standing.participating_rank() == 0
+
+    def choose(self) -> None:
+        """Let the first member save, even if no step was committed since a resume."""
+        self.saves = self._rank.role.may_save and self._standing.participating_rank() == 0
+
+    def take_over(self) -> None:
+        """Let this group save until the next step. All its ranks must make this call."""
+        self.saves = True
+
+    def resign(self) -> None:
+        """Keep this group from saving until it is chosen again."""
+        self.saves = False
+
+    def records_end(self) -> bool:
+        """Return whether this group records the end of the training, possibly for a writer that is lost."""
+        standing = self._standing
+        stands_in = self.committed and (
+            standing.errored() is not None or standing.participating_rank() == 0 or self._rank.outlasts_writer
+        )
+        return (self.saves or stands_in) and not standing.is_left_out()
