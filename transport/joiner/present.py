@@ -93,7 +93,7 @@ class Comparison:
     def _current(self, chosen: list[int]) -> dict[int, bool]:
         """Mark the pieces of the tensors that the caller has compared, if their first probe confirms it."""
         pieces, current = self._pieces, self._context.settings.current
-        firsts = ((n, self._memory(pieces[n].block)) for n in chosen if not pieces[n].low)
+        firsts = ((n, self._memory(pieces[n].block)) for n in chosen if current and not pieces[n].low)
         alike = self._equal(
             "probes", [n for n, memory in firsts if (memory.data_ptr(), len(memory)) in current]
         )

@@ -88,8 +88,8 @@ class Destination:
         self._targets = match(manifest, into)
         self._results: list[object] = [target.result for target in self._targets]
         _refuse_shared(manifest, self._targets)
-        devices = (target.memory.device for target in self._targets if target.memory is not None)
-        self._device = next((device for device in devices if device.type != "cpu"), None)
+        memories = (target.memory for target in self._targets if target.memory is not None)
+        self._device = next((memory.device for memory in memories if not memory.is_cpu), None)
         self._ring = Ring(min(manifest.chunk, manifest.size))
         members: list[list[int]] = [[] for _ in manifest.blocks]
         for index, entry in enumerate(manifest.tensors):
@@ -154,7 +154,7 @@ class Destination:
         Each view is valid only until the next one is requested.
         """
         for home, low, high in self._pieces(start, end):
-            yield from read_memory(home.memory, low, high)
+            yield from read_memory(home.memory, low, high) if home.view is None else [home.view[low:high]]
 
     def _pieces(self, start: int, end: int) -> Iterator[tuple[_Home, int, int]]:
         """Split a range of the incoming bytes at the boundaries between blocks.

@@ -63,9 +63,12 @@ class Encoded(DeprecatedEncodedNames):
         self.manifest = manifest
         self.memories = memories
         """The memory of each block (usually one tensor) of the state, as a flat uint8 tensor."""
-        self._memories = [memory if on_device(memory) else memory_view(memory) for memory in memories]
         self.devices = {memory.device for memory in memories}
-        self.on_cpu = all(isinstance(memory, memoryview) for memory in self._memories)
+        self.on_cpu = not any(map(on_device, memories))
+
+    @cached_property
+    def _memories(self) -> list[torch.Tensor | memoryview]:
+        return [memory if on_device(memory) else memory_view(memory) for memory in self.memories]
 
     @property
     def size(self) -> int:

@@ -9,15 +9,18 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from operator import attrgetter
 
 import torch
+from msgspec import Struct
+from msgspec.structs import replace
 
 from transport.state.dtypes import NAMES
 from transport.state.manifest import Block, TensorEntry, blocks_of
 from transport.state.tensors import (
     bytes_in_storage,
     covers,
+    device_type,
     is_gapless,
     memory_of,
     num_elements_spanned,
@@ -27,9 +30,10 @@ from transport.state.tree import Leaf
 Geometry = tuple[int, torch.dtype, tuple[int, ...], tuple[int, ...]]
 """A tensor's position in its storage: offset in bytes, dtype, shape, and strides in elements."""
 
+_PATH = attrgetter("leaf.path")
 
-@dataclass(slots=True)
-class _View:
+
+class _View(Struct, gc=False):
     """One tensor of a state, and the byte range `low` to `high` that it spans in its storage."""
 
     index: int
@@ -44,14 +48,13 @@ class _View:
         return (self.low, tensor.dtype, tuple(tensor.shape), tuple(stride))
 
 
-@dataclass(slots=True)
-class _Group:
+class _Group(Struct, gc=False):
     """Tensors that share memory, such as tied weights, together with that memory.
 
     The memory is sent once, as one contiguous block. A tensor that shares nothing forms a group of its own.
     """
 
-    views: list[_View]
+    views: list[_View]  # sorted by `low`
     memory: torch.Tensor  # flat uint8
     align: int = 1
 
@@ -62,11 +65,11 @@ def lay_out(leaves: Sequence[Leaf]) -> tuple[list[Block], list[torch.Tensor], li
     Return the blocks, the memory of each block as a flat uint8 tensor, and one entry per tensor that locates
     the tensor in its block. Only tensors with gaps between their elements are copied.
     """
-    groups = sorted(_group(leaves), key=lambda g: (-g.align, min(view.leaf.path for view in g.views)))
+    groups = sorted(_group(leaves), key=lambda g: (-g.align, min(map(_PATH, g.views))))
     blocks = blocks_of([group.memory.numel() for group in groups])
     entries: dict[int, TensorEntry] = {}
     for number, group in enumerate(groups):
-        start = min(view.low for view in group.views)
+        start = group.views[0].low
         for view in group.views:
             entries[view.index] = _entry(view.leaf, number, view.low - start)
     return blocks, [group.memory for group in groups], [entries[index] for index in range(len(leaves))]
@@ -75,7 +78,7 @@ def lay_out(leaves: Sequence[Leaf]) -> tuple[list[Block], list[torch.Tensor], li
 def _entry(leaf: Leaf, block: int, offset: int) -> TensorEntry:
     tensor = leaf.tensor
     stride = None if tensor.is_contiguous() else tuple(tensor.stride())
-    shape, device = tuple(tensor.shape), tensor.device.type
+    shape, device = tuple(tensor.shape), device_type(tensor.device)
     return TensorEntry(leaf.path, NAMES[tensor.dtype], shape, stride, block, offset, device, leaf.dist)
 
 

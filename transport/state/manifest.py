@@ -38,7 +38,7 @@ MIN_CHUNK: Final = 1 << 10
 MAX_CHUNK: Final = 1 << 30
 
 
-class Block(msgspec.Struct, frozen=True, array_like=True):
+class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The position of one piece of tensor memory within the bytes that are sent for a state.
 
     A block usually holds one tensor. Tensors that share memory, such as tied weights, share a block.
@@ -48,7 +48,7 @@ class Block(msgspec.Struct, frozen=True, array_like=True):
     nbytes: int
 
 
-class TensorEntry(msgspec.Struct, frozen=True, array_like=True):
+class TensorEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The metadata of one tensor in a state that is sent.
 
     It gives the tensor's name, dtype and shape. It also says where the tensor's elements lie within the sent
@@ -85,7 +85,9 @@ class TensorEntry(msgspec.Struct, frozen=True, array_like=True):
     @property
     def nbytes_spanned(self) -> int:
         """Return the number of bytes from the tensor's first byte to just past its last byte."""
-        return num_elements_spanned(self.shape, self.strides) * ITEMSIZES[self.dtype]
+        if self.stride is None:
+            return self.nbytes
+        return num_elements_spanned(self.shape, self.stride) * ITEMSIZES[self.dtype]
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -299,7 +301,7 @@ def _check_entry(entry: TensorEntry, blocks: list[Block]) -> None:
         raise MalformedState(f"tensor {name!r} has the unsupported dtype {entry.dtype[:40]!r}")
     if not 0 <= entry.block < len(blocks):
         raise MalformedState(f"tensor {name!r} refers to block {entry.block}, which does not exist")
-    if len(entry.shape) > MAX_DIMS or any(n < 0 for n in entry.shape):
+    if len(entry.shape) > MAX_DIMS or (entry.shape and min(entry.shape) < 0):
         raise MalformedState(f"tensor {name!r} has an impossible shape")
     if entry.stride is not None and (
         len(entry.stride) != len(entry.shape) or any(not 0 <= s < 2**62 for s in entry.stride)

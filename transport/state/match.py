@@ -33,7 +33,7 @@ from transport.state.boxes import Box
 from transport.state.dtypes import DTYPES, NAMES
 from transport.state.manifest import Manifest, TensorEntry, shard_box
 from transport.state.subclasses import Recipe, is_wrapper, recipe_of
-from transport.state.tensors import DistSpec, dist_spec, local_tensor, sharding_of
+from transport.state.tensors import DistSpec, dist_spec, is_ordinary, local_tensor, sharding_of
 from transport.state.tree import (
     DICTS,
     LEAF_TAGS,
@@ -232,9 +232,17 @@ class _Matcher:
 
     def _tensor(self, index: int, value: object, path: str) -> None:
         entry, target = self._manifest.tensors[index], self.targets[index]
+        if (
+            isinstance(value, torch.Tensor)
+            and is_ordinary(value)
+            and not self._boxes
+            and (entry.dtype, entry.shape, entry.dist) == (NAMES.get(value.dtype), value.shape, None)
+        ):
+            target.memory, target.result = value.detach(), value
+            return
         if isinstance(value, torch.Tensor) and composite.kind_of(value) not in (None, composite.SUBCLASS):
             value = None  # a sparse or quantized tensor has no memory to receive a dense one into
-        if isinstance(value, torch.Tensor) and value.device.type != "meta" and not is_lazy(value):
+        if isinstance(value, torch.Tensor) and not value.is_meta and not is_lazy(value):
             memory, dist = local_tensor(value, path)
             dtype = NAMES.get(memory.dtype, str(memory.dtype))
             theirs, ours = (entry.dtype, entry.shape, entry.dist), (dtype, tuple(memory.shape), dist)

@@ -34,7 +34,7 @@ _RELAXED: Final = 2
 
 def on_device(memory: torch.Tensor) -> bool:
     """Return True if the tensor is not on the CPU, so that sockets cannot access its memory directly."""
-    return memory.device.type != "cpu"
+    return not memory.is_cpu
 
 
 def host_buffer(nbytes: int) -> torch.Tensor:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from functools import cache
 from typing import Final
 
 import msgspec
@@ -18,6 +19,7 @@ from transport.errors import UnsupportedState
 from transport.torch_inside import is_traceable_wrapper_subclass, shard_offset, strided_shard
 
 _SHARD: Final = "_transport_shard"
+_ORDINARY: Final = (torch.Tensor, torch.nn.Parameter)
 
 
 class DistSpec(msgspec.Struct, frozen=True, array_like=True):
@@ -38,12 +40,27 @@ class DistSpec(msgspec.Struct, frozen=True, array_like=True):
     """
 
 
+def is_ordinary(value: torch.Tensor) -> bool:
+    """Return whether a tensor is dense and not sharded, and its own memory holds exactly its values.
+
+    Nearly all tensors are, so the loops over a whole state test this before any special case.
+    """
+    return (
+        type(value) in _ORDINARY
+        and value.layout is torch.strided
+        and not (value.is_quantized or value.is_nested or value.is_meta or value.is_neg() or value.is_conj())
+        and not hasattr(value, _SHARD)
+    )
+
+
 def local_tensor(value: torch.Tensor, path: str) -> tuple[torch.Tensor, DistSpec | None]:
     """Return a tensor's local data and, for a DTensor, a description of its sharding.
 
     The data is a plain detached tensor. For a DTensor, it is this rank's shard. For any other tensor, the
     description is None.
     """
+    if is_ordinary(value):
+        return value.detach(), None
     like = sharding_of(value)
     dist = None if like is None else dist_spec(like)
     if isinstance(value, DTensor):
@@ -129,6 +146,12 @@ def _placement_name(placement: Placement) -> str:
     if type(placement) is Partial:
         return f"P{placement.reduce_op}"
     return str(placement)
+
+
+@cache
+def device_type(device: torch.device) -> str:
+    """Return `device.type`, which torch formats anew each time."""
+    return device.type
 
 
 def contiguous_stride(shape: Sequence[int]) -> tuple[int, ...]:
@@ -220,13 +243,13 @@ def view_of_bytes(
 
 
 def memory_view(memory: torch.Tensor) -> memoryview:
-    """Return a writable memoryview of a flat uint8 CPU tensor. The view keeps the tensor alive.
+    """Return a writable memoryview of the bytes of a contiguous CPU tensor. It keeps the tensor alive.
 
     This function avoids `Tensor.numpy()`, which would permanently prevent resizing the storage and so break
     modules that resize a buffer.
     """
-    if memory.device.type != "cpu" or memory.dtype is not torch.uint8 or not memory.is_contiguous():
-        raise ValueError("only contiguous uint8 tensors on the CPU have a memory view")
+    if not memory.is_cpu or not memory.is_contiguous():
+        raise ValueError("only contiguous tensors on the CPU have a memory view")
     if not memory.numel():
         return memoryview(bytearray())
     return np.asarray(_Exported(memory)).data
@@ -235,12 +258,13 @@ def memory_view(memory: torch.Tensor) -> memoryview:
 class _Exported:
     """A wrapper that exposes a tensor's memory to numpy and keeps the tensor alive while numpy uses it."""
 
+    __slots__ = ("__array_interface__", "_memory")
+
     def __init__(self, memory: torch.Tensor) -> None:
         self._memory = memory
-        address, size = memory.data_ptr(), memory.numel()
         self.__array_interface__ = {
             "version": 3,
-            "data": (address, False),
-            "shape": (size,),
+            "data": (memory.data_ptr(), False),
+            "shape": (memory.nbytes,),
             "typestr": "|u1",
         }

@@ -15,7 +15,6 @@ import math
 import struct
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
@@ -26,7 +25,7 @@ from transport.errors import MalformedState, UnsupportedState
 from transport.state import composite
 from transport.state.dtypes import DTYPES, NAMES
 from transport.state.subclasses import recipe_of
-from transport.state.tensors import DistSpec, local_tensor
+from transport.state.tensors import DistSpec, is_ordinary, local_tensor
 
 MAX_DEPTH: Final = 128
 """The maximum nesting depth of containers. The limit also catches a container that contains itself."""
@@ -48,8 +47,7 @@ _FACTORIES: Final[dict[str, Callable[[], object]]] = {
 _NUMPY_KINDS: Final = "biufcSUmM"
 
 
-@dataclass(frozen=True, slots=True)
-class Leaf:
+class Leaf(msgspec.Struct, frozen=True, gc=False):
     """One tensor that was found in a nested state.
 
     `path` says where it was found, such as `model/weight`. For a DTensor, `tensor` is the local shard and
@@ -95,7 +93,8 @@ def children(node: Any) -> dict[Any, Any]:
     tag = node[0] if isinstance(node, list) else None
     if tag in DICTS:
         pairs = node[DICTS[tag] :]
-        return {unflatten(key, ()): item for key, item in zip(pairs[::2], pairs[1::2], strict=True)}
+        keys = (key if isinstance(key, (str, int)) else unflatten(key, ()) for key in pairs[::2])
+        return dict(zip(keys, pairs[1::2], strict=True))
     return dict(enumerate(node[LISTS[tag] :])) if tag in LISTS else {}
 
 
@@ -162,6 +161,8 @@ class _Encoder:
         return len(self.leaves) - 1
 
     def _tensor(self, value: torch.Tensor, path: str) -> list[Any]:
+        if is_ordinary(value) and value.dtype in NAMES:
+            return ["T", self._add(path, value.detach())]
         kind = composite.kind_of(value)
         if kind is not None:
             details, parts = composite.take_apart(value, kind, path)
@@ -210,7 +211,7 @@ class _Encoder:
     # Containers
 
     def dict_(self, value: dict[Any, Any], path: str, depth: int) -> Any:
-        if all(type(key) is str for key in value) and all(map(_is_utf8, value)):
+        if set(map(type, value)) <= {str} and _is_utf8("".join(value)):
             return {key: self.encode(item, join_path(path, key), depth) for key, item in value.items()}
         return ["d", *self.pairs(value, path, depth)]
 
