@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
+import msgspec
+
 from ftkit.checkpoint.manifest import (
     COMMITTED,
     COMMITTING,
@@ -13,7 +15,9 @@ from ftkit.checkpoint.manifest import (
     FOLDER,
     MANIFEST,
     Manifest,
+    Summary,
     check,
+    checksum,
     is_ours,
     parse,
     step_of,
@@ -22,6 +26,17 @@ from ftkit.checkpoint.parallel import in_parallel
 from ftkit.checkpoint.storage import Storage
 from ftkit.errors import CheckpointDamaged, CheckpointTooNew
 from transport.errors import MalformedState
+
+_valid: set[str] = set()
+"""The checksums of the manifest files that have passed `check` in this process.
+
+Each checkpoint reads the earlier manifests several times. A file that has changed has another checksum.
+"""
+
+
+def note_valid(raw: bytes) -> None:
+    """Record that the manifest in these bytes has passed `check`."""
+    _valid.add(checksum(raw))
 
 
 @dataclass(frozen=True)
@@ -108,8 +123,12 @@ class Catalog:
     is needed.
     """
 
-    def __init__(self, storage: Storage, only: str | None = None) -> None:
-        """List the directory of `storage`. With `only`, ignore all checkpoints but the one of that name."""
+    def __init__(self, storage: Storage, only: str | None = None, *, brief: bool = False) -> None:
+        """List the directory of `storage`. With `only`, ignore all checkpoints but the one of that name.
+
+        With `brief`, a manifest may be only a `Summary`.
+        """
+        self._kind = Summary if brief else Manifest
         self._storage = storage
         self._only = only
         self._files: dict[str, dict[str, int]] = {}
@@ -139,8 +158,13 @@ class Catalog:
     def _examine(self, name: str) -> Checkpoint | None:
         path = f"{name}/{MANIFEST}"
         try:
-            manifest = parse(self._storage.read(path), Manifest, path)
-            check(manifest)
+            raw = self._storage.read(path)
+            if checksum(raw) in _valid:
+                manifest = msgspec.json.decode(raw, type=self._kind)
+            else:
+                manifest = parse(raw, Manifest, path)
+                check(manifest)
+                note_valid(raw)
         except FileNotFoundError:  # Retention has just deleted it.
             return None
         except CheckpointTooNew as error:

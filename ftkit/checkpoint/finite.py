@@ -30,6 +30,9 @@ _INFINITY: Final = {
 }
 """Maps a dtype to the size of one real number in bytes, and to the bits of positive infinity."""
 
+_SMALL_BYTES: Final = 2048
+_SUSPECT: Final = re.compile(rb"[\x7c-\x7f\xfc-\xff]")
+
 _STATISTICS: Final = re.compile(
     r"running_(mean|var)|(max_)?exp_avg(_sq(_row|_col)?)?|momentum_buffer|square_avg|(row|col)_var|variance"
 )
@@ -41,6 +44,9 @@ def worst_value(data: memoryview, dtype: str) -> int:
     if dtype not in _INFINITY:
         return FINITE
     size, infinity = _INFINITY[dtype]
+    # An infinity or a NaN shows in its highest byte. For a small tensor, that test is faster than numpy.
+    if len(data) <= _SMALL_BYTES and not _SUSPECT.search(data.tobytes()[size - 1 :: size]):
+        return FINITE
     # As integers, floats of one sign sort by magnitude, and NaN comes after infinity. Unlike torch, numpy
     # finds the maxima on this thread alone, and it allocates nothing.
     positive = int(np.frombuffer(data, f"i{size}").max())

@@ -34,9 +34,11 @@ import json
 import math
 import re
 from collections import defaultdict
+from functools import lru_cache
 from typing import Any, Final, TypeVar
 
 import msgspec
+import xxhash
 
 from ftkit.errors import CheckpointDamaged, CheckpointTooNew
 from transport.errors import MalformedState
@@ -101,12 +103,12 @@ def is_ours(file: str) -> bool:
     return is_fixed or bool(SHARD.fullmatch(file) or INDEX.fullmatch(file))
 
 
-def checksum(*parts: bytes | memoryview) -> str:
-    """Return the checksum of the concatenated parts, in hexadecimal."""
-    return transport.checksum(map(memoryview, parts)).hex()
+def checksum(data: bytes | memoryview) -> str:
+    """Return the checksum of some bytes, in hexadecimal."""
+    return xxhash.xxh3_128_hexdigest(data)
 
 
-class Chunk(msgspec.Struct, frozen=True, array_like=True):
+class Chunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A rectangular slice of a tensor, and the place where the slice is stored.
 
     `offset` and `shape` locate the slice in a rank's local tensor. The elements are stored in row-major order
@@ -239,22 +241,35 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The record of NaN and infinite values, or None in the checkpoints of releases that kept none."""
 
 
+class Summary(Manifest, frozen=True, kw_only=True):
+    """A manifest whose ranks are not decoded. They take nearly all the time, and only loading needs them."""
+
+    ranks: list[msgspec.Raw]  # type: ignore[assignment]
+
+
 _Document = TypeVar("_Document", Index, Manifest)
 
 
 def dump(document: Index | Manifest) -> bytes:
     """Serialize an index or a manifest as JSON, with a checksum of its content as the last field."""
-    content = msgspec.json.decode(msgspec.json.encode(document))
-    return _compact(content | {"checksum": checksum(_compact(content))})
+    return _seal(_compact(msgspec.json.decode(msgspec.json.encode(document))))
+
+
+def _seal(content: bytes) -> bytes:
+    """Append the checksum of a JSON object to its fields."""
+    return b'%s,"checksum":"%s"}' % (content[:-1], checksum(content).encode())
 
 
 def _compact(content: object) -> bytes:
-    return json.dumps(content, separators=(",", ":")).encode()
+    return json.dumps(content, separators=(",", ":"), check_circular=False).encode()
 
 
 def parse(raw: bytes, kind: type[_Document], path: str) -> _Document:
     """Parse the JSON file at `path`; raise `CheckpointDamaged` or `CheckpointTooNew` if that fails."""
     try:
+        # A file that is exactly as `dump` has written it need not be serialized again for the checksum.
+        if raw.startswith(b'{"format":%d,' % FORMAT) and raw == _seal(raw.rpartition(b",")[0] + b"}"):
+            return msgspec.json.decode(raw, type=kind)
         content = msgspec.json.decode(raw, type=dict[str, Any])
         version = content.get("format")
         if type(version) is int and version > FORMAT:
@@ -301,13 +316,18 @@ def own_entry(name: str, size: int) -> TensorEntry:
 
 def _check_chunks(entry: TensorEntry, chunks: list[Chunk], shards: dict[str, Shard]) -> None:
     for chunk in chunks:
-        is_inside = len(chunk.offset) == len(chunk.shape) == len(entry.shape) and all(
-            0 <= start < start + length <= end
-            for start, length, end in zip(chunk.offset, chunk.shape, entry.shape, strict=True)
-        )
-        end = chunk.position + chunk.box.size * ITEMSIZES[entry.dtype]
+        end = chunk.position + math.prod(chunk.shape) * ITEMSIZES[entry.dtype]
         shard = shards.get(chunk.shard)
-        if not is_inside or shard is None or not shard.header_size <= chunk.position < end <= shard.size:
+        is_stored = shard is not None and shard.header_size <= chunk.position < end <= shard.size
+        if not (is_stored and _is_inside(chunk.offset, chunk.shape, entry.shape)):
             raise MalformedState(f"a chunk of {entry.name[:200]!r} lies outside its tensor or its shard")
-    if sum(box.size for box in {chunk.box for chunk in chunks}) != math.prod(entry.shape):
+    is_whole = len(chunks) == 1 and chunks[0].shape == entry.shape
+    if not is_whole and sum(box.size for box in {chunk.box for chunk in chunks}) != math.prod(entry.shape):
         raise MalformedState(f"the chunks of {entry.name[:200]!r} do not cover the tensor")
+
+
+@lru_cache(maxsize=1024)  # A model has few different shapes.
+def _is_inside(offset: tuple[int, ...], shape: tuple[int, ...], whole: tuple[int, ...]) -> bool:
+    return len(offset) == len(shape) == len(whole) and all(
+        0 <= start < start + length <= end for start, length, end in zip(offset, shape, whole, strict=True)
+    )

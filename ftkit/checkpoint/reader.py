@@ -28,7 +28,7 @@ from transport.state.dtypes import DTYPES, ITEMSIZES
 from transport.state.manifest import TensorEntry, locate
 from transport.state.match import Target, match
 from transport.state.staging import on_device, wait_for_device
-from transport.state.tensors import memory_of, memory_view
+from transport.state.tensors import memory_view
 from transport.state.tree import unflatten
 
 REQUEST_BYTES: Final = 8 << 20
@@ -167,8 +167,9 @@ class Reader:
         for source, shard in sources:
             for chunk in self._chunks[source][entry.name]:
                 box = Box(tuple(map(add, shard.offset, chunk.offset)), chunk.shape)
-                part = intersect(wanted, box)
-                if part is not None:
+                if box == wanted:
+                    yield _Read(chunk, entry.dtype, memory)
+                elif (part := intersect(wanted, box)) is not None:
                     yield _Read(chunk, entry.dtype, memory[part.within(wanted)], part.within(box))
 
     def _run(self, reads: list[_Read]) -> None:
@@ -194,7 +195,7 @@ class Reader:
 
     def _request(self, reads: list[_Read]) -> None:
         buffers = [_buffer_for(read) for read in reads]
-        views = [memory_view(memory_of(buffer)) for buffer in buffers]
+        views = [memory_view(buffer) for buffer in buffers]
         self._fill(reads[0].chunk.shard, reads[0].chunk.position, views)
         for (chunk, _, target, part), buffer, view in zip(reads, buffers, views, strict=True):
             if checksum(view) != chunk.checksum:

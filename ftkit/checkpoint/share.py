@@ -11,7 +11,8 @@ import mmap
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from functools import lru_cache
+from itertools import chain
 from operator import mul
 from typing import Final
 
@@ -25,7 +26,7 @@ from transport.state.boxes import Box, pieces
 from transport.state.dtypes import ITEMSIZES, NAMES
 from transport.state.manifest import TensorEntry
 from transport.state.staging import beside_training, host_buffer, on_device, wait_for_device
-from transport.state.tensors import is_gapless, memory_of, memory_view, overlaps_itself
+from transport.state.tensors import device_type, is_gapless, memory_view, overlaps_itself
 from transport.state.tree import Leaf, flatten
 
 CHUNK_BYTES: Final = 4 << 20
@@ -40,28 +41,26 @@ PRIVATE_BYTES: Final = 1 << 20
 Such a tensor may differ between replicas, as the state of a random number generator does. The first process
 (writer 0) therefore saves all of it.
 """
+_BRIEF_BYTES: Final = 64 << 10
+"""The size up to which a copy is too short to be worth releasing the GIL."""
 _PLAIN: Final = (torch.Tensor, torch.nn.Parameter)
 _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
-@dataclass(slots=True)
-class Part:
+class Part(msgspec.Struct, gc=False):
     """The piece of one tensor that this process saves. It consists of consecutive slices (chunks)."""
 
     entry: TensorEntry
-    chunks: list[Box]
+    chunks: Sequence[Box]
     source: torch.Tensor | None
     """The tensor that training uses, or None once its data has been copied to the CPU buffer."""
     version: int
-    start: int = 0
+    nbytes: int
+    """The size of all chunks."""
+    start: int
     """The byte offset of this piece in the CPU buffer that holds the copied tensors."""
     pinned: Sequence[torch.Tensor] = ()
     """The bytes of each chunk of a GPU tensor, which are copied to pinned memory instead of that buffer."""
-
-    @property
-    def nbytes(self) -> int:
-        """Return the size of all chunks."""
-        return sum(box.size for box in self.chunks) * ITEMSIZES[self.entry.dtype]
 
 
 class Share:
@@ -111,18 +110,17 @@ class Share:
         divided = [entry for entry in stored if entry.name not in undivided]
         self.layout = checksum(msgspec.json.encode([(e.name, e.dtype, e.shape, e.dist) for e in divided]))
         """A hash of the names, dtypes, shapes and sharding of the tensors that several processes save."""
-        mine = [(entry, _chunks(entry)) for entry in stored if writer == 0 and entry.name in undivided]
+        whole = [entry for entry in stored if writer == 0 and entry.name in undivided]
         self.parts: list[Part] = []
         end = 0
-        for entry, chunks in (*mine, *_divide(divided, writer, writers)):
-            if chunks:
-                tensor = leaves[entry.block].tensor
-                self.parts.append(Part(entry, chunks, tensor, _version(tensor), end))
-                end += self.parts[-1].nbytes + -self.parts[-1].nbytes % 16  # This aligns every dtype.
+        for entry, chunks, nbytes in chain(_divide(whole, 0, 1), _divide(divided, writer, writers)):
+            tensor = leaves[entry.block].tensor
+            self.parts.append(Part(entry, chunks, tensor, _version(tensor), nbytes, end))
+            end += nbytes + -nbytes % 16  # This aligns every dtype.
         if own is not None:
             entry = own_entry(OWN + own[0], len(own[1]))
             tensor = torch.frombuffer(bytearray(own[1]), dtype=torch.uint8)
-            self.parts.append(Part(entry, [whole_box(entry)], tensor, _version(tensor), end))
+            self.parts.append(Part(entry, [whole_box(entry)], tensor, _version(tensor), tensor.nbytes, end))
             end += tensor.nbytes
         self.nbytes = end
         self.private = prefixes
@@ -148,7 +146,7 @@ class Share:
         `only(tensor)` is true. The method is thread-safe: concurrent calls run one after the other.
         """
         with self._lock:
-            left = [(part, part.source) for part in self.parts if part.source is not None]
+            left = ((part, part.source) for part in self.parts if part.source is not None)
             todo = [(part, source) for part, source in left if only is None or only(source)]
             for device in {source.device for _, source in todo}:
                 with self._copying(device):
@@ -179,9 +177,12 @@ class Share:
             with suppress(RuntimeError):  # If no more memory can be pinned, the slower copy below is used.
                 part.pinned = [_to_pinned(source[box.within(whole)]) for box in part.chunks]
                 return
-        if self._buffer is None:
+        if self._memory is None or self._buffer is None:
             self._memory = buffer.take(self.nbytes)
             self._buffer = torch.frombuffer(self._memory, dtype=torch.uint8)
+        if part.nbytes == source.nbytes <= _BRIEF_BYTES and source.is_contiguous() and not on_device(source):
+            self._memory[start : start + part.nbytes] = memory_view(source)
+            return
         for box in merge(part.chunks):
             piece = source if box == whole else source[box.within(whole)]
             copy(self._buffer[start : start + piece.nbytes].view(piece.dtype).view(box.shape), piece)
@@ -194,18 +195,18 @@ class Share:
         contiguous CPU tensor are a view of the live tensor.
         """
         self.stage(lambda tensor: on_device(tensor) or not tensor.is_contiguous())
+        staged = None if self._buffer is None else memory_view(self._buffer)
         for part in self.parts:
             if part.pinned:
                 for box, pinned in zip(part.chunks, part.pinned, strict=True):
                     yield part.entry, box, memory_view(pinned)
                 continue
             if part.source is None:
-                assert self._buffer is not None, "a share is written once"
-                memory = self._buffer[part.start :]
+                assert staged is not None, "a share is written once"
+                data = staged[part.start :]
             else:
                 first = sum(map(mul, part.chunks[0].offset, part.source.stride()))
-                memory = memory_of(part.source)[first * part.source.itemsize :]
-            data = memory_view(memory)
+                data = memory_view(part.source)[first * part.source.itemsize :]
             for box in part.chunks:
                 size = box.size * ITEMSIZES[part.entry.dtype]
                 yield part.entry, box, data[:size]
@@ -240,7 +241,7 @@ def copy(target: torch.Tensor, source: torch.Tensor, *, non_blocking: bool = Fal
     """Copy the bits of a tensor into another tensor of the same shape and dtype."""
     if all(tensor.is_contiguous() and not on_device(tensor) for tensor in (target, source)):
         # numpy copies on this thread alone. torch would start a second team of threads beside training's.
-        np.asarray(memory_view(memory_of(target)))[:] = np.asarray(memory_view(memory_of(source)))
+        np.asarray(memory_view(target))[:] = np.asarray(memory_view(source))
         return
     # torch refuses to write to an expanded tensor, so each repeated element is written once.
     once = tuple(slice(None if stride else 1) for stride in target.stride())
@@ -255,14 +256,21 @@ def identity(tensor: torch.Tensor) -> tuple[object, ...]:
     """
     if not tensor.numel():
         return (id(tensor),)
-    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tuple(tensor.shape), tensor.stride()
+
+
+def dense_parts(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """Yield the dense tensors among these, and the inner tensors of the subclasses."""
+    for one in tensors:
+        if type(one) not in _PLAIN:
+            yield from (leaf.tensor for leaf in flatten(one)[1])
+        elif one.layout is torch.strided:
+            yield one
 
 
 def storages(tensors: Iterable[torch.Tensor]) -> set[int]:
     """Return the addresses of the tensors' memory. A subclass has the memory of its inner tensors."""
-    inner = ([one] if type(one) in _PLAIN else [leaf.tensor for leaf in flatten(one)[1]] for one in tensors)
-    local = (one for some in inner for one in some)
-    return {one.untyped_storage().data_ptr() for one in local if one.layout == torch.strided}
+    return {one.untyped_storage().data_ptr() for one in dense_parts(tensors)}
 
 
 def whole_box(entry: TensorEntry) -> Box:
@@ -308,7 +316,7 @@ def _describe(leaves: list[Leaf]) -> list[TensorEntry]:
             not tensor.is_contiguous() and is_gapless(shape, stride) and not overlaps_itself(shape, stride)
         )
         block = first.setdefault((*identity(tensor), leaf.dist), index)
-        dtype, device = NAMES[tensor.dtype], tensor.device.type
+        dtype, device = NAMES[tensor.dtype], device_type(tensor.device)
         entries.append(
             TensorEntry(leaf.path, dtype, shape, stride if is_permuted else None, block, 0, device, leaf.dist)
         )
@@ -319,15 +327,17 @@ def _is_small_array(entry: TensorEntry) -> bool:
     return entry.dtype == "uint8" and len(entry.shape) == 1 and entry.shape[0] < PRIVATE_BYTES
 
 
-def _chunks(entry: TensorEntry) -> list[Box]:
-    whole = whole_box(entry)
-    return list(pieces(whole, CHUNK_BYTES // ITEMSIZES[entry.dtype])) if whole.size else []
+@lru_cache(maxsize=1024)  # A model has few different shapes.
+def _chunks(shape: tuple[int, ...], limit: int) -> tuple[Box, ...]:
+    return () if 0 in shape else tuple(pieces(Box((0,) * len(shape), shape), limit))
 
 
-def _divide(entries: list[TensorEntry], writer: int, writers: int) -> Iterator[tuple[TensorEntry, list[Box]]]:
+def _divide(
+    entries: list[TensorEntry], writer: int, writers: int
+) -> Iterator[tuple[TensorEntry, Sequence[Box], int]]:
     """Split the tensors evenly among `writers` processes, and yield the part of process `writer`.
 
-    Each item is a tensor together with the slices (chunks) of it that this process saves. The tensors are
+    Each item is a tensor with the slices (chunks) that this process saves, and their size. The tensors are
     treated as one long byte string, which is cut into equal ranges. Each chunk goes to the process whose
     range contains the chunk's midpoint.
     """
@@ -335,12 +345,15 @@ def _divide(entries: list[TensorEntry], writer: int, writers: int) -> Iterator[t
     start = 0
     for entry in entries:
         mine = []
-        for box in _chunks(entry):
+        nbytes = 0
+        for box in _chunks(entry.shape, CHUNK_BYTES // ITEMSIZES[entry.dtype]):
             size = box.size * ITEMSIZES[entry.dtype]
             if (start + size // 2) * writers // total == writer:
                 mine.append(box)
+                nbytes += size
             start += size
-        yield entry, mine
+        if mine:
+            yield entry, tuple(mine), nbytes
 
 
 def _version(tensor: torch.Tensor) -> int:

@@ -257,10 +257,10 @@ class Storage:
             with open(full, "wb" if replace else "xb") as file:
                 try:
                     for part in parts:
-                        start = file.tell()
                         file.write(part)
                         if durable and len(part) >= 1 << 20 and hasattr(os, "posix_fadvise"):
                             # Linux starts writing these pages to disk now, instead of in `fsync`.
+                            start = file.tell() - len(part)
                             os.posix_fadvise(file.fileno(), start, len(part), os.POSIX_FADV_DONTNEED)
                     file.flush()
                     if durable:

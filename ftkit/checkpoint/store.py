@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from ftkit.checkpoint.archive import copy_checkpoint
-from ftkit.checkpoint.catalog import Catalog, Checkpoint
+from ftkit.checkpoint.catalog import Catalog, Checkpoint, note_valid
 from ftkit.checkpoint.finite import describe, judge
 from ftkit.checkpoint.lineage import LINEAGE, Lineage, refuse_to_save
 from ftkit.checkpoint.manifest import (
@@ -135,9 +135,9 @@ class CheckpointStore:
         store._only, store._is_read_only = name if is_folder else None, True
         return store
 
-    def checkpoints(self) -> list[Checkpoint]:
-        """Return all checkpoints, newest first, including those that are damaged."""
-        return Catalog(self._storage, self._only).checkpoints
+    def checkpoints(self, *, brief: bool = False) -> list[Checkpoint]:
+        """Return all checkpoints, newest first, including damaged ones. `brief` ones cannot be loaded."""
+        return Catalog(self._storage, self._only, brief=brief).checkpoints
 
     def lost(self) -> list[Checkpoint]:
         """Return the checkpoints that were once complete but have lost their manifest."""
@@ -276,9 +276,9 @@ class CheckpointStore:
             CheckpointError: a part is missing, or the processes held different tensors.
         """
         receipts = sorted(receipts, key=lambda receipt: (receipt.rank, receipt.writer))
-        catalog = Catalog(self._storage)
-        if committed := catalog.find(name):
-            return committed
+        catalog = Catalog(self._storage, brief=True)
+        if catalog.find(name):
+            return Catalog(self._storage).find(name)
         if number is None:
             number = 1 + max((one.number for one in catalog.checkpoints), default=0)
         info = dict(info or {})
@@ -291,6 +291,7 @@ class CheckpointStore:
             if missing := catalog.find_missing(manifest):
                 raise CheckpointError(f"cannot commit the checkpoint {name}: {missing}")
             raw = dump(manifest)
+            note_valid(raw)
             if COMMITTING not in catalog.files(name):  # A mounted bucket may refuse to overwrite the file.
                 self._storage.write(f"{name}/{COMMITTING}", [])
             if not allowed():
@@ -348,7 +349,7 @@ class CheckpointStore:
 
         `allowed` is called before each deletion. If it returns False, nothing more is deleted.
         """
-        self._delete(expendable(Catalog(self._storage), keep, keep_every, lineage), allowed)
+        self._delete(expendable(Catalog(self._storage, brief=True), keep, keep_every, lineage), allowed)
 
     def discard(self, name: str) -> None:
         """Delete the files of an unfinished checkpoint that has been given up. Storage errors are ignored."""

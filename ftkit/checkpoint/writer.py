@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from itertools import groupby
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -37,7 +37,7 @@ IsIntact: TypeAlias = Callable[[str, list[tuple[Chunk, str]]], bool]
 """A function that gets the path of a shard and some chunks with their dtypes, and verifies those chunks."""
 
 
-class _Staged(NamedTuple):
+class _Staged(msgspec.Struct, frozen=True, gc=False):
     entry: TensorEntry
     box: Box
     data: memoryview
@@ -140,9 +140,9 @@ def _write_shard(storage: Storage, path: str, items: list[_Staged]) -> tuple[Sha
     )
     storage.write(path, [header, *(item.data for item in items)])
     chunks, position = [], len(header)
-    for entry, box, data, digest in items:
-        chunks.append(Chunk(entry.name, box.offset, box.shape, path, position, digest))
-        position += len(data)
+    for item in items:
+        chunks.append(Chunk(item.entry.name, item.box.offset, item.box.shape, path, position, item.checksum))
+        position += len(item.data)
     return Shard(position, len(header), checksum(header)), chunks
 
 
