@@ -23,6 +23,7 @@ from ftkit.errors import CheckpointDirInUse, CheckpointMismatch
 from ftkit.runtime.checkpoints.edits import Edits, comparable, destination, report_overrides
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.checkpoints.switch import INNER, Switch, is_local
+from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.registry import STRUCTURE, StateRegistry
 
 DIRECTORY = "directory"
@@ -111,6 +112,7 @@ class Contents:
         """The comparison of checkpoints with the script. It is None in local training."""
         self._adapters: dict[str, object] = {}
 
+    @rare_collections()
     def record_setup(self, *, is_trained: bool) -> None:
         """Record how the script has set up its models, before any state is received.
 

@@ -35,6 +35,7 @@ from ftkit.runtime.checkpoints.saver import Saver
 from ftkit.runtime.checkpoints.source import choose, open_source
 from ftkit.runtime.checkpoints.switch import Switch
 from ftkit.runtime.quorum.quorums import Quorums
+from ftkit.runtime.state.garbage import rare_collections
 from transport import StateMismatch, UnsupportedState
 from transport.state.match import Examples
 from transport.state.tree import flatten
@@ -216,6 +217,7 @@ class Resumer:
             )
         return self._source, start
 
+    @rare_collections()
     def _load_newest(self, store: CheckpointStore) -> Checkpoint | None:
         began, rank, until = time.monotonic(), self._quorums.rank, math.inf
         if store is self._source:  # Another job may be writing there, and all ranks must read the same step.

@@ -28,6 +28,7 @@ from ftkit.runtime.checkpoints.staging import Staging, prepare_memory
 from ftkit.runtime.checkpoints.switch import INNER
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
+from ftkit.runtime.state.garbage import rare_collections
 
 logger = logging.getLogger(__name__)
 
@@ -159,6 +160,7 @@ class Saver:
                 copies = self._settings.group_world_size // self._contents.place(self._settings)[1]
                 prepare_memory(self._contents.trained(), len(writers) * copies)
 
+    @rare_collections()
     def start(self) -> None:
         """Start writing a periodic checkpoint in the background. All replicas have agreed that it is due."""
         writers = self.holders() if self._schedule.is_shared else self.holders()[:1]
@@ -248,6 +250,7 @@ class Saver:
 
     # -- at once ---------------------------------------------------------------------------------------
 
+    @rare_collections()
     def save(self, reason: Reason) -> bool:
         """Write the current state and block until that is done. Return whether the state is in storage.
 
@@ -318,7 +321,7 @@ class Saver:
     def _is_stored(self, reason: Reason) -> bool:
         """Return whether a peer has already saved a checkpoint of this rank's state or of a newer state."""
         version, lineage = self._quorums.rank.version, self._directory.lineage()
-        stored = self._directory.store.checkpoints()
+        stored = self._directory.store.checkpoints(brief=True)
         found = next((one for one in stored if not one.problem and lineage.owns(one)), None)
         if found is None or not self._contents.covers(found, version, reason):
             return False

@@ -17,9 +17,8 @@ from itertools import compress
 import torch
 
 from ftkit.checkpoint import buffer
-from ftkit.checkpoint.share import Share, storages
+from ftkit.checkpoint.share import Share, dense_parts, storages
 from transport.state.staging import beside_training
-from transport.state.tree import flatten
 
 logger = logging.getLogger(__name__)
 
@@ -82,8 +81,8 @@ def prepare_memory(trained: Iterable[torch.Tensor], writers: int) -> None:
     themselves. The exact size would need the script's `state_dict`, which may run collectives.
     """
     try:
-        leaves = flatten(list(trained))[1]  # GPU tensors are copied to pinned memory instead.
-        nbytes = sum(leaf.tensor.nbytes for leaf in leaves if not leaf.tensor.is_cuda) // writers
+        # GPU tensors are copied to pinned memory instead.
+        nbytes = sum(tensor.nbytes for tensor in dense_parts(trained) if not tensor.is_cuda) // writers
         if nbytes > buffer.PIECE_BYTES:
             buffer.prepare(nbytes)
     except Exception as error:  # The checkpoint itself reports an unsupported tensor or a lack of memory.

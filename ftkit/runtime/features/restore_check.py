@@ -15,6 +15,7 @@ from ftkit.core.rank import Rank
 from ftkit.core.role import Role
 from ftkit.errors import ConfigError
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.registry import Save, StateRegistry
 from ftkit.runtime.state.tree import tensors_in
 from transport import UnsupportedState
@@ -74,6 +75,7 @@ class StateProbe:
         except Exception as error:  # As in a heal or a checkpoint, a failing callback does not stop training.
             logger.warning("could not collect the state that a joining replica would need: %r", error)
 
+    @rare_collections()
     def _check(self, saved: object) -> None:
         flatten(saved)
         missing = set(map(id, self._without_recipe())) if self._is_lazy else set()

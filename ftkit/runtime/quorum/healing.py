@@ -30,6 +30,7 @@ from ftkit.runtime.quorum.connections import Connections, first_line
 from ftkit.runtime.quorum.transfer_report import TransferReport
 from ftkit.runtime.state.digest import WRAP
 from ftkit.runtime.state.divergence import first_few
+from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.hyperparameters import differences
 from ftkit.runtime.state.live import LiveState
 from ftkit.runtime.state.registry import Save, StateRegistry
@@ -255,6 +256,7 @@ class Healer:
             digest = digest_of(self._connections.gather(own))
         return self._connections.votes.highest(rank.holding(digest, finite=finite), timeout_s=self._timeout_s)
 
+    @rare_collections()
     def heal(self, plan: Plan, records: Mapping[str, Record], rank: Rank) -> Progress | None:
         """Send or receive the training state, and wait until all replicas have it.
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator
+from itertools import chain
 
 import torch
 
 from ftkit.core.drift import digest_of
 from ftkit.runtime.state.tree import tensors_in
-from transport.state.tensors import memory_of
+from transport.state.tensors import is_ordinary, memory_of
 
 _SMALL = 1 << 16
 """The size in bytes below which tensors are concatenated before they are summed.
@@ -59,7 +60,7 @@ def digest(
             for tensor in plain_tensors([whole]):
                 if tensor.nbytes < _SMALL:
                     kind = tensor.device, tensor.dtype, whole is parameter
-                    small[kind].append(tensor.reshape(-1))
+                    small[kind].append(tensor.flatten())
                 elif not (skips_large and _is_dense(tensor)):
                     sums[len(sums)].append(_sum(tensor))
         for (_, dtype, is_parameter), tensors in small.items():
@@ -105,7 +106,18 @@ def checksum(tensors: Iterable[torch.Tensor]) -> int:
 
 def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Return the `checksum` of each tensor by itself. The CPU waits once for each device."""
-    sums = [[*map(_sum, plain_tensors([whole]))] for whole in tensors]
+    wholes = [tuple(plain_tensors([whole])) for whole in tensors]
+    found: dict[int, torch.Tensor] = {}
+    alike: dict[object, list[torch.Tensor]] = defaultdict(list)
+    for part in chain.from_iterable(wholes):
+        if part.nbytes < _SMALL and part.nbytes % 8 == 0:
+            alike[part.device, part.dtype, part.shape].append(part)
+        else:
+            found[id(part)] = _sum(part)
+    for parts in alike.values():
+        rows = _flat(torch.stack(parts)).view(torch.uint8).view(torch.int64).view(len(parts), -1)
+        found.update(zip(map(id, parts), rows.sum(1), strict=True))
+    sums = [[found[id(part)] for part in whole] for whole in wholes]
     return [digest_of(filter(None, parts)) for parts in _read(sums)]
 
 
@@ -174,7 +186,9 @@ def plain_tensors(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
     tensors and other subclasses are unwrapped too.
     """
     for tensor in tensors:
-        if hasattr(tensor, "__tensor_flatten__"):
+        if is_ordinary(tensor) and tensor.numel():
+            yield tensor.detach() if tensor.requires_grad else tensor
+        elif hasattr(tensor, "__tensor_flatten__"):
             names, _ = tensor.__tensor_flatten__()
             parts = [getattr(tensor, name) for name in names]  # a DTensor also lists its mesh
             yield from plain_tensors(part for part in parts if isinstance(part, torch.Tensor))

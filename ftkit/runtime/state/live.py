@@ -55,7 +55,7 @@ class LiveState:
 
     def _offer(self, manifest: Manifest, memories: Sequence[torch.Tensor]) -> None:
         named = ((entry.name, memories[block]) for block, entry in _first_entries(manifest).items())
-        self.regions = {name: Region.of(memory) for name, memory in named if len(memory) >= MIN_BYTES}
+        self.regions = {name: Region.of(memory) for name, memory in named if memory.nbytes >= MIN_BYTES}
         self.nbytes = manifest.size
         self.transport.offer(self.regions)
 
@@ -68,8 +68,8 @@ class LiveState:
             memory = encoded.memories[block]
             # Integers are often indices or serialized objects, which a script cannot load if they are torn.
             is_wanted = manifest.size <= SMALL_STATE or "float" not in entry.dtype
-            if len(memory) < MIN_BYTES or (is_wanted and len(memory) <= room):
-                blocks[block], room = bytes(memory_view(memory.cpu())), room - len(memory)
+            if memory.nbytes < MIN_BYTES or (is_wanted and memory.nbytes <= room):
+                blocks[block], room = bytes(memory_view(memory.cpu())), room - memory.nbytes
         return Outline(dump(manifest), blocks, len(blocks) == len(manifest.blocks))
 
     def forget_temporaries(self) -> None:

@@ -10,6 +10,7 @@ import copy
 import inspect
 from collections.abc import Iterable
 from contextlib import nullcontext, suppress
+from functools import cached_property
 from typing import Any
 
 import torch
@@ -193,6 +194,9 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str,
         for parameter, i in zip(order, ids, strict=False)  # torch reports a mismatch below.
         if i in state_dict["state"]
     }
+    if type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict:  # It does not keep the ids.
+        groups = [{**group, "params": _Ids(group["params"])} for group in state_dict["param_groups"]]
+        state_dict = {**state_dict, "param_groups": groups}
     with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)():  # torch 2.16 warns otherwise.
         optimizer.load_state_dict({**state_dict, "state": states})
     for parameter, i in zip(order, ids, strict=True):
@@ -206,6 +210,17 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str,
                 and mine.dtype != value.dtype
             ):
                 loaded[key] = value.to(device=mine.device)
+
+
+class _Ids(list[object]):
+    """The ids of a group's parameters. torch searches them for each tensor that it loads."""
+
+    @cached_property
+    def _set(self) -> set[object]:
+        return set(self)
+
+    def __contains__(self, item: object) -> bool:
+        return item in self._set
 
 
 def _part(value: Any, parameter: torch.Tensor) -> Any:

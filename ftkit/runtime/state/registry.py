@@ -20,6 +20,7 @@ from ftkit.errors import ConfigError, FtkitError, JobMismatch
 from ftkit.groups.mixed_sharding import Part, ShardTable
 from ftkit.runtime.state.digest import digest, large_memories, total
 from ftkit.runtime.state.divergence import Divergence, Highest
+from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.generators import RandomGenerator, find_generators
 from ftkit.runtime.state.hyperparameters import Hyperparameters
 from ftkit.runtime.state.layers import loading_all_entries
@@ -196,6 +197,7 @@ class StateRegistry:
         """Unregister a part of the state. Return its load and save functions, or None if it is unknown."""
         return self._parts.pop(name, None)
 
+    @rare_collections()
     def save(self) -> dict[str, object]:
         """Return the training state as a dict of its parts, sorted by name. Tensors are not copied."""
         for settle in self.before_save:
@@ -376,6 +378,7 @@ class StateRegistry:
         # A replacement keeps the position, because a joiner matches its optimizers by position.
         self._optimizers.insert(replaced[0] if replaced else len(self._optimizers), optimizer)
 
+    @rare_collections()
     def digest(self, *, skips_large: bool = False) -> int:
         """Return a hash of all declared state that must be equal on all replicas, or of its small tensors."""
         exempt = self.divergence.exempt.union(self.compared_in_slices())
@@ -444,7 +447,11 @@ class StateRegistry:
 
     def learned(self) -> list[torch.Tensor]:
         """Return the trainable parameters and the optimizer state."""
-        return [t for t in self.trained() if t.requires_grad or not isinstance(t, torch.nn.Parameter)]
+        return [
+            t
+            for t in self.trained()
+            if type(t) is torch.Tensor or t.requires_grad or not isinstance(t, torch.nn.Parameter)
+        ]
 
     def is_finite(self) -> bool:
         """Return whether this rank's trainable parameters and optimizer state lack NaN and infinity."""

@@ -16,8 +16,8 @@ def walk(state: object) -> Iterator[object]:
     yield state
     if isinstance(state, Mapping):
         state = [state[key] for key in sorted(state, key=str)]
-    for item in state if isinstance(state, list | tuple) else ():
-        yield from walk(item)
+    for item in state if isinstance(state, (list, tuple)) else ():
+        yield from (item,) if type(item) is torch.Tensor else walk(item)
 
 
 def tensors_in(state: object) -> Iterator[torch.Tensor]:

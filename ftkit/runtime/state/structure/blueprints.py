@@ -17,7 +17,7 @@ import torch
 from torch import nn
 from torch.nn.utils import parametrize
 
-from ftkit.runtime.state.structure.derived import describe_hook, hooks_of
+from ftkit.runtime.state.structure.derived import describe_hook, hooks_of, parametrizations_of
 from ftkit.runtime.state.torch_inside import hook_table
 from transport.errors import UnsupportedState
 from transport.state.tree import flatten
@@ -43,7 +43,9 @@ def kind_of(module: nn.Module) -> str:
     torch replaces the class of parametrized, FSDP and lazy modules at run time. These changes do not affect
     the result.
     """
-    kind: type = parametrize.type_before_parametrizations(module)
+    kind: type = (
+        parametrize.type_before_parametrizations(module) if parametrizations_of(module) else type(module)
+    )
     fsdp = sys.modules.get("torch.distributed.fsdp")
     if fsdp is not None and issubclass(kind, fsdp.FSDPModule):
         kind = kind.__bases__[-1]

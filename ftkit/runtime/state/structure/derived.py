@@ -17,7 +17,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.nn.utils.weight_norm import WeightNorm
 
 from ftkit.runtime.state.structure.specs import HookSpec
-from ftkit.runtime.state.torch_inside import hook_table, parameters_of, pruned_name
+from ftkit.runtime.state.torch_inside import children_of, hook_table, parameters_of, pruned_name
 
 PRUNE = "prune"
 
@@ -52,7 +52,7 @@ def hooks_of(module: nn.Module) -> list[HookSpec]:
 
 def parametrizations_of(module: nn.Module) -> dict[str, nn.Module]:
     """Return the list of parametrizations of each parametrized tensor of this module."""
-    if not parametrize.is_parametrized(module):
+    if "parametrizations" not in children_of(module) or not parametrize.is_parametrized(module):
         return {}
     return dict(module.get_submodule("parametrizations").named_children())
 

@@ -13,7 +13,7 @@ COMPILED = "_orig_mod"
 """The attribute under which the wrapper that `torch.compile` returns holds the original module."""
 
 
-class TensorSpec(msgspec.Struct, array_like=True):
+class TensorSpec(msgspec.Struct, array_like=True, gc=False):
     """A parameter or buffer without its values."""
 
     shape: tuple[int, ...] | None
@@ -94,8 +94,7 @@ def is_plain(tensor: torch.Tensor) -> bool:
 def spec_of(tensor: torch.Tensor) -> TensorSpec:
     """Return a tensor's shape, dtype and other metadata, without its values."""
     dtype = str(tensor.dtype).removeprefix("torch.")
-    on_host = tensor.device.type == "cpu"
-    return TensorSpec(shape_of(tensor), dtype, tensor.requires_grad, on_host, is_plain(tensor))
+    return TensorSpec(shape_of(tensor), dtype, tensor.requires_grad, tensor.is_cpu, is_plain(tensor))
 
 
 def uncompiled(path: str) -> str:
