@@ -69,8 +69,8 @@ class LibraryCheck(Feature):
             return
         self._has_seen_loader = True
         sampler = sampler.sampler if isinstance(sampler, BatchSampler) else sampler
-        is_local = isinstance(sampler, DistributedSampler) and sampler.num_replicas <= self.ranks
-        if is_local and not self.step.passes.has_framework:
+        is_plain = not self.step.passes.has_framework
+        if is_plain and isinstance(sampler, DistributedSampler) and sampler.num_replicas <= self.ranks:
             logger.warning(_LEFTOVER, sampler.num_replicas)
         reader = inspect.getattr_static(dataset, "reader", None)  # timm's datasets have one.
         self._warn([sampler, reader, *_stages(dataset)])
@@ -81,7 +81,7 @@ class LibraryCheck(Feature):
 
     def harmful(self, objects: Iterable[object]) -> list[str]:
         """Return the class names of those objects that see only this replica group."""
-        rule_of = cache(_rule_of)
+        rule_of: Callable[[type], str | None] = cache(_rule_of)
         names = set()
         for found in objects:
             with suppress(AttributeError, TypeError):  # The object has no such setting.
