@@ -28,6 +28,8 @@ Flag = Callable[[], bool]
 The flag is one extra element that is all-reduced with the gradients. Reading it may wait for the GPU.
 """
 
+_NOTHING = nullcontext()
+
 
 def _flagged() -> bool:
     return True
@@ -61,7 +63,7 @@ def _sum_dtype(parameter: torch.Tensor, dtype: torch.dtype | None) -> torch.dtyp
 
 def _not_recorded() -> AbstractContextManager[object]:
     """Return `torch.no_grad()`, or a cheaper no-op context if autograd is already disabled."""
-    return torch.no_grad() if torch.is_grad_enabled() else nullcontext()
+    return torch.no_grad() if torch.is_grad_enabled() else _NOTHING
 
 
 class Bucket:

@@ -10,12 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from inspect import getattr_static
-from typing import Any, NamedTuple
+from typing import Any
+
+import msgspec
 
 from ftkit.core.model import Quorum, Record
 
 
-class Numbers(NamedTuple):
+class Numbers(msgspec.Struct, frozen=True):
     """A feature's part of the vote that ends a step. Each list is all-reduced with MAX.
 
     The ranks that reduce a list together must send lists of the same length.

@@ -34,6 +34,7 @@ from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.quorum.transfer_report import TransferReport
 from ftkit.runtime.state.digest import plain_tensors
+from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.live import SMALL_STATE, LiveState
 from ftkit.runtime.state.registry import StateRegistry
 from transport import Progress, StateMismatch, TransportAborted, TransportError
@@ -128,6 +129,7 @@ class CopyAhead(Feature):
             gc.collect(1)  # Otherwise the startup's young objects are collected while the others wait.
         return self.result
 
+    @rare_collections()
     def _attempt(self, live: LiveState, *, may_rehearse: bool) -> bool:
         """Try to copy the state. Return False if the transfer has failed and should be retried."""
         try:

@@ -23,6 +23,7 @@ from ftkit.core.rank import Phase
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.digest import plain_tensors
+from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.live import LiveState, Outline
 from ftkit.runtime.state.registry import StateRegistry
 
@@ -170,6 +171,7 @@ class CopySource(Feature):
                 self._answer, self._step, self._answered_at = answer, rank.version.step, time.monotonic()
                 self._changed.notify_all()
 
+    @rare_collections()
     def _collect(self) -> bytes:
         try:
             outline = self._live.outline(self._state.save())

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+
+from msgspec.structs import replace
 
 from ftkit.runtime.feature import Feature, Numbers
 
@@ -15,8 +18,9 @@ class FeatureBallot:
     """
 
     def __init__(self, features: Sequence[Feature]) -> None:
-        self._parts: list[tuple[Feature, Numbers, int]] = []
-        """Each feature, its numbers, and where these begin in `across`."""
+        self._parts: dict[Feature, Numbers] = {}
+        self._within: list[int] = []
+        """This rank's own integers for the second round."""
         self.across: list[int] = []
         """The integers for the first round."""
         self.position = 0
@@ -26,28 +30,35 @@ class FeatureBallot:
         for feature in features:
             if (part := feature.ballot()) is None:
                 continue
-            self._parts.append((feature, part, len(self.across)))
-            self.across += part.job
-            self.across += part.plane
+            self._parts[feature] = part
+            self.across += (*part.job, *part.plane)
+            self._within += (*part.job, *part.group)
             self.position += part.position
             self.digest ^= part.digest
 
     def within(self, across: Sequence[int]) -> list[int]:
         """Return the integers for the second round, given the result of the first."""
+        if across == self.across:
+            return self._within
+        first = iter(across)
         found: list[int] = []
-        for _, part, at in self._parts:
-            if part.job:
-                found += across[at : at + len(part.job)]
+        for part in self._parts.values():
+            found += _take(first, [*part.job, *part.plane])[: len(part.job)]
             found += part.group
         return found
 
-    def results(self, across: Sequence[int], within: Sequence[int]) -> Iterator[tuple[Feature, Numbers]]:
-        """Yield each feature with its part of the results of both rounds."""
-        second = 0
-        for feature, (job, plane, group, position, _), first in self._parts:
-            plane_at, group_at = first + len(job), second + len(job)
-            of_job, second = within[second:group_at], group_at + len(group)
-            yield (
-                feature,
-                Numbers(of_job, across[plane_at : plane_at + len(plane)], within[group_at:second], position),
-            )
+    def results(self, across: Sequence[int], within: Sequence[int]) -> Iterable[tuple[Feature, Numbers]]:
+        """Return each feature with its part of the results of both rounds."""
+        if across == self.across and within == self._within:  # In most steps, all ranks send the same.
+            return self._parts.items()
+        first, second = iter(across), iter(within)
+        found = []
+        for feature, part in self._parts.items():
+            job = _take(second, part.job)
+            plane = _take(first, [*job, *part.plane])[len(job) :]
+            found.append((feature, replace(part, job=job, plane=plane, group=_take(second, part.group))))
+        return found
+
+
+def _take(numbers: Iterator[int], like: Sequence[int]) -> list[int]:
+    return list(islice(numbers, len(like)))

@@ -245,8 +245,10 @@ class Collectives:
         Only a sample of the elements is checked. All replicas get the same answer.
         """
         # The newest copy is read first, because the earlier copies have then arrived too.
-        sums = (total if isinstance(total, float) else float(total.get()) for total in self._squares[::-1])
-        return all(total < _HUGE for total in sums)  # also False for NaN
+        for total in self._squares[::-1]:
+            if not (total if isinstance(total, float) else float(total.get())) < _HUGE:  # NaN fails too.
+                return False
+        return True
 
     @property
     def num_started(self) -> int:
