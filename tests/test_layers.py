@@ -6,15 +6,19 @@ file, the line and the import.
 
 import ast
 import graphlib
+import inspect
 import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from enum import Enum
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+
+import ftkit
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -424,6 +428,80 @@ def test_only_their_owners_assign_the_role_and_choose_the_writer():
         if node.attr in ("role", "saves") and LAYERS[unit_of(module_name(path))] < 8
     }
     assert found == {("ftkit.core.rank", "self.role"), ("ftkit.runtime.step.writer", "self.saves")}
+
+
+INTERFACE = r"(\b_?(driver|runtime)|(_interface|passes_of|state_of)\([^()]*\))"
+"""An expression that ends like this names the driver, or something that the manager hands to the wrappers."""
+
+
+def reaches_through(node: ast.AST) -> bool:
+    """A role is a value, and the allocator belongs to local training, so neither is a part of the runtime."""
+    return (
+        isinstance(node, ast.Attribute)
+        and isinstance(node.value, ast.Attribute)
+        and node.value.attr not in ("role", "allocator")
+        and bool(re.search(rf"{INTERFACE}$", ast.unparse(node.value.value)))
+    )
+
+
+def assigns_foreign_field(node: ast.AST) -> bool:
+    owners = rf"({INTERFACE}|\b_?(rank|standing|wrappers|adapters|engine\.loaders))(\.\w+)*$"
+    return (
+        isinstance(node, ast.Attribute)
+        and not isinstance(node.ctx, ast.Load)
+        and bool(re.search(owners, ast.unparse(node.value)))
+    )
+
+
+@pytest.mark.parametrize("is_wrong", [reaches_through, assigns_foreign_field])
+def test_nobody_bypasses_the_methods_of_the_driver_the_interfaces_or_the_rank(is_wrong):
+    """An assignment to a field of `Rank` would also bypass its lock."""
+    wrong = [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in sources("ftkit")
+        for node in nodes_of(path)
+        if is_wrong(node)
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.parametrize(
+    ("is_wrong", "line"),
+    [
+        (reaches_through, "self._runtime.passes.drop()"),
+        (reaches_through, "passes_of(self.manager).turns.restart()"),
+        (assigns_foreign_field, "driver.complete_state = complete"),
+        (assigns_foreign_field, "adapter_interface(manager).reports_validation, a = True, 1"),
+        (assigns_foreign_field, "self._rank.version = version"),
+        (assigns_foreign_field, "step.rank.drift.every += 1"),
+    ],
+)
+def test_the_checks_see_a_bypass(is_wrong, line):
+    assert any(map(is_wrong, ast.walk(ast.parse(line))))
+
+
+def test_only_the_runtime_and_the_manager_see_the_driver():
+    """The port check is the exception, because it intercepts the join of a script that it has not written."""
+    hidden = re.compile(r"ftkit\.runtime\.(drivers\.driver|step\.(training_step|standing|writer))")
+    found = {
+        module_name(path)
+        for path in set(sources("ftkit")) - set(sources("ftkit/runtime"))
+        if any(hidden.fullmatch(one.module) for one in imports_of(path))
+        or any(isinstance(node, ast.Attribute) and node.attr == "_driver" for node in nodes_of(path))
+    }
+    assert found == {"ftkit.manager", "ftkit.lab.port.probe"}
+
+
+def test_the_driver_and_the_interfaces_stay_small_and_hand_out_no_part():
+    """A public part would let a caller hide a chain behind a local name."""
+    with ftkit.Manager(alone=True, handle_sigterm=False) as manager:
+        manager.start_step()
+        for part, limit in {"driver": 25, "wrappers": 31, "loaders": 26, "adapters": 32}.items():
+            members = inspect.getmembers(getattr(manager._engine, part))
+            public = {name: value for name, value in members if not name.startswith("_")}
+            assert len(public) <= limit, part
+            for name, value in public.items():
+                assert inspect.isroutine(value) or isinstance(value, int | str | Enum | None), (part, name)
 
 
 def test_libraries_do_not_print():

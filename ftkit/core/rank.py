@@ -254,6 +254,11 @@ class Rank:
         if not self.leaving:
             self.leaving, self._leaving_since = why, now
 
+    def renounce_result(self) -> None:
+        """Leave at once, because the job has finished and this rank's state is not the final one."""
+        self.holds_result = False
+        self.leave(FINISHED, -math.inf)
+
     def give_up(self, fault: Fault, why: str) -> None:
         """End the quorum, and record that this replica must exit instead of asking for another one."""
         if fault > self.fault:
@@ -652,6 +657,10 @@ class Rank:
         self._reach(self.version.step)
         self.drift.healed(self.plan, self.replica_id)
 
+    def adopt(self, version: Version) -> None:
+        """Record a state that was loaded outside any quorum: an early copy, or the script's checkpoint."""
+        self.version = version
+
     def resume(self, version: Version) -> None:
         """Record that this rank has loaded a checkpoint. The caller must then end the current quorum."""
         self.version, self.trains_since, self._resumed = version, None, True
@@ -711,8 +720,11 @@ class Rank:
             return False
         return sum(following.entry(name) is not None for name in self.plan.sources) < self._min_replicas
 
-    def continue_catching_up(self, *, heals: bool) -> None:
-        """Begin the next step, or heal first. All members must pass the same value."""
+    def continue_catching_up(self, *, heals: bool, is_checked: bool = False) -> None:
+        """Begin the next step, or heal first. All members must pass the same values.
+
+        `is_checked` means that the joiners' states were found to equal those of the members.
+        """
         assert self.quorum is not None, "the rank is in a quorum"
         self.phase = Phase.READY
         if heals:
@@ -721,6 +733,7 @@ class Rank:
             self._stop_catching_up()
             self.change_role(RoleEvent.CATCHING_UP_ENDED)
             self._settle()
+            self.drift.is_checked = is_checked
 
     def _stop_catching_up(self) -> None:
         self.version, self.behind = self.held, ()
@@ -739,20 +752,29 @@ class Rank:
         if self.version == FRESH:
             self.version = Version(self.quorum.id, 0)
 
-    def begin(self) -> None:
-        """Begin a training step.
+    def begin(self, *, has_top: bool = False) -> None:
+        """Begin a training step. `Loop.has_top` explains the argument.
 
         If the peers are at a different optimizer step of the training loop, no step begins, and the phase
         stays `READY`.
         """
         assert self.phase is Phase.READY, self.phase
         self.rests = False
+        self.loop.has_top = has_top
         self.loop.begin()
         self.phase = Phase.READY if self.loop.is_out_of_step else Phase.COMPUTING
 
     def give_step_up(self) -> None:
         """Record that the current step is discarded, and will not be finished in a new quorum."""
         self.resumes = False
+
+    def note_question(self, number: int) -> None:
+        """Record which collective between two steps this rank must repeat; 0 means none."""
+        self.question = number
+
+    def stop_comparing(self) -> None:
+        """Turn off the comparison of states, which differ between the rounds of local training."""
+        self.drift.every = 0
 
     def compares(self, *, finite: bool = True) -> bool:
         """Return whether the replicas compare their state hashes at the end of this step.

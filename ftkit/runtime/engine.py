@@ -456,7 +456,7 @@ class Engine:
         try:
             self.driver.refuse_failed_end()
             if self.step.rank.role is Role.REHEARSING:
-                self.step.started = False
+                self.step.vote()  # In a rehearsal, this only ends the step.
                 self.driver.join(may_rehearse=False)
             quorum = self.step.quorums.quorum
             goes_on = quorum is not None and quorum.finished_at is None and self.step.communicates()

@@ -1,6 +1,6 @@
 """Define the interface through which features take part in steps and quorums.
 
-The step and the quorum name no feature. They call the methods of each `Feature` in one list, in the list's
+The step and the quorum import no feature. They call the methods of each `Feature` in one list, in the list's
 order. `Engine` puts ftkit's own features first. Wrappers, loaders and the script's hooks follow in the order
 of their creation. CONTRIBUTING.md has an example.
 """

@@ -221,7 +221,7 @@ def test_a_member_that_is_ahead_in_its_loop_continues_alone_to_the_top() -> None
         assert rank.loop.is_out_of_step
         rank.loop.end(following)
         assert go_on(rank) is Phase.READY
-        rank.begin()
+        rank.begin(has_top=True)
         assert (rank.phase is Phase.COMPUTING) is counts
 
 

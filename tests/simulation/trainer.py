@@ -633,8 +633,7 @@ class Process:
     # -- a step -----------------------------------------------------------------------------------------
 
     def _compute(self) -> None:
-        self.rank.loop.has_top = self.replica.job.num_places > 1
-        self.rank.begin()
+        self.rank.begin(has_top=self.replica.job.num_places > 1)
         self.num_steps, self._is_in_step = self.num_steps + 1, True
         self._open = False
         ends = self._reduce if self.rank.phase is Phase.COMPUTING else self._end_lost

@@ -105,7 +105,7 @@ class Peers(Feature):
         self.note_merge = driver.note_merge
         self.registered_modules = state.objects.modules
         step.in_background = True
-        step.rank.drift.every = 0  # The models differ between rounds.
+        step.rank.stop_comparing()
 
     # -- between rounds ------------------------------------------------------------------------------
 

@@ -283,9 +283,9 @@ class CatchUp(Feature):
             self._quorums.record("caught_up", steps=self._num_steps, seconds=seconds, is_equal=not differ)
         if heals or wish != FETCH:
             self._attempts = 0
-        rank.continue_catching_up(heals=bool(heals))
+        rank.continue_catching_up(heals=bool(heals), is_checked=not differ)
         if heals:
-            self._is_on, rank.drift.is_checked = False, not differ
+            self._is_on = False
             self._delay_s = 0.0
             self._quorums.note_contributors()
         elif wish == CHECK and rank.has_room and not failed:

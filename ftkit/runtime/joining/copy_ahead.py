@@ -307,7 +307,7 @@ class CopyAhead(Feature):
             version, quorum_id, members, num_loops_left, nbytes, changing, micros / 1e6, step_s, not is_torn
         )
         if not is_torn:  # As after loading a checkpoint, the replica still heals from any that has trained.
-            self._rank.version = version
+            self._rank.adopt(version)
 
     @contextmanager
     def during_request(self, *, in_step: bool) -> Iterator[None]:

@@ -8,11 +8,9 @@ involved: `Rank` stays in `OUT`. The heal that follows replaces whatever the reh
 from __future__ import annotations
 
 import logging
-import math
 import time
 
 from ftkit.core.model import Quorum, QuorumMember
-from ftkit.core.rank import FINISHED
 from ftkit.core.role import Role
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.joining.copy_ahead import CopyAhead
@@ -98,6 +96,5 @@ class Rehearsal(Feature):
         rank = self._quorums.rank
         final = None if rank.quorum is None else rank.quorum.finished_at
         if final is not None and rank.version.step == copied_step < final:
-            rank.holds_result = False
-            rank.leave(FINISHED, -math.inf)
+            rank.renounce_result()
             self._quorums.advance()

@@ -12,7 +12,10 @@ from ftkit.core.rank import Rank
 
 
 class LockedRank(Rank):
-    """A `Rank` whose changes all hold `lock`. Single attributes may be read without the lock."""
+    """A `Rank` whose methods hold `lock`. Other code may read single attributes, but assigns none.
+
+    Direct calls of the parts `loop`, `drift` and `dispute` take no lock.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.lock = threading.RLock()

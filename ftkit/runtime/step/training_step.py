@@ -289,8 +289,7 @@ class TrainingStep:
         if self.rank.role is Role.REHEARSING:
             self.collectives.fail()  # The all-reduces of a failed step return at once.
         else:
-            self.rank.loop.has_top = self.passes.turns.has_top
-            self.rank.begin()
+            self.rank.begin(has_top=self.passes.turns.has_top)
             if self.rank.loop.is_out_of_step:
                 self.collectives.fail()
                 return False
@@ -464,11 +463,11 @@ class TrainingStep:
             (failed,) = self._agree([int(answer is None)])
             if not failed:
                 return answer
-            self.rank.question = self._num_questions
+            self.rank.note_question(self._num_questions)
             try:
                 self._advance()
             finally:
-                self.rank.question = 0
+                self.rank.note_question(0)
             (self._is_behind,) = map(bool, self._agree([int(not self.rank.all_ask)]))
         return None
 
@@ -612,7 +611,8 @@ class TrainingStep:
 
     def resume(self, version: Version, batches_committed: int) -> None:
         """Continue from the counters of the script's own checkpoint. Call this before the first quorum."""
-        self.rank.version, self.batches_committed = version, batches_committed
+        self.rank.adopt(version)
+        self.batches_committed = batches_committed
 
     def count_batches(self) -> None:
         """Add one batch per replica to `batches_committed`, after a committed step."""
