@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter, eq
 
 import torch
 from torch import nn
@@ -20,6 +21,8 @@ from ftkit.algorithms.torch_inside import (
 from ftkit.errors import ConfigError
 from ftkit.runtime.state.registry import reshard
 from ftkit.runtime.state.torch_inside import has_torch_ddp, steps_in_backward
+
+_SHAPE = attrgetter("shape")
 
 
 class Inventory:
@@ -70,6 +73,7 @@ class Inventory:
         self._is_on_meta = any(parameter.is_meta for parameter in self.names)
         self._tables = [table for root in roots for table in member_tables(root)]
         self._members = self._current_members()
+        self._shapes = [*map(_SHAPE, self.names)]
 
     @property
     def device(self) -> torch.device:
@@ -78,14 +82,15 @@ class Inventory:
 
     def is_outdated(self) -> bool:
         """Return True if parameters or submodules were added, removed, replaced, reordered or resized."""
-        if self.is_sharded or self._current_members() == self._members:
+        # A list of thousands of new shapes would wake the garbage collector in every step.
+        same_shapes = map(eq, map(_SHAPE, self.names), self._shapes)
+        if self.is_sharded or (self._current_members() == self._members and all(same_shapes)):
             return False
         # `torch.func.functional_call` puts plain tensors in the place of parameters for one call.
         return all(isinstance(p, nn.Parameter) for root in self._roots for p in root.parameters())
 
-    def _current_members(self) -> list[object]:
-        members: list[object] = [id(member) for table in self._tables if table for member in table.values()]
-        return members + [parameter.shape for parameter in self.names]
+    def _current_members(self) -> list[int]:
+        return [id(member) for table in self._tables if table for member in table.values()]
 
     def ignored_tensors(self) -> list[torch.Tensor]:
         """Return the parameters and buffers that are listed in `_ddp_params_and_buffers_to_ignore`."""

@@ -401,10 +401,10 @@ class Optimizer(torch.optim.Optimizer):
 
         No backward hook averages their gradients, so the optimizer has to do that.
         """
-        left = [p for p in parameters_of(self.optimizer) if p.requires_grad]
+        left = parameters_of(self.optimizer)
         for replica in self._passes.replicas:
             left = [parameter for parameter in left if parameter not in replica.parameters]
-        return left
+        return left and [parameter for parameter in left if parameter.requires_grad]
 
     def has_new_gradients(self) -> bool:
         """Return whether a parameter outside the wrapped models has a gradient that is not averaged yet."""

@@ -252,7 +252,11 @@ _Document = TypeVar("_Document", Index, Manifest)
 
 def dump(document: Index | Manifest) -> bytes:
     """Serialize an index or a manifest as JSON, with a checksum of its content as the last field."""
-    return _seal(_compact(msgspec.json.decode(msgspec.json.encode(document))))
+    if isinstance(document, Manifest):  # Only `info` may hold values that are not plain JSON.
+        document = msgspec.structs.replace(
+            document, info=msgspec.json.decode(msgspec.json.encode(document.info))
+        )
+    return _seal(_compact(document))
 
 
 def _seal(content: bytes) -> bytes:
@@ -261,7 +265,14 @@ def _seal(content: bytes) -> bytes:
 
 
 def _compact(content: object) -> bytes:
-    return json.dumps(content, separators=(",", ":"), check_circular=False).encode()
+    return json.dumps(
+        content, separators=(",", ":"), check_circular=False, allow_nan=False, default=_fields
+    ).encode()
+
+
+def _fields(value: msgspec.Struct) -> object:
+    is_array = value.__struct_config__.array_like
+    return msgspec.structs.astuple(value) if is_array else msgspec.structs.asdict(value)
 
 
 def parse(raw: bytes, kind: type[_Document], path: str) -> _Document:

@@ -2,6 +2,8 @@
 
 import json
 
+import msgspec
+
 from ftkit.checkpoint import catalog
 from ftkit.checkpoint.manifest import Manifest, checksum, dump, parse
 from ftkit.checkpoint.store import CheckpointStore
@@ -36,3 +38,4 @@ def test_the_checksum_covers_the_compact_form_of_pythons_json(tmp_path):
     for raw in (dump(manifest), json.dumps(content, indent=2).encode()):
         assert parse(raw, Manifest, "path") == manifest
     assert content.pop("checksum") == checksum(json.dumps(content, separators=(",", ":")).encode())
+    assert content == json.loads(msgspec.json.encode(manifest))

@@ -137,6 +137,12 @@ def file_header(manifest: Manifest) -> bytes:
     return safetensors_header(tensors, {key: msgspec.json.encode(manifest).decode()})
 
 
+class _HeaderEntry(msgspec.Struct, gc=False):
+    dtype: str
+    shape: tuple[int, ...]
+    data_offsets: tuple[int, int]
+
+
 def safetensors_header(
     tensors: Iterable[tuple[str, str, tuple[int, ...]]], metadata: dict[str, str] | None = None
 ) -> bytes:
@@ -145,11 +151,7 @@ def safetensors_header(
     end = 0
     for name, dtype, shape in tensors:
         code, nbytes = CODES[dtype], math.prod(shape) * ITEMSIZES[dtype]
-        header[name] = {
-            "dtype": code or "U8",
-            "shape": list(shape) if code else [nbytes],
-            "data_offsets": [end, end + nbytes],
-        }
+        header[name] = _HeaderEntry(code or "U8", shape if code else (nbytes,), (end, end + nbytes))
         end += nbytes
     text = msgspec.json.encode(header)
     text += b" " * (-(len(text) + 8) % PAGE)
