@@ -206,6 +206,19 @@ TABLES = {
             for name in ("torch.save", "dcp.save", "dcp.async_save", "ftkit")
         },
     ),
+    "tensors": Table(
+        "python scripts/many_tensors.py",
+        "Weights",
+        {
+            "Step over DDP": "{over_ddp:.2f}",
+            "Checkpoint, s": "{checkpoint_s:.2f}",
+            "Over `torch.save`": "{over_torch_save:.2f}",
+            "Background checkpoint, s": "{background_s:.2f}",
+            "Heal, s": "{heal_s:.2f}",
+            "Join's pause, steps": "{join_over_step:.1f}",
+        },
+        {f"{num}": Row(f"{num:,}", pick=_where("rows", "tensors", num)) for num in (500, 5000)},
+    ),
     "local": Table(
         "ftkit bench local --trials 1",
         "Rounds",
