@@ -255,10 +255,11 @@ class Manager(DeprecatedManagerNames):
 
     def _writes_before_loop(self) -> bool:
         """Return whether no step has begun yet, and this group is the writer."""
-        driver = self._driver
-        if driver.closed or (driver.joined and (driver.is_local or self._engine.step.begun_by)):
+        if self._driver.closed or (
+            self._driver.joined and (self._driver.is_local or self._engine.step.begun_by)
+        ):
             return False
-        if not driver.joined:
+        if not self._driver.joined:
             return self._meet().writes
         return (
             bool(self._standing.quorum_id)

@@ -165,7 +165,7 @@ def _register(prepared: Prepared, kind: str, item: Any) -> None:
 
 
 def _wrap_model(manager: Manager, model: nn.Module, ddp_options: dict[str, Any]) -> nn.Module:
-    runtime, trained = adapter_interface(manager), [p for p in model.parameters() if p.requires_grad]
+    trained = [p for p in model.parameters() if p.requires_grad]
     if not trained or any(replica.parameters >= set(trained) for replica in passes_of(manager).replicas):
         return model
     if any(isinstance(part, nn.parallel.DistributedDataParallel) for part in model.modules()):
@@ -176,7 +176,7 @@ def _wrap_model(manager: Manager, model: nn.Module, ddp_options: dict[str, Any])
     if is_sharded(model):
         raise ConfigError("the model is sharded; call ftkit.replicate(manager, model) before ftkit.prepare")
     if manager.settings.replicated_ranks is None:
-        runtime.replicate_ranks()
+        adapter_interface(manager).replicate_ranks()
     return DistributedDataParallel(manager, model, **ddp_options)
 
 

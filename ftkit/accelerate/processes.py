@@ -210,13 +210,13 @@ class Processes:
 
         The result has `num_processes` entries, one from each process.
         """
-        manager, runtime = self._manager, self._runtime
+        manager = self._manager
         if self.is_alone:
             return [payload]
-        if self.is_distributed and runtime.in_step and not runtime.closed:
+        if self.is_distributed and self._runtime.in_step and not self._runtime.closed:
             return self._exchange_in_step(payload)
         # An excluded replica has no peers until its next step.
-        if not self.is_distributed or runtime.closed or any_in_group(runtime.is_left_out()):
+        if not self.is_distributed or self._runtime.closed or any_in_group(self._runtime.is_left_out()):
             return gather_in_group(payload)
         parts = numbers.exchange(manager, payload)
         self.refresh()  # replicas may have been lost
@@ -228,8 +228,8 @@ class Processes:
         If a replica dies meanwhile, the step is marked as failed and will be repeated. That is necessary
         because the loss may depend on the missing bytes.
         """
-        manager, runtime = self._manager, self._runtime
-        size = len(runtime.step_members()) * manager.settings.group_world_size
+        manager = self._manager
+        size = len(self._runtime.step_members()) * manager.settings.group_world_size
         if size == 1:
             return [payload]
         parts = numbers.try_exchange(manager, payload, binds=True)

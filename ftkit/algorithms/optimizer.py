@@ -317,14 +317,14 @@ class Optimizer(torch.optim.Optimizer):
         """Return a closure's loss averaged over the replicas, or the local loss if the step has failed."""
         if not isinstance(loss, torch.Tensor | float):
             return loss
-        passes, device = self._passes, parameters_of(self.optimizer)[0].device
+        device = parameters_of(self.optimizer)[0].device
         if isinstance(loss, torch.Tensor):
             average = loss.detach().to(device, copy=True)
         else:
             average = torch.tensor(loss, dtype=torch.float64, device=device)
-        by_script = passes.by_script
+        by_script = self._passes.by_script
         arrived = self._manager.allreduce(average).wait()
-        passes.reset_averaged(by_script)
+        self._passes.reset_averaged(by_script)
         if not arrived:
             return loss
         return average if isinstance(loss, torch.Tensor) else average.item()
@@ -431,29 +431,29 @@ class Optimizer(torch.optim.Optimizer):
         Without this, each replica would update those parameters from its own gradients, and the replicas
         would diverge. Nothing is averaged if the script has already averaged these gradients.
         """
-        manager, passes = self._manager, self._passes
-        left = self._unwrapped() if passes.computes else []
+        manager = self._manager
+        left = self._unwrapped() if self._passes.computes else []
         if not left:
             return
         if self._updates.is_between_steps:
             if not any(wrapper.has_new_gradients() for wrapper in self._updates.wrappers):
                 return
-        elif self._is_averaged_in(passes.step) and not self.has_new_gradients():
+        elif self._is_averaged_in(self._passes.step) and not self.has_new_gradients():
             return
         self._runtime.start_step()  # New replicas may join here.
-        is_done = passes.by_script >= sum(parameter.numel() for parameter in left)
-        if not is_done and (self._runtime.has_peers or passes.norms.is_exact):
-            if not (self._warned_of_averaging or passes.has_framework):
+        is_done = self._passes.by_script >= sum(parameter.numel() for parameter in left)
+        if not is_done and (self._runtime.has_peers or self._passes.norms.is_exact):
+            if not (self._warned_of_averaging or self._passes.has_framework):
                 self._warn_of_averaging(len(left))
-            by_script = passes.by_script
+            by_script = self._passes.by_script
             unused = {p: number for number, p in enumerate(left) if p.grad is None}
             average_gradients(manager, left)
             for parameter in left:
-                passes.note_used(parameter)
+                self._passes.note_used(parameter)
             for parameter, number in unused.items():
-                passes.note_unused(parameter, f"{self._name}.{number}")
-            passes.reset_averaged(by_script)
-        self._averaged_in, self._averages = passes.step, {}
+                self._passes.note_unused(parameter, f"{self._name}.{number}")
+            self._passes.reset_averaged(by_script)
+        self._averaged_in, self._averages = self._passes.step, {}
         self.mark_averaged()
 
     def _is_averaged_in(self, step: int) -> bool:

@@ -434,15 +434,15 @@ class Replica:
         On entry, this context manager begins the training step. On exit, it averages the gradients over the
         replica groups.
         """
-        passes, self.pipeline = self._passes, step.ranks
+        self.pipeline = step.ranks
         if step.trains:
             self._runtime.start_step()
             accumulates = not (self.syncs_gradients and step.is_last)
-            passes.begin_forward(accumulates=accumulates)
-            passes.begin_backward(accumulates=accumulates)
+            self._passes.begin_forward(accumulates=accumulates)
+            self._passes.begin_backward(accumulates=accumulates)
             if not self._checked:
                 self._check_hooks()
-            if step.scales and (passes.more_follow or not self.syncs_gradients) and not self._has_told:
+            if step.scales and (self._passes.more_follow or not self.syncs_gradients) and not self._has_told:
                 self._has_told = True
                 logger.warning(
                     "each step() of this pipeline schedule divides all accumulated gradients by the number "
@@ -455,10 +455,10 @@ class Replica:
         finally:
             self._in_schedule = False
         if step.trains:
-            passes.end_backward()
+            self._passes.end_backward()
             self._held_back = self._model.is_sharded and not step.is_last
-            self._owes_in = passes.step  # some schedules write gradients without calling hooks
-            if not (passes.by_hand or passes.more_follow):
+            self._owes_in = self._passes.step  # some schedules write gradients without calling hooks
+            if not (self._passes.by_hand or self._passes.more_follow):
                 self.average()
 
     # -- a backward pass -----------------------------------------------------------------------------
@@ -469,20 +469,21 @@ class Replica:
         This is the autograd hook that is installed on each parameter. For a sharded parameter, FSDP2 has
         already reduced the gradient within the replica group.
         """
-        passes, number, running = self._passes, backward_id(), self._pass
+        number = backward_id()
+        running = self._pass
         if (
             self._by_wrapper
             and self.last_backward != number
-            and passes.is_of_another(number, parameter, self)
+            and self._passes.is_of_another(number, parameter, self)
         ):
             return
-        self._owes_in, self._held_back = passes.step, False
-        if passes.unused:
-            passes.note_used(parameter)
-        if not self.syncs_gradients or passes.more_follow or self._in_schedule or number == OUTSIDE:
+        self._owes_in, self._held_back = self._passes.step, False
+        if self._passes.unused:
+            self._passes.note_used(parameter)
+        if not self.syncs_gradients or self._passes.more_follow or self._in_schedule or number == OUTSIDE:
             return
         if self._by_wrapper:
-            if running is None and (self.last_backward == number or self._expects_in == passes.step):
+            if running is None and (self.last_backward == number or self._expects_in == self._passes.step):
                 # The loss does not depend on the output's own gradient.
                 running = self._begin(number, parameter)
             if running is None:

@@ -56,13 +56,13 @@ class SyncBatchNorms:
 
     def _forward(self, layer: nn.SyncBatchNorm, x: torch.Tensor) -> torch.Tensor:
         check_batch_norm_input(layer, x)
-        runtime, channels = self._runtime, x.shape[1]
+        channels = x.shape[1]
         if torch.is_grad_enabled():
-            runtime.need_step()
+            self._runtime.need_step()
         shape = (1, channels, *[1] * (x.dim() - 2))
         wide = x.to(torch.promote_types(x.dtype, torch.float32))
         own = _moments(wide)
-        is_filler = runtime.in_step and (self._passes.stands_in or not runtime.fraction())
+        is_filler = self._runtime.in_step and (self._passes.stands_in or not self._runtime.fraction())
         total = self._sum(own * 0 if is_filler else own)
         if total is None:
             total = own

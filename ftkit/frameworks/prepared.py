@@ -486,8 +486,12 @@ class PreparedLoader(LoaderProxy):
 
     def _begin_iteration(self) -> int:
         """Put back the batches that the script has only looked at, and return the new iteration's number."""
-        runtime, loops = adapter_interface(self._prepared.manager), loops_of(self._prepared.manager)
-        if loops.is_running and runtime.in_step and self._looked_in == passes_of(self._prepared.manager).step:
+        loops = loops_of(self._prepared.manager)
+        if (
+            loops.is_running
+            and adapter_interface(self._prepared.manager).in_step
+            and self._looked_in == passes_of(self._prepared.manager).step
+        ):
             self._batches.put_back()
             loops.take_back()
             loops.keep()  # A failure of this step must not undo the code since the peek.

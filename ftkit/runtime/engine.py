@@ -84,10 +84,10 @@ from ftkit.runtime.step.standing import Standing
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.watchdog import Watchdog
 from ftkit.runtime.step.writer import Writer
+from ftkit.runtime.succession import Succession
 from ftkit.runtime.telemetry import Timeline
 from ftkit.runtime.validation import ValidationSave
 from ftkit.runtime.warm_up import warm_up
-from ftkit.runtime.writer import Succession
 from transport import DistributedTransport, HTTPTransport, Transport
 
 logger = logging.getLogger(__name__)
@@ -238,30 +238,32 @@ class Engine:
     def _add_features(self) -> None:
         """Add ftkit's own features to the step, in the order in which they are called."""
         features, step, num_ranks = self.step.quorums.features, self.step, self.settings.group_world_size
-        features.add(self.copy_ahead)
-        features.add(self.rehearsal)
+        features.add(self.copy_ahead, self.rehearsal)
         self._batch_check = BatchCheck(
             self.state.models, lambda: self.standing.place()[0], self.loaders.has_loader
         )
+        self._compilations = Compilations(step.rank)
         self.meter = Meter(step.quorums, step.fraction, step.leave)
         if self.settings.alone:
             features.add_idle(self._batch_check)
         else:
-            features.add(self._batch_check)
-            features.add(LibraryCheck(step, self.loaders.has_loader, self.state.models))
-        features.add(Arbiter(step.rank))
-        features.add(GradientCheck(step, self.meter))
-        features.add(self.meter)
-        features.add(self.loops)
-        self._compilations = Compilations(step.rank)
-        features.add(self._compilations)
-        features.add(UnusedGradients(step.passes))
+            features.add(self._batch_check, LibraryCheck(step, self.loaders.has_loader, self.state.models))
+        features.add(
+            Arbiter(step.rank),
+            GradientCheck(step, self.meter),
+            self.meter,
+            self.loops,
+            self._compilations,
+            UnusedGradients(step.passes),
+        )
         if self.checkpoints is not None or not self.settings.alone:
             features.add(RestoreCheck(self.state, step.rank))
         if self.settings.digest_every:
-            features.add(HyperparameterCheck(self.state, step.num_replicas))
-            features.add(FrozenSums(self.state, step))
-            features.add(FinalCheck(step.quorums, self.state))
+            features.add(
+                HyperparameterCheck(self.state, step.num_replicas),
+                FrozenSums(self.state, step),
+                FinalCheck(step.quorums, self.state),
+            )
         streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
         features.add(streams)
         source: CopySource | None = None
@@ -273,11 +275,10 @@ class Engine:
             features.add(source)
         if self.checkpoints is not None:
             self.checkpoints.contents.own = streams
-            features.add(self.checkpoints)
             saver = ValidationSave(
                 self.adapters, step, self.state, self.checkpoints, lambda: self.bootstrap.group_store
             )
-            features.add(saver)
+            features.add(self.checkpoints, saver)
             self.opened.callback(saver.stop)
         features.add(self.catch_up)
         self.opened.callback(self.catch_up.close)
@@ -357,12 +358,14 @@ class Engine:
                 "save_checkpoint() needs a directory: pass checkpoint_dir to the Manager, set "
                 "FTKIT_CHECKPOINT_DIR, or use `ftkit launch --checkpoint-dir`"
             )
-        driver, step = self.driver, self.step
+        driver = self.driver
         if self.step.rank.role is Role.REHEARSING:
             return False
         if not (driver.is_local or driver.in_commit_hooks):
             driver.finish_update()
-            is_between_steps = not (step.started or step.committing or step.passes.turns.following)
+            is_between_steps = not (
+                self.step.started or self.step.committing or self.step.passes.turns.following
+            )
             if wait and is_between_steps and driver.joined and not driver.closed:
                 return self.checkpoints.save(Reason.REQUESTED)
         self.checkpoints.schedule.requested = True

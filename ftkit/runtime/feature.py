@@ -166,9 +166,9 @@ class Features:
         self._idle: list[Feature] = []
         self._users: dict[object, tuple[Feature, ...]] = {}
 
-    def add(self, feature: Feature) -> None:
-        """Append a feature."""
-        self._all, self._users = [*self._all, feature], {}
+    def add(self, *features: Feature) -> None:
+        """Append features, which are called after all earlier ones."""
+        self._all, self._users = [*self._all, *features], {}
 
     def add_idle(self, feature: Feature) -> None:
         """Save and load the entries of a feature that takes no part in this run's steps."""

@@ -90,8 +90,7 @@ class StepDriver:
         if not self.joined:
             self._enter_job()
             self.joined = True
-        if self._step.committing:
-            self.finish_step()
+        self.finish_step()
 
     def join(self, *, may_rehearse: bool = True) -> None:
         """Connect to the other replicas, and download their training state if this replica is behind.
@@ -106,7 +105,7 @@ class StepDriver:
         self._step.passes.updates.close()
         self._rehearsal.join(may_rehearse=may_rehearse)
         if self._state.received:
-            self._state.received = False
+            self._state.acknowledge()
             self._writer.resign()
             self._features.call(Feature.on_heal)
         if not (self._step.started or self._step.rank.role is Role.REHEARSING):
@@ -143,21 +142,17 @@ class StepDriver:
         """Ask all replicas whether the current step has succeeded, and return True if they commit it."""
         num_buckets = self._step.passes.num_buckets
         self._step.passes.end()
-        if (
-            self._step.passes.num_buckets > num_buckets
-            and self._step.has_peers
-            and not self._warned_of_clipping
-        ):
+        is_late = self._step.passes.num_buckets > num_buckets and self._step.has_peers
+        if is_late and not (self._warned_of_clipping or self._step.passes.has_framework):
             self._warned_of_clipping = True
-            if not self._step.passes.has_framework:
-                logger.warning(_AVERAGED_LATE)
+            logger.warning(_AVERAGED_LATE)
         self._features.call(Feature.on_vote)
         self.need_step()
-        self._writer.follow_vote(committed=self._step.vote())
-        if self._writer.committed:
-            return True
-        self._features.call(Feature.on_abort)
-        return False
+        committed = self._step.vote()
+        self._writer.follow_vote(committed=committed)
+        if not committed:
+            self._features.call(Feature.on_abort)
+        return committed
 
     def give_step_up(self, why: str) -> None:
         """Cancel a step that the script has abandoned.

@@ -255,13 +255,14 @@ class Loops(Feature):
 
     def steps(self, number: int) -> Iterator[int]:
         """Join the job, and then begin steps and yield their numbers until `number` steps are committed."""
-        driver, self._has_steps, num_idle = self._driver, True, 0
-        with self._loop("steps", number, driver.current_step) as runs:
+        self._has_steps = True
+        num_idle = 0
+        with self._loop("steps", number, self._driver.current_step) as runs:
             if self.runs_dry("steps"):
                 yield number - 1
-            while runs and self.begin_step("steps", lambda: driver.current_step() >= number):
+            while runs and self.begin_step("steps", lambda: self._driver.current_step() >= number):
                 begun, before = self._step.passes.step, self._num_commits
-                yield driver.current_step()
+                yield self._driver.current_step()
                 for callback in self.on_step:
                     callback()
                 num_idle = num_idle + 1 if self._step.started and self._step.passes.step == begun else 0
@@ -272,12 +273,12 @@ class Loops(Feature):
 
     def count_iterations(self, number: int) -> Iterator[int]:
         """Join the job, and yield the number of each iteration until `number` iterations are committed."""
-        driver, iterations = self._driver, self.iterations
+        iterations = self.iterations
         self._has_steps = True
         num_idle = 0
 
         def num_done() -> int:
-            return driver.current_step() if iterations.num_done is None else iterations.num_done
+            return self._driver.current_step() if iterations.num_done is None else iterations.num_done
 
         with self._loop("steps", number, num_done) as runs, iterations.counting(self._step.quorums.features):
             if self.runs_dry("steps"):
@@ -290,9 +291,9 @@ class Loops(Feature):
                 yield iteration
                 if self._step.started and iteration + 1 == number:  # No later update could commit this step.
                     self._step.passes.skip_gradients()
-                    driver.should_commit()
+                    self._driver.should_commit()
                 num_idle = num_idle + 1 if self._step.started and self._step.passes.step == begun else 0
-                driver.finish_step()
+                self._driver.finish_step()
                 for callback in () if num_idle else self.on_step:
                     callback()
 
@@ -367,12 +368,11 @@ class Loops(Feature):
         Joining may move the job's position, so `has_ended` is asked before and after it. No step begins at
         the end of a loop, because the peers may have finished.
         """
-        driver = self._driver
-        driver.finish_step()  # for a script that calls `should_commit` and updates the model itself
+        self._driver.finish_step()  # for a script that calls `should_commit` and updates the model itself
         self.end_batch()
         if name in self._dismissed:  # The script cycles through its loader, so it must continue from here.
             self._end_stale_epoch()
-        for enter in (None,) if self._step.started else (driver.join, driver.start_step, None):
+        for enter in (None,) if self._step.started else (self._driver.join, self._driver.start_step, None):
             if self._step.rank.role in STALE_ROLES or name in self._skips or has_ended():
                 self.end_data(name)
                 return False
@@ -484,10 +484,9 @@ class Loops(Feature):
         self.keep()
         self._rewind, self._num_commits = None, self._num_commits + 1
         self._has_left_data = self._saved_after_break = False
-        driver = self._driver
-        is_outdated = self._read_early and self._num_commits == 2 < driver.current_step()
-        if is_outdated and self._watch.is_own() and not driver.is_local:
-            logger.warning(_READ_EARLY, driver.current_step() - 2)
+        is_outdated = self._read_early and self._num_commits == 2 < self._driver.current_step()
+        if is_outdated and self._watch.is_own() and not self._driver.is_local:
+            logger.warning(_READ_EARLY, self._driver.current_step() - 2)
 
     def on_abort(self) -> None:
         """Prepare to undo the loop body of a failed step."""

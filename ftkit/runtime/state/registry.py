@@ -280,6 +280,10 @@ class StateRegistry:
             callback()
         self.received = True
 
+    def acknowledge(self) -> None:
+        """Clear `received`, because the features are about to learn of the load."""
+        self.received = False
+
     def load_parts(self, state: Mapping[str, object], edits: list[str] | None = None) -> None:
         """Restore the structure, and load those parts that `state` has."""
         restoration = self._restoration(state)

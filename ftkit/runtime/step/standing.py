@@ -21,10 +21,11 @@ class Standing:
 
     def errored(self) -> Exception | None:
         """Return the first error of the current step, or None."""
-        step = self._step
-        if self._step.rank.role is Role.REHEARSING or not (step.rank.error or step.collectives.failed):
+        if self._step.rank.role is Role.REHEARSING or not (
+            self._step.rank.error or self._step.collectives.failed
+        ):
             return None
-        return step.quorums.error or GroupError("the step is lost")
+        return self._step.quorums.error or GroupError("the step is lost")
 
     def need_quorum(self) -> None:
         """Raise an error if the job has not been joined yet."""
@@ -55,9 +56,8 @@ class Standing:
     def place(self) -> tuple[int, int]:
         """Return the index of this rank's copy of the model in the current step, and the number of copies."""
         copies = self._step.quorums.connections.copies
-        replica = min(
-            self.participating_rank(), self._step.num_replicas() - 1
-        )  # A joiner acts for its source.
+        # A replica that catches up takes the place of its source.
+        replica = min(self.participating_rank(), self._step.num_replicas() - 1)
         index = replica * copies + self._step.quorums.settings.group_rank % copies
         return index, self._step.num_copies()
 

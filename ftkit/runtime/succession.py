@@ -44,14 +44,14 @@ class Succession:
 
     def includes_rank(self) -> bool:
         """Return whether this rank knows that the writer has died, and that its replica is next in line."""
-        driver, quorum = self._driver, self._step.quorums.quorum
+        quorum = self._step.quorums.quorum
         is_current = (self._writer.committed or self._loops.is_running) and self._step.rank.held >= FRESH
         if (
             quorum is None
             or not is_current
             or not self._step.rank.role.may_save
-            or driver.is_local
-            or driver.closed
+            or self._driver.is_local
+            or self._driver.closed
         ):
             return False
         chosen = self._step.begun_by if self._step.started else self._standing.members()
