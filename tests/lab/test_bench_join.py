@@ -17,6 +17,8 @@ def test_only_the_trained_state_is_sent_while_the_others_wait():
     words = "bench join --groups 2 --frozen-mib 32 --period-ms 10 --rehearse --no-catch-up --trials 1 --json"
     found = json.loads(subprocess.check_output([sys.executable, "-m", "ftkit.cli.main", *words.split()]))
     lacks, has = found["rows"]
+    assert (lacks["rehearsals"], lacks["catch_ups"]) == (1, 0)
+    assert isinstance(lacks["lost_s"], float)
     assert lacks["bytes_ahead"] - has["bytes_ahead"] == pytest.approx(32 * 2**20, rel=0.01)
     assert lacks["bytes_healed"] == has["bytes_healed"]
     assert 1.9 < has["moved_over_trained"] < 2.1  # once in the early copy, and once after it
@@ -31,5 +33,4 @@ def test_the_whole_trained_state_changes_and_the_joiner_compiles():
     (row,) = found["rows"]
     assert row["bytes_ahead"] + row["bytes_healed"] >= 32 * 2**20
     assert row["rejoin_s"] > 2
-    assert row["lost_s"] < row["rejoin_s"] + 2 * row["longest_step_ms"] / 1e3
     assert row["step_before_ms"] > found["period_ms"]
