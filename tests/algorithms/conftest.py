@@ -26,7 +26,7 @@ def replicas(etcd_url: str, job: str, fork_server: None) -> Replicas:
 
         def run(i: int) -> None:
             try:
-                options = {"etcd": etcd_url, "job": job, "min_replicas": num, **settings}
+                options = {"etcd": etcd_url, "job": job, "min_replicas": num, "rehearse": True, **settings}
                 with ftkit.Manager(replica_id=f"r{i}", handle_sigterm=False, **options) as manager:
                     found[i] = fn(manager, i)
             except BaseException as error:

@@ -26,7 +26,7 @@ WAIT_S = 60
 def make(etcd_url, job):
     def new(name, **settings):
         options = {"etcd": etcd_url, "job": job, "handle_sigterm": False, "lease_ttl": 30, **settings}
-        return ftkit.Manager(replica_id=name, **options)
+        return ftkit.Manager(replica_id=name, rehearse=True, **options)
 
     return new
 
