@@ -109,9 +109,9 @@ class Replica:
         dist.init_process_group("gloo", f"file://{self._folder}/store", world_size=2, rank=self._number)
         model = torch.nn.parallel.DistributedDataParallel(Experts(self._tensors))
         optimizer = torch.optim.AdamW(model.parameters(), fused=True)
-        pairs = [(cpu_s(train, model, optimizer), cpu_s(train, *self._prepared)) for _ in range(2 + count)]
+        pairs = [(cpu_s(train, model, optimizer), cpu_s(train, *self._prepared)) for _ in range(3 + count)]
         dist.destroy_process_group()
-        return pairs[2:]  # The first two steps arrange the buckets.
+        return pairs[3:]  # The first steps arrange the buckets and check the state.
 
     def checkpoints(self, count: int) -> list[float]:
         """Return the mean CPU times of `torch.save`, a blocking checkpoint, and one in the background."""

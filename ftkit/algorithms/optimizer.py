@@ -13,6 +13,7 @@ import logging
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from operator import is_
 from typing import Any, NoReturn, Protocol
 
 import torch
@@ -140,6 +141,8 @@ class Optimizer(torch.optim.Optimizer):
         A different tensor or counter shows that a gradient has changed and must be averaged again. The value
         is None until the optimizer first averages gradients.
         """
+        self._outside: tuple[list[object], list[torch.Tensor]] = [], []
+        """The objects that `_unwrapped` has last seen, and the parameters that were in no wrapped model."""
         self._warned_of_averaging = self._warned_of_schedule = False
         self.optimizer = optimizer
         for member in members:
@@ -401,10 +404,12 @@ class Optimizer(torch.optim.Optimizer):
 
         No backward hook averages their gradients, so the optimizer has to do that.
         """
-        left = parameters_of(self.optimizer)
-        for replica in self._passes.replicas:
-            left = [parameter for parameter in left if parameter not in replica.parameters]
-        return left and [parameter for parameter in left if parameter.requires_grad]
+        own = parameters_of(self.optimizer)
+        wrapped = [replica.parameters for replica in self._passes.replicas]  # A change replaces the set.
+        seen: list[object] = [*own, *wrapped]
+        if len(seen) != len(self._outside[0]) or not all(map(is_, seen, self._outside[0])):
+            self._outside = seen, [p for p in own if not any(p in known for known in wrapped)]
+        return [parameter for parameter in self._outside[1] if parameter.requires_grad]
 
     def has_new_gradients(self) -> bool:
         """Return whether a parameter outside the wrapped models has a gradient that is not averaged yet."""
