@@ -376,7 +376,7 @@ def last_bucket_leaves_early(patch: pytest.MonkeyPatch) -> None:
 
     def is_next_complete(self: Replica, running: Any) -> bool:
         at = len(running.sent)
-        return at < len(self._buckets) and running.arrived.issuperset(self._buckets[at].parameters)
+        return at < len(self._buckets) and running.arrived.issuperset(map(id, self._buckets[at].parameters))
 
     patch.setattr(Replica, "_is_next_complete", is_next_complete)
 
