@@ -103,3 +103,4 @@ def start(tmp_path: Path) -> Iterator[Start]:
         if running.process.poll() is None:
             running.process.kill()
         running.wait()
+        print(running.text)  # pytest shows this after a failure.
