@@ -142,6 +142,8 @@ def test_sharded_groups_end_with_the_result_of_one_process(
     """
     job = cluster(etcd_url, min_replicas=2)
     job.trainer = SCRIPT
+    if device == "cuda":
+        job.loaded = ()  # transformers imports torchao, after which a forked process cannot use CUDA.
     alone = job.start("alone", "--folder", tmp_path / "alone", "--plain")
     words = ("--folder", tmp_path / "logs", "--shard", "--accelerator", device)
     first = job.start_ranks("trainer-0", *words)
