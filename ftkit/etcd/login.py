@@ -18,8 +18,11 @@ from ftkit.etcd.settings import EtcdSettings
 
 
 def login_file(port: int | None) -> Path:
-    """Return the file that holds the login of the embedded etcd on a port."""
-    return private_folder() / f"etcd-{port}"
+    """Return the file that holds the login of the embedded etcd on a port.
+
+    Containers may share `/tmp` although each has its own ports, so the name includes the network namespace.
+    """
+    return private_folder() / f"etcd-{port}-{Path('/proc/self/ns/net').stat().st_ino}"
 
 
 def credentials(settings: EtcdSettings) -> tuple[str, str]:

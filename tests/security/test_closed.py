@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
+import sys
 import time
 import urllib.error
 import urllib.request
@@ -27,6 +29,7 @@ from ftkit.etcd.login import login_file
 from ftkit.groups.link import StoreLink
 from ftkit.keeper.records import decode_record, encode_record
 from ftkit.keeper.sealing import seal, unseal
+from ftkit.lab.faults.netns import missing
 from ftkit.runtime.group_secrets import receive, send
 from tests.conftest import wait_until
 from tests.runtime.conftest import cluster
@@ -166,3 +169,15 @@ def test_the_network_policy_admits_the_pods_of_the_recipes(recipe):
     spec = spec["replicatedJobs"][0]["template"]["spec"] if "replicatedJobs" in spec else spec
     for one in (job, job["ingress"][0]["from"][0], etcd["ingress"][1]["from"][0]):
         assert one["podSelector"]["matchLabels"].items() <= spec["template"]["metadata"]["labels"].items()
+
+
+def test_an_etcd_on_the_same_port_of_another_network_namespace_has_its_own_login():
+    """Two launches would otherwise overwrite each other's password, and their restarts would be refused."""
+    if why_not := missing():
+        pytest.skip(why_not)
+    command = [sys.executable, "-c", "from ftkit.etcd.login import login_file; print(login_file(2379))"]
+    here, there = (
+        Path(subprocess.check_output([*before, *command], text=True).strip())
+        for before in ([], ["unshare", "--net"])
+    )
+    assert here == login_file(2379) != there
