@@ -27,13 +27,27 @@ def end_epoch(state: dict[str, Any]) -> None:
 
     The state is changed in place. Nothing happens unless the last batch of the epoch has completed.
     """
-    batches, epochs = state["epoch_loop.batch_progress"], state["epoch_progress"]
+    batches = state["epoch_loop.batch_progress"]
     if batches["is_last_batch"] and batches["current"]["completed"] == batches["current"]["ready"]:
-        batches["is_last_batch"] = False
-        batches["current"] = dict.fromkeys(batches["current"], 0)
-        for counts in (epochs["total"], epochs["current"]):
-            counts["processed"] = counts["completed"] = counts["started"]
-            counts["ready"] = counts["started"] = counts["started"] + 1
+        _begin_next_epoch(state)
+
+
+def open_epoch(trainer: Any) -> None:
+    """Let the counters begin the next epoch if they stand between two, as those of a finished fit do."""
+    counts = trainer.fit_loop.epoch_progress.current
+    if counts.started == counts.completed:
+        state = save_progress(trainer)
+        _begin_next_epoch(state)
+        load_progress(trainer, state)
+
+
+def _begin_next_epoch(state: dict[str, Any]) -> None:
+    batches, epochs = state["epoch_loop.batch_progress"], state["epoch_progress"]
+    batches["is_last_batch"] = False
+    batches["current"] = dict.fromkeys(batches["current"], 0)
+    for counts in (epochs["total"], epochs["current"]):
+        counts["processed"] = counts["completed"] = counts["started"]
+        counts["ready"] = counts["started"] = counts["started"] + 1
 
 
 def load_progress(trainer: Any, state: dict[str, Any]) -> None:

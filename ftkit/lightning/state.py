@@ -152,6 +152,8 @@ class SharedState:
         self._load_tensors(state, final=not state["in_epoch"])
         if not self.is_behind:
             self._load_trainer(state, final=not state["in_epoch"])
+            if self._in_loop:  # The first step after a resume may load a final checkpoint once more.
+                progress.open_epoch(self._trainer)
 
     def enter_epoch(self) -> None:
         """Catch up with the epoch that the other replicas are in.
@@ -202,8 +204,8 @@ class SharedState:
         if state is None:
             return
         epoch = trainer.current_epoch
-        # A state from a validation or from the end of a fit is still in its old epoch, but a step has begun.
-        progress.end_epoch(state["loops"])
+        if self.owes_validation:  # a step has begun, so it is too late for that validation
+            progress.end_epoch(state["loops"])
         progress.load_progress(trainer, state["loops"])
         if self.is_behind:
             if trainer.current_epoch != epoch:
