@@ -16,6 +16,8 @@ from torch.distributed.device_mesh import init_device_mesh
 
 import ftkit
 from ftkit.checkpoint.store import CheckpointStore
+
+sys.path.append(str(Path(__file__).parents[2]))
 from tests.runtime.state.test_low_bit import INPUT, build, train, uncompiled
 
 STEPS = 8
