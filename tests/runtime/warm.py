@@ -44,6 +44,8 @@ LAUNCHERS = ("ftkit", "ftkit.cli.main", "torch.distributed.run", "chaos.py", "li
 """Programs that start trainers. Each of these gets a server of its own."""
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_MMAP_THRESHOLD, _M_MMAP_THRESHOLD = "MALLOC_MMAP_THRESHOLD_", -3
+"""scripts/chaos.py sets this variable. glibc reads it only at `exec`, so a forked process calls `mallopt`."""
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _PADDING = " " * 100_000
 """Reserves room in the server's command line and environment for those of its children."""
@@ -146,6 +148,9 @@ def _execute(process: subprocess.Popen, arguments: tuple, choose_server, *, is_t
     namespace = None
     if isinstance(call["args"], list) and call["args"][:3] == ["ip", "netns", "exec"]:
         namespace, *call["args"] = call["args"][3:]
+    match call["args"]:
+        case ["env", str(variable), *rest] if variable.startswith(f"{_MMAP_THRESHOLD}="):
+            call.update(args=rest, env={**call["env"], _MMAP_THRESHOLD: variable.partition("=")[2]})
     if not _can_fork(call) or not (server := choose_server(command := [*map(str, call["args"])])):
         return _execute_cold(process, *arguments)
     request = {
@@ -303,6 +308,8 @@ def _become(request: dict, streams: list[int], connection: socket.socket) -> lis
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(request["env"])
+    if threshold := os.environ.get(_MMAP_THRESHOLD):
+        assert ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, int(threshold))
     tempfile.tempdir = None
     _show_in_proc(command, request["env"])
     with connection:
