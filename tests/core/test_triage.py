@@ -7,7 +7,8 @@ import random
 
 import pytest
 
-from ftkit.core.dispute import Party, rule
+from ftkit.core.dispute import Dispute, Party, rule
+from ftkit.core.model import FRESH, Quorum, QuorumMember
 from ftkit.core.sequence import Predictor
 from ftkit.core.triage import Action, Data, Recent, Report, Triage, combine, suspects_of
 
@@ -118,3 +119,16 @@ def test_a_loop_that_alternates_between_optimizers_soon_compares_nothing():
         compared.append(bool(predictor.unconfirmed))
         predictor.confirm()
     assert compared == [True] * 3 + [False] * 5 + [True]
+
+
+def test_a_clash_still_tells_two_joiners_apart_after_many_failures():
+    """All members have lost their steps in the same way, but only the all-reduces of c have another size."""
+    quorum = Quorum(id=1, members=tuple(QuorumMember(name, name, FRESH) for name in "abc"))
+    greetings = []
+    for name, size in zip("abc", (4, 4, 8), strict=True):
+        dispute = Dispute(max_retries=1)
+        dispute.greeting(quorum, name, failures=0)
+        dispute.clashed(size, step=10)
+        dispute.lost_step(1)
+        greetings.append(dispute.greeting(quorum, name, failures=3))
+    assert dispute.met([*map(max, *greetings)], [0, 10, 10], 10, {"a"}).leavers == ("c",)
