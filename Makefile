@@ -56,7 +56,9 @@ quick: $(STAMP)
 	@PYTHON=$(BIN)/python scripts/check --quick $(ARGS)
 
 # Lint and types are left out, because their results depend on the pinned tools and on torch's annotations.
+# The newest torchao fails to import with an old torch, and transformers would fail with it.
 quick-with: venv-with
+	@.venv-$(TORCH)/bin/python -c 'import torchao' 2>/dev/null || .venv-$(TORCH)/bin/python -m pip uninstall -qy torchao
 	@.venv-$(TORCH)/bin/python -m pytest -n 3 --dist worksteal -m quick $(ARGS)
 
 check: $(STAMP)

@@ -418,7 +418,8 @@ def forgotten_parameter(place: Place, settings: dict[str, Any]) -> bool:
         steps.step()
         assert steps.committed
         has_gradient, sent = module.unused.grad is not None, count_buckets(m)
-        schedule.eval(batch(0), target=torch.zeros(6))
+        if hasattr(schedule, "eval"):  # torch 2.7 lacks it
+            schedule.eval(batch(0), target=torch.zeros(6))
         assert not sent
     return has_gradient
 

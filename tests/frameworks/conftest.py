@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -40,3 +41,4 @@ def bucket_mount(monkeypatch: pytest.MonkeyPatch) -> None:
 
     for name in ("rename", "replace"):
         monkeypatch.setattr(os, name, refuse)
+        monkeypatch.setattr(Path, name, refuse)  # In Python 3.10, pathlib keeps the original functions.

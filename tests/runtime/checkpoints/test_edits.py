@@ -244,6 +244,7 @@ def scheduled(kind: str, length: int, **options: Any) -> Script:
 
 
 @pytest.mark.parametrize("kind", SCHEDULES)
+@pytest.mark.filterwarnings("ignore:The epoch parameter")  # from the SequentialLR of torch 2.7
 def test_a_new_schedule_is_reported_and_the_documented_lines_apply_it(
     tmp_path: Path, warned: Any, kind: str
 ) -> None:
