@@ -98,6 +98,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         self.static_graph = options.static_graph
         self.gradient_as_bucket_view = options.gradient_as_bucket_view
         self.batched_grad_copy = options.batched_grad_copy
+        self.lazy_bucket_allocation = options.lazy_bucket_allocation
         self.bucket_bytes_cap = options.bucket_bytes()
         self.parameters_to_ignore = ignored_names(module)
         self.mixed_precision = None

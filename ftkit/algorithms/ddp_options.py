@@ -39,6 +39,7 @@ class DDPOptions:
     static_graph: bool = False
     batched_grad_copy: bool = False
     forward_sync_buffers: bool | None = None
+    lazy_bucket_allocation: bool = False  # Large buckets are always allocated in the backward pass.
 
     @classmethod
     def parse(cls, given: Mapping[str, Any]) -> DDPOptions:
