@@ -1,6 +1,7 @@
 """Choose the tests of `make quick`: all unit tests, and one whole job for each main path.
 
-Each job is among the shortest tests of its path. `make check ARGS=--durations=0` measures them.
+Most jobs take under ten seconds. Those for a kill and for FSDP2 take longer, because they also check the
+samples and a change of the sharding. `make check ARGS=--durations=0` measures them.
 """
 
 import pytest

@@ -241,3 +241,11 @@ def test_a_joiner_that_completes_the_job_waits_for_no_other(
     view = View(members=members, quorum=RUNNING, tickets={"c": ticket("c", 2)}, tickets_seen={"c": 50.0})
     found = follow(view, RUNNING, FIRST, policy, 50.0, begun=begun)
     assert isinstance(found, Propose) if until is None else found.until == until
+
+
+def test_a_planned_quorum_with_a_lower_id_replaces_the_offered_one() -> None:
+    """Two proposals can both succeed after etcd has lost its data."""
+    talk = at_work()
+    ask(talk, "c")
+    for number in (5, 3):
+        assert only(talk.change("epoch", "", next_quorum("c", number=number)), ev.Offer).quorum.id == number

@@ -51,3 +51,8 @@ def test_lines_of_several_files_are_merged_by_time(tmp_path: Path) -> None:
     for name, at in (("a", b"3.0"), ("b", b"2.0"), ("c", b"9.0")):
         (tmp_path / f"{name}.0.jsonl").write_bytes(HASH.replace(b"1.5", at) + b"\n")
     assert [line.monotonic for line in Tail(tmp_path).poll()] == [2.0, 3.0, 9.0]
+
+
+def test_a_step_that_a_joiner_only_follows_is_not_its_commit() -> None:
+    step = b'{"type": "step", "replica": "a", "epoch": -1, "committed": true, "members": ["b"]}'
+    assert [line.committed for line in parse(step, step.replace(b'["b"]', b'["a"]'))] == [False, True]
