@@ -104,7 +104,7 @@ _RATIO = "{ratio_p50:.2f} ({ratio_spread[1]:.2f} to {ratio_spread[2]:.2f})"
 
 TABLES = {
     "large": Table(
-        f"{_GOODPUT} --failure both --kills 20 --state-mib 512 --kill-every 60 --undisturbed 5",
+        f"{_GOODPUT} --failure both --kills 10 --state-mib 512 --kill-every 60 --undisturbed 5",
         "System, settings",
         _LOSSES,
         _SYSTEMS,
