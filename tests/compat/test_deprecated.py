@@ -95,7 +95,7 @@ def groups():
         yield a, b
 
 
-@pytest.mark.skipif(torch.__version__ < "2.10", reason="gloo in torch 2.7 has no alltoall")
+@pytest.mark.skipif(torch.__version__ < "2.8", reason="gloo in torch 2.7 has no alltoall")
 def test_a_process_group_offers_alltoall_and_the_torch_group(groups):
     received = [[torch.zeros(1), torch.zeros(1)] for _ in groups]
     with pytest.deprecated_call():

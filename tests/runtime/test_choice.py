@@ -15,10 +15,6 @@ from ftkit.manager import wrapper_interface
 from ftkit.runtime.state.registry import StateRegistry
 from tests.runtime import nccl_stand_in
 
-joins_with_fakes = pytest.mark.skipif(
-    torch.__version__ < "2.10", reason="torch 2.7 cannot unwrap fake tensors"
-)
-
 
 def on_a_gpu() -> nn.Module:
     """Return a model that reports the second GPU as its device but allocates no memory."""
@@ -53,7 +49,6 @@ def test_without_nccl_the_first_step_raises_an_error_with_advice(manager: ftkit.
             manager.start_step()
 
 
-@joins_with_fakes
 def test_gpu_gradients_use_nccl_and_other_tensors_are_refused(
     manager: ftkit.Manager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,7 +69,6 @@ def test_cpu_gradients_use_gloo(manager: ftkit.Manager, monkeypatch: pytest.Monk
     assert manager.allreduce(torch.ones(1)).wait()
 
 
-@joins_with_fakes
 def test_an_explicit_process_group_overrides_the_default(etcd_url: str, job: str) -> None:
     group = ftkit.ProcessGroupGloo(timeout_s=5)
     with ftkit.Manager(group, etcd=etcd_url, job=job, replica_id="a", handle_sigterm=False) as manager:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import suppress
 from itertools import chain
 
 import torch
@@ -202,7 +203,9 @@ def plain_tensors(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
         elif tensor.numel():
             plain = tensor.detach()
             if type(plain) is not torch.Tensor:
-                plain = plain.as_subclass(torch.Tensor)
+                # A wrapper with `__torch_dispatch__` keeps its type, which torch 2.7 reports as an error.
+                with suppress(RuntimeError):
+                    plain = plain.as_subclass(torch.Tensor)
             yield plain.resolve_conj().resolve_neg()
 
 
