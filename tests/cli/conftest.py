@@ -13,8 +13,6 @@ from pathlib import Path
 
 import pytest
 
-LEAK_REPORT = ("nanobind: ", " - leaked ", " - ... skipped", "See https://nanobind.")
-"""Triton prints these lines at exit, because the fork server keeps its modules alive."""
 DEADLINE_S = 30.0
 
 
@@ -60,7 +58,7 @@ class Running:
     @staticmethod
     def _collect(stream: object, lines: list[str]) -> None:
         with stream:  # type: ignore[attr-defined]
-            lines.extend(line.rstrip("\n") for line in stream if not line.startswith(LEAK_REPORT))
+            lines.extend(line.rstrip("\n") for line in stream)
 
     def says(self, text: str, within_s: float = DEADLINE_S) -> None:
         """Wait for a line that contains the text."""

@@ -381,6 +381,14 @@ def _shorten_exit() -> None:
     libc = ctypes.CDLL(None)
     if hasattr(libc, "on_exit"):  # skips the destructors of torch's static C++ objects
         libc.on_exit(libc._exit, None)
+        if "triton" in sys.modules:  # It would report the kept objects as leaks, through C's `stderr`.
+            atexit.register(_silence_c_stderr, libc)
+
+
+def _silence_c_stderr(libc: ctypes.CDLL) -> None:
+    """Discard what C code prints from now on. `sys.stderr` and its descriptor keep working."""
+    libc.fopen.restype = ctypes.c_void_p
+    ctypes.c_void_p.in_dll(libc, "stderr").value = libc.fopen(os.fsencode(os.devnull), b"w")
 
 
 def _main() -> None:
