@@ -7,6 +7,7 @@ import shutil
 import time
 from contextlib import suppress
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -35,6 +36,8 @@ def crash_at(patch, number):
 
     for name in ("mkdir", "replace", "unlink", "rmdir", "fsync"):
         patch.setattr(os, name, counted(getattr(os, name)))
+        if hasattr(Path, "_accessor"):  # In Python 3.10, pathlib keeps the original functions there.
+            patch.setattr(Path._accessor, name, getattr(os, name), raising=False)
     patch.setattr(shutil, "copyfile", counted(shutil.copyfile))
 
 
