@@ -66,7 +66,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
         usual_peaks = {pid: memory("VmHWM", pid) for pid in pids}
         for number, has_frozen in enumerate(variants * args.trials, 1):
             job.journal.with_name("joiner").write_text("has" if has_frozen else "lacks")
-            each.append({"joiner_has_frozen": has_frozen, **_trial(job, steps, usual_peaks, limit_s)})
+            phase = number / (len(variants) * args.trials)
+            each.append({"joiner_has_frozen": has_frozen, **_trial(job, steps, phase, usual_peaks, limit_s)})
             progress(f"join {number} of {len(variants) * args.trials}: {each[-1]}")
     rows = [
         {key: median([t[key] for t in each[n :: len(variants)]]) for key in each[0]}
@@ -82,9 +83,11 @@ def _reset_peaks(pids: Sequence[int]) -> None:
         Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
-def _trial(job: ChaosJob, steps: int, usual_peaks: dict[int, int], limit_s: float) -> Row:
+def _trial(job: ChaosJob, steps: int, phase: float, usual_peaks: dict[int, int], limit_s: float) -> Row:
     """Kill the last replica group, wait until it trains again, and return the measurements.
 
+    The restart is delayed by the share `phase` of a step. A joiner waits for the end of the current step, so
+    trials that all arrived at the same point of a step would share an error of up to one step.
     `usual_peaks` maps the pid of each other group to the peak memory of its steps without a join.
     """
     history, groups, (*survivors, victim) = job.history, len(job.names), job.names
@@ -94,6 +97,8 @@ def _trial(job: ChaosJob, steps: int, usual_peaks: dict[int, int], limit_s: floa
         job.victim(victim).strike("kill")
         killed = time.monotonic()
         wait_commits(job, survivors, steps + 1, killed, groups - 1)
+        *_, previous, last = commits(job, survivors[0], killed, groups - 1)
+        time.sleep(phase * (last - previous))
         _reset_peaks([*usual_peaks])
     finally:
         launcher.send_signal(signal.SIGCONT)
