@@ -322,6 +322,8 @@ class Saver:
         """Return whether a peer has already saved a checkpoint of this rank's state or of a newer state."""
         version, lineage = self._quorums.rank.version, self._directory.lineage()
         stored = self._directory.store.checkpoints(brief=True)
+        # The resume has skipped an earlier run's non-finite checkpoint, whose version may still be higher.
+        stored = [one for one in stored if not one.non_finite or Lineage.of(one).run == lineage.run]
         found = next((one for one in stored if not one.problem and lineage.owns(one)), None)
         if found is None or not self._contents.covers(found, version, reason):
             return False

@@ -6,6 +6,7 @@ import logging
 import shutil
 import threading
 from collections.abc import Callable
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -393,9 +394,14 @@ def test_resume_from_is_only_read_and_applies_until_the_job_has_a_checkpoint(
     assert (stored(tmp_path / "new"), files(tmp_path / "old")) == ([6, 5], before)
 
 
+@pytest.mark.parametrize("tick", [100, 0, -100])
 def test_a_branch_without_a_finite_checkpoint_starts_from_its_source_again(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, tick: int
 ) -> None:
+    """The clock numbers a resumed run's quorums, and it may lag behind the clock of the failed run."""
+    clock = count(10_000, tick)
+    monkeypatch.setattr("ftkit.runtime.alone.number_by_time", lambda _: next(clock))
+
     def spoil(_: object, model: torch.nn.Module) -> None:
         model[0].weight.data[0, 0] = torch.nan
 
