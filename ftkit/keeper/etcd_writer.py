@@ -319,7 +319,7 @@ class EtcdWriter:
         """Record this member's exit in etcd.
 
         One transaction deletes the member's keys, writes the exit record, and marks the member's quorum as
-        aborted.
+        aborted. It also records a checkpoint that is still queued, because no write follows the exit.
         """
         try:
             self._prepare_proof()
@@ -353,6 +353,8 @@ class EtcdWriter:
         if effect.finished is not None:
             finished = msgspec.structs.replace(effect.finished, time=time.time())
             then.append(Put(self._keys.finished, encode(finished)))
+        if isinstance(saved := self._pending.get(NewestCheckpoint.__name__), NewestCheckpoint):
+            then.append(Put(self._keys.checkpoint, encode(saved)))
         answer = self._etcd.txn(conditions, then)
         return answer.succeeded or not self._learn(answer.found.get(self._member))
 

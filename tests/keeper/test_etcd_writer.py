@@ -13,7 +13,7 @@ import pytest
 from ftkit.core import events as ev
 from ftkit.core.model import FRESH, Abort, Departed, Quorum, QuorumMember, Record, Ticket
 from ftkit.etcd.client import Etcd, EtcdSettings
-from ftkit.etcd.keys import JobKeys, Stats, decode, encode
+from ftkit.etcd.keys import JobKeys, NewestCheckpoint, Stats, decode, encode
 from ftkit.etcd.lease import LeaseKeeper
 from ftkit.keeper import etcd_writer
 from ftkit.keeper.etcd_writer import EtcdWriter
@@ -113,6 +113,22 @@ def test_a_write_with_a_new_lease_names_no_old_revision(scene: Scene):
 
 DEPARTED = Departed(replica_id="a", incarnation="1", how="SIGKILL", version=FRESH)
 ABORT = Abort(epoch=5, by="a", why="a is dead")
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_an_exit_records_the_checkpoint_that_is_still_queued(scene: Scene, is_retried: bool):
+    """Without the record, a restart would not notice that this checkpoint has vanished."""
+    if is_retried:
+        scene.writer.note(ev.Changed("abort", "", None))
+        scene.etcd.put(scene.keys.abort, encode(Abort(epoch=3, by="b", why="")))
+    saved = NewestCheckpoint(step=5, time=1.0)
+    scene.writer.submit(saved)
+    scene.writer.submit(ev.Depart(DEPARTED, ABORT))
+    scene.etcd.let.release(10)
+    wait_until(lambda: ev.Vanished() in scene.posted)
+    stored = scene.etcd.get(scene.keys.checkpoint)
+    assert stored is not None
+    assert decode("checkpoint", stored.key, stored.value) == saved
 
 
 def test_a_death_is_recorded_with_one_transaction_and_no_read(scene: Scene, monkeypatch: pytest.MonkeyPatch):
