@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator
-from contextlib import suppress
 from itertools import chain
 
 import torch
@@ -202,10 +201,10 @@ def plain_tensors(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
             yield from plain_tensors([tensor.int_repr()])
         elif tensor.numel():
             plain = tensor.detach()
-            if type(plain) is not torch.Tensor:
-                # A wrapper with `__torch_dispatch__` keeps its type, which torch 2.7 reports as an error.
-                with suppress(RuntimeError):
-                    plain = plain.as_subclass(torch.Tensor)
+            # A wrapper with its own `__torch_dispatch__` cannot shed its type.
+            is_wrapper = type(plain).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+            if type(plain) is not torch.Tensor and not is_wrapper:
+                plain = plain.as_subclass(torch.Tensor)
             yield plain.resolve_conj().resolve_neg()
 
 
