@@ -6,39 +6,13 @@ import os
 import shutil
 import time
 from contextlib import suppress
-from itertools import count
-from pathlib import Path
 
 import pytest
 
 from ftkit.frameworks.saving import readable, staged
+from tests.frameworks.crashes import Crash, crash_at
 
 NAMES = ("model", "optimizer", "extra/ema")
-
-
-class Crash(BaseException):
-    """Stands for the death of the process: every later file operation fails too."""
-
-
-def crash_at(patch, number):
-    """Crash before the `number`-th file operation, or halfway through it if it is a copy."""
-    calls = count()
-
-    def counted(function):
-        def call(*args, **kwargs):
-            if (made := next(calls)) < number:
-                return function(*args, **kwargs)
-            if made == number and function.__name__ == "copyfile":
-                args[1].write_bytes(b"")
-            raise Crash
-
-        return call
-
-    for name in ("mkdir", "replace", "unlink", "rmdir", "fsync"):
-        patch.setattr(os, name, counted(getattr(os, name)))
-        if hasattr(Path, "_accessor"):  # In Python 3.10, pathlib keeps the original functions there.
-            patch.setattr(Path._accessor, name, getattr(os, name), raising=False)
-    patch.setattr(shutil, "copyfile", counted(shutil.copyfile))
 
 
 def fill(folder, text, names=NAMES):

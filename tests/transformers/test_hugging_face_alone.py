@@ -14,6 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from ftkit.errors import ConfigError, FtkitError
+from tests.frameworks.crashes import Crash, crash_at
 
 pytestmark = pytest.mark.slow
 
@@ -29,28 +30,6 @@ class Model(nn.Linear):
     def forward(self, x):
         self.num_forwards += 1
         return {"loss": super().forward(x).square().mean()}
-
-
-class Crash(BaseException):
-    """Stands for the death of the process: no code under test handles it."""
-
-
-def crash_at(monkeypatch, number):
-    """Crash before the `number`-th file operation that creates, renames or deletes something."""
-    calls = []
-
-    def counted(function):
-        def call(*args, **kwargs):
-            calls.append(function)
-            if len(calls) > number:
-                raise Crash
-            return function(*args, **kwargs)
-
-        return call
-
-    for name in ("mkdir", "rename", "replace", "unlink", "rmdir", "utime"):
-        monkeypatch.setattr(os, name, counted(getattr(os, name)))
-    monkeypatch.setattr(torch, "save", counted(torch.save))
 
 
 def make_trainer(folder, *, plain=False, callbacks=(), **options):
