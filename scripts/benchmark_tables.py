@@ -116,7 +116,7 @@ TABLES = {
         {system: Row(label, pick=partial(_restarts, system)) for system, label in _RESTARTS.items()},
     ),
     "stages": Table(
-        "ftkit bench join --trials 3 --trained-mib 64 --layers 8 --period-ms 200",
+        "ftkit bench join --trials 7 --trained-mib 64 --layers 8 --period-ms 200",
         "Link, stage",
         {"Loss, s": "{lost_s}", "Longest step, ms": "{longest_step_ms:.0f}"},
         {
