@@ -8,8 +8,8 @@ their first keeper.
 
 Four things differ from a cold start, so tests of them must not use the server. Whatever torch reads from the
 environment during its import is the same in all processes. Processes from one server share a hash seed. The
-global objects of the imported modules are not destroyed at exit. Trainers and their keepers have each other's
-modules imported.
+global objects of the imported modules are not destroyed at exit, and C's `stderr` is silenced then if Triton
+is imported. Trainers and their keepers have each other's modules imported.
 """
 
 from __future__ import annotations
