@@ -117,7 +117,8 @@ def come_back_smaller(place: Place, settings: dict[str, Any], folder: Path) -> t
         while together < 5:
             steps.zero_grad()
             others = m.num_participants() - 1
-            if place.group == 1 and others and m.current_step() >= 3:
+            # Either group may start alone, so only joint commits prove that group 0 has seen group 1.
+            if place.group == 1 and together == 3:
                 # otherwise one rank would notice the other's death and report it
                 (folder / f"dies.{place.rank}").touch()
                 wait_until((folder / f"dies.{1 - place.rank}").exists)
@@ -128,5 +129,5 @@ def come_back_smaller(place: Place, settings: dict[str, Any], folder: Path) -> t
             steps.step()
             if left_alone and place.group == 0:
                 (folder / "alone").touch()
-            together += steps.committed and others > 0 and (left_alone or place.group == 2)
+            together += steps.committed and others > 0 and (left_alone or place.group > 0)
         return whole_state(model, inner), m.current_step()
