@@ -18,6 +18,7 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import save_file
 
+from tests.transport.proxy import hold
 from transport import HTTPTransport
 from transport.cli import main
 from transport.errors import MalformedState, SourceError, TokenRefused, TransportTimeout
@@ -237,6 +238,16 @@ def test_a_source_that_has_nothing_yet_is_waited_for(make_transport: Make, tmp_p
         download([nobody.address], tmp_path / "f", token="wrong", deadline_s=5)
     with pytest.raises(SourceError):
         download([nobody.address, "http://127.0.0.1:1"], tmp_path / "f", token="wrong", deadline_s=5)
+
+
+@pytest.mark.slow
+def test_a_timeout_during_a_retry_reports_the_last_answer(
+    make_transport: Make, make_proxy: Callable[..., Any], tmp_path: Path
+) -> None:
+    """The user must learn that the source has no state, whenever the deadline happens to pass."""
+    answers_once = make_proxy(make_transport().address, hold(lambda: False, after=1))
+    with pytest.raises(TransportTimeout, match="nothing yet"):
+        download([answers_once.address], tmp_path / "f", token="secret", deadline_s=3)
 
 
 def test_a_file_with_a_gap_or_an_inconsistent_header_is_not_served(tmp_path: Path) -> None:

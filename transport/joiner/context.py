@@ -39,6 +39,9 @@ class Abortable(Protocol):
         """Interrupt the blocked thread immediately. Any thread may call this method."""
 
 
+NOT_ASKED = "not asked yet"
+
+
 class Over(Exception):
     """The fetch has ended, successfully or not, so its threads must exit."""
 
@@ -56,7 +59,7 @@ class Source:
     fetch expects.
     """
     dead: SourceError | None = None
-    last: str = "not asked yet"
+    last: str = NOT_ASKED
     num_lost: int = 0
     num_stalls: int = 0
     total_lost: int = 0

@@ -16,7 +16,7 @@ import numpy as np
 from transport import wire
 from transport.errors import MalformedState, ProtocolError, SourceError, TokenRefused, VersionMismatch
 from transport.joiner.ask import SMALL_BODY, Busy, NotPublished, OtherLayout, ask, checked_body
-from transport.joiner.context import FetchContext, Source
+from transport.joiner.context import NOT_ASKED, FetchContext, Source
 from transport.joiner.ledger import Extent
 from transport.joiner.link import Garbled, Link, Lost
 from transport.joiner.paced import PacedReceiver
@@ -182,7 +182,8 @@ class Worker:
         # Stay within the deadline, because a response is more informative than a timeout.
         wait_s = max(0.0, min(POLL_S, (self.context.deadline - time.monotonic()) / 2))
         query = f"wait={wait_s:.3f}"
-        source.last = "was asked for the manifest"
+        if source.last == NOT_ASKED:  # A retry must not hide the outcome of the previous request.
+            source.last = "was asked for the manifest"
         if context.manifest is None:
             hashes = "auto" if context.settings.verifies else "0"
             reply = ask(link, context.version, f"manifest?hashes={hashes}&{query}", wait_s=wait_s)
