@@ -26,6 +26,7 @@ def main() -> None:
     parser.add_argument("--until")
     parser.add_argument("--die-at", type=int, default=-1)
     parser.add_argument("--after", help="a pattern of files that must exist before the process dies")
+    parser.add_argument("--victims", type=int, help="the number of processes that die together")
     parser.add_argument("script")
     args = parser.parse_args()
     sys.argv, sys.stdout = [args.script], sys.stderr
@@ -41,6 +42,10 @@ def main() -> None:
         if step == args.die_at:
             while args.after and not any(Path().glob(args.after)):
                 time.sleep(0.05)
+            if args.victims:  # An early death would leave the others waiting for a quorum.
+                Path(f"dies.{os.getpid()}").touch()
+                while len(list(Path().glob("dies.*"))) < args.victims:
+                    time.sleep(0.05)
             os.kill(os.getpid(), signal.SIGKILL)
         return step
 
