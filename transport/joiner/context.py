@@ -30,6 +30,7 @@ logger = logging.getLogger(__name__)
 MAX_BAD: Final = 2
 """The number of chunks with a wrong checksum after which a source is dropped."""
 END_WAIT_S: Final = 5.0
+NOT_ASKED: Final = "not asked yet"
 
 
 class Abortable(Protocol):
@@ -37,9 +38,6 @@ class Abortable(Protocol):
 
     def abort(self) -> None:
         """Interrupt the blocked thread immediately. Any thread may call this method."""
-
-
-NOT_ASKED = "not asked yet"
 
 
 class Over(Exception):
