@@ -116,7 +116,7 @@ def main() -> int:
             failed = True
             continue
         page = render(PAGE.read_text(), {name: cells})
-        when = f"The figures were measured on {time.strftime('%Y-%m-%d')}, on {here}."
+        when = f"The newest figure is from {time.strftime('%Y-%m-%d')}. All figures were measured on {here}."
         PAGE.write_text(replace(page, "machine", when))
         print(f"{name} took {time.monotonic() - began:.0f} s: {' | '.join(cells)}", file=sys.stderr)
     return int(failed)
