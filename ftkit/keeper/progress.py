@@ -1,7 +1,7 @@
 """The shared memory in which each rank records its step and phase for its keeper to read.
 
 Rank 0 creates the memory, which has one slot per rank and exists until the last process that mapped it exits.
-A write is a single `struct.pack_into` and takes about a microsecond, so a rank can record every phase of
+A write is a single copy of the record and takes about a microsecond, so a rank can record every phase of
 every step. Times use CLOCK_MONOTONIC, which all processes on a machine share. Each slot also holds a mutex
 through which the keeper detects the rank's exit (`robust_mutex.py`).
 """
@@ -174,7 +174,8 @@ class ProgressWriter(_Slots):
         """Write this rank's progress to shared memory, after incrementing the counter `progress.mark`."""
         progress.mark += 1
         mark, version, *rest = msgspec.structs.astuple(progress)
-        _RECORD.pack_into(self.memory, self._at, mark, *version, *rest, mark)
+        # `pack_into` would first clear the record, and a reader would take the zeros for progress.
+        self.memory[self._at : self._at + _RECORD.size] = _RECORD.pack(mark, *version, *rest, mark)
 
 
 class ProgressReader(_Slots):

@@ -233,6 +233,23 @@ class TestProgress:
         writer.close()
         second.close()
 
+    def test_a_read_during_a_write_sees_the_fields_that_do_not_change(self, memory: str):
+        """A hung rank's watchdog keeps writing, and any other value of `since` would count as progress."""
+        code = (
+            "import sys; from ftkit.keeper.progress import ProgressWriter, RankProgress\n"
+            "writer, progress = ProgressWriter(sys.argv[1], 0), RankProgress(since=5.0, section=b'eval')\n"
+            "for _ in range(500_000): writer.write(progress)"
+        )
+        reader, seen = ProgressReader(memory), set()
+        with subprocess.Popen([sys.executable, "-c", code, memory]) as rank:
+            while rank.poll() is None and reader.read(0).mark < 2:
+                time.sleep(0.001)
+            while rank.poll() is None or not seen:
+                progress = reader.read(0)
+                seen.add((progress.since, progress.section))
+        reader.close()
+        assert seen == {(5.0, b"eval")}
+
     def test_a_rank_without_a_slot_is_refused(self, memory: str):
         with pytest.raises(KeeperError, match="no slot"):
             ProgressWriter(memory, 10_000)

@@ -1,6 +1,6 @@
 """Publish the training thread's progress in shared memory, where the keeper (the sidecar) reads it.
 
-Each update is one `struct.pack_into`, which is cheap enough for every phase of every step.
+Each update is one copy of a small record, which is cheap enough for every phase of every step.
 """
 
 from __future__ import annotations
