@@ -219,7 +219,9 @@ class TrainingStep:
         ]
         if (group := self._connections.group_votes) is not None and self._connections.copies > 1:
             since.append(group.waiting_since())  # Such a group counts as waiting only if all its ranks wait.
-        pending = [self.collectives.moved_at] * self.collectives.num_pending()
+        # The count comes first. An all-reduce that starts in between would otherwise get an old timestamp.
+        num_pending = self.collectives.num_pending()
+        pending = [self.collectives.moved_at] * num_pending
         return [moved_at for moved_at in since if moved_at is not None] + pending
 
     # -- the step ----------------------------------------------------------------------------------
