@@ -1,7 +1,7 @@
 """Find a free port for a server or for the rendezvous of a replica group's ranks.
 
-The port is not reserved, so another process may take it first. To make that unlikely, ports are chosen
-outside the kernel's ephemeral range.
+Seconds may pass between the choice of a port and the start of its server. Ports are chosen outside the
+kernel's ephemeral range, so that no outgoing connection takes them, and are reserved against other callers.
 """
 
 from __future__ import annotations
@@ -34,18 +34,36 @@ def is_free(port: int) -> bool:
         return True
 
 
+def reserve(port: int) -> bool:
+    """Reserve a port for a minute, and return False if it is in use on any address or is reserved already.
+
+    The reservation is a closed connection in TCP's state TIME_WAIT, so it needs no cleanup. It stops only a
+    socket without SO_REUSEADDR, such as this function's. Servers set that option, and can bind the port.
+    """
+    with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as listener:
+        try:
+            listener.bind(("", port))
+        except OSError:
+            return False
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.listen()
+        with socket.create_connection(("127.0.0.1", port)):
+            listener.accept()[0].close()  # The end that closes first remains in TIME_WAIT.
+    return True
+
+
 def free_port(taken: Container[int] = ()) -> int:
-    """Return a port that is free now and not in `taken`."""
+    """Reserve and return a port that is not in `taken`."""
     low, high = ephemeral_range()
     clear = [p for p in range(10_000, 65_000) if not low <= p <= high] or range(10_000, 65_000)
     while True:
         port = random.SystemRandom().choice(clear)
-        if port not in taken and is_free(port):
+        if port not in taken and reserve(port):
             return port
 
 
 def free_ports(count: int) -> list[int]:
-    """Return distinct ports that are free now."""
+    """Reserve and return distinct ports."""
     ports: list[int] = []
     while len(ports) < count:
         ports.append(free_port(ports))

@@ -6,6 +6,7 @@ import contextlib
 import socket
 import time
 
+from ftkit.etcd.ports import free_port
 from ftkit.groups.reach import unreachable
 
 
@@ -20,8 +21,7 @@ def test_only_silence_counts_as_unreachable() -> None:
             caller = stack.enter_context(socket.socket())
             caller.setblocking(False)
             caller.connect_ex(silent.getsockname())
-        with socket.create_server(("127.0.0.1", 0)) as closed:
-            refused = closed.getsockname()[1]
+        refused = free_port()
         addresses = {
             "heard": f"127.0.0.1:{heard.getsockname()[1]}#key",
             "silent": f"127.0.0.1:{silent.getsockname()[1]}",

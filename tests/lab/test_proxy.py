@@ -13,6 +13,7 @@ import pytest
 from ftkit.errors import EtcdUnavailable
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
+from ftkit.etcd.ports import free_port
 from ftkit.lab.faults.proxy import Proxy, Weather
 
 
@@ -168,8 +169,7 @@ def test_one_bit_of_one_byte_is_flipped_per_connection_and_change(proxy: Proxy) 
 
 
 def test_the_proxy_closes_the_connection_if_its_target_is_unreachable() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as gone:
-        port = gone.getsockname()[1]
+    port = free_port()
     with Proxy(f"127.0.0.1:{port}") as proxy, client(proxy) as sock, contextlib.suppress(ConnectionError):
         assert sock.recv(1) == b""
     with pytest.raises(ValueError, match="host:port"):

@@ -280,11 +280,9 @@ def test_a_busy_process_on_this_host_is_not_disconnected() -> None:
             assert connection.recv() == text
 
 
-def test_connecting_to_a_closed_port_fails_immediately() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as gone:
-        port = gone.getsockname()[1]
+def test_connecting_to_a_closed_port_fails_immediately(gone: str) -> None:
     with pytest.raises(ConnectionRefusedError):
-        connect(port)
+        connect(int(gone.rpartition(":")[2]))
 
 
 def test_a_closed_server_releases_its_port(echo: Echo) -> None:
