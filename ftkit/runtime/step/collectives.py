@@ -460,10 +460,10 @@ class Collectives:
 
         This method takes no lock.
         """
-        if self.paused or self.failed or time.monotonic() - self.moved_at < for_s:
-            return False
         calls = [c for c in tuple(self._calls) if c.started and not c.done]
-        return any(call.work is None or not call.work.is_completed() for call in calls)
+        is_pending = any(call.work is None or not call.work.is_completed() for call in calls)
+        # The timestamp is read last, because an all-reduce that starts meanwhile would get an old one.
+        return is_pending and not (self.paused or self.failed) and time.monotonic() - self.moved_at >= for_s
 
     # -- inside --------------------------------------------------------------------------------------
 
@@ -484,8 +484,8 @@ class Collectives:
                 return
             admitted, self._waiting = self._waiting, []
             for call in admitted:
+                self.moved_at = time.monotonic()  # The watchdog must not see a started call with an old time.
                 call.started = True
-                self.moved_at = time.monotonic()
                 if call.filled is not None:
                     torch.cuda.current_stream(call.tensor.device).wait_event(call.filled)
                 call.work = self._launch(call)

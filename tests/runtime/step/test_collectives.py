@@ -231,3 +231,26 @@ def test_two_part_reductions_are_queued_at_once_and_the_step_waits_for_their_end
     thread.join(10.0)
     assert not thread.is_alive()
     assert not errors
+
+
+def test_an_all_reduce_that_starts_during_the_watchdogs_check_is_not_stuck() -> None:
+    """After a long forward pass, the previous all-reduce's timestamp is old."""
+
+    class Interrupted(Collectives):
+        is_armed = False
+
+        def __getattribute__(self, name: str) -> Any:
+            value = super().__getattribute__(name)
+            if name == "moved_at" and self.is_armed:
+                self.is_armed = False
+                reduce(self)
+            return value
+
+    collectives = Interrupted(lambda call: GlooLikeWork(call.tensor), lambda error: None)
+    collectives.begin()
+    collectives.moved_at -= 100.0
+    collectives.is_armed = True
+    assert not collectives.is_stuck(50.0)
+    reduce(collectives)
+    collectives.moved_at -= 100.0
+    assert collectives.is_stuck(50.0)
