@@ -98,6 +98,8 @@ class Member:
         """The time until which new replicas wait for the stalled group if it is the last holder (I16)."""
         self._waited_in = 0
         """The id of the newest quorum in which a rank of this group waited a long time for its peers."""
+        self._long_wait: Abort | None = None
+        """The newest abort after a long wait. A later abort may replace it in etcd before the next check."""
         self._yields = 0.0
         """The time until which this replica must not continue the job alone, or 0 if it need not wait.
 
@@ -148,6 +150,8 @@ class Member:
         if isinstance(event, ev.Listed | ev.Changed):
             self.seen.absorb(event, now)
             self._notice_own_keys(event)
+            if self.seen.abort is None or self.seen.abort.waited:
+                self._long_wait = self.seen.abort
             self._previous_exit = self.seen.departed.get(self.replica_id, self._previous_exit)
         elif isinstance(event, ev.Ready):
             self.record, self._run_of = event.record, event.run
@@ -207,12 +211,12 @@ class Member:
         long time, or if it was formed without this group. Normally a group that has waited itself is not to
         blame. With `has_copies`, its ranks also wait for each other, so that is no excuse.
         """
-        last, abort = self.last_quorum, self.seen.abort
+        last, abort = self.last_quorum, self._long_wait
         if last is None or (self.leaving and not self.was_asked):
             return 0
         if is_left_out(self.seen, self.replica_id, last):
             return quorum_id(self.seen)
-        if abort is None or not abort.waited:
+        if abort is None:
             return 0
         if has_copies:
             return abort.epoch if len(last.members) > 1 else 0

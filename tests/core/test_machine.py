@@ -444,3 +444,14 @@ def test_the_last_holder_claims_its_state_only_for_a_limited_time() -> None:
     assert none_of(talk.tick(590.0), ev.Hold)
     assert only(talk.tick(20.0), ev.Hold).record is None
     assert talk.machine.is_last_holder()
+
+
+def test_a_complaint_outlives_the_abort_that_replaces_it() -> None:
+    """The keeper looks only now and then, and a missed complaint costs the peers another timeout."""
+    talk = Talk()
+    talk.run_in(1, "abc")
+    talk.change("abort", "", Abort(epoch=1, by="b", waited=True))
+    talk.change("abort", "", Abort(epoch=2, by="c"))
+    assert talk.machine.complaint() == 1
+    talk.change("abort", "", None)
+    assert talk.machine.complaint() == 0
