@@ -71,8 +71,13 @@ def test_an_unplanned_rate_is_allowed_only_as_the_end_of_a_schedule(since, rate,
 
 def test_growing_rounding_errors_are_no_difference_from_the_reference_but_a_jump_is():
     reference = make(Kind.REFERENCE, norms=lambda s: {"gradients": 1.0})
-    assert not alarms(make(norms=lambda s: {"gradients": 1 + 1e-7 * 2**s}), reference)
+    assert not alarms(make(norms=lambda s: {"gradients": 1 + 1e-8 * 2**s}), reference)
     assert "step 5" in alarms(make(norms=lambda s: {"gradients": 1 + 0.01 * (s >= 5)}), reference)[0]
+
+
+def test_an_error_that_grows_gradually_does_not_widen_the_tolerance_without_limit():
+    reference = make(Kind.REFERENCE, norms=lambda s: {"gradients": 1.0})
+    assert alarms(make(norms=lambda s: {"gradients": 1 + 1e-4 * s**3}), reference)
 
 
 def test_forced_settings_override_arguments_and_variables():

@@ -13,6 +13,8 @@ MIN_UPDATES = 8
 _ROUNDING = 1e-3
 _JUMP = 100
 """Rounding errors grow gradually. A norm differs from the reference's if its error jumps by this factor."""
+_LIMIT = 0.01
+"""No tolerance exceeds this, because the error of a mistake may grow gradually too."""
 
 _COUNT = "count with manager.epochs(), manager.steps(), manager.current_step() or ftkit.enumerate(loader)"
 _RATE = f"pass the scheduler to ftkit.prepare, and {_COUNT}"
@@ -197,7 +199,7 @@ def _with_reference(base: Run, reference: Run) -> Iterator[Finding]:
             is_comparable = False
             yield Finding("the scripts draw different batches, so the weights are not compared")
         if is_comparable and (update.index, update.process + 1) not in base.updates:  # All batches are equal.
-            tolerance = max(_ROUNDING, _JUMP * worst)
+            tolerance = min(max(_ROUNDING, _JUMP * worst), _LIMIT)
             for name, norm in update.norms.items():
                 error = abs(norm - usual.norms[name]) / (max(abs(norm), abs(usual.norms[name])) or 1)
                 worst = max(worst, error)
