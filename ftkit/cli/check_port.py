@@ -44,7 +44,8 @@ examples:
   two replicas that each shard the model over two GPUs:
     ftkit check-port --nproc-per-group 2 --devices-per-group 2 -- train.py
 
-exit code: 0 if all runs agree, 1 if one differs or fails, 2 for an invalid command or too few steps.
+exit code: 0 if all runs agree, 1 if one differs or fails, 2 for an invalid command or too few steps,
+3 if the check is inconclusive.
 """
 _SETTINGS = ("planned_epochs", "timeout", "rehearse", "replicated_ranks", "init_sync")
 
@@ -100,10 +101,10 @@ def run(args: argparse.Namespace) -> int:
             on_progress=lambda run: _show(f"{run.plan.kind.value:<16} running, {run.length} steps"),
         )
         stack.callback(check.delete_checkpoints)
-        passed = [_report(check, *result, as_json=args.json) for result in check.results(args.steps)]
-    if all(passed):
+        codes = [_report(check, *result, as_json=args.json) for result in check.results(args.steps)]
+    if not any(codes):
         shutil.rmtree(folder, ignore_errors=True)
-    return int(not all(passed))
+    return min(filter(None, codes), default=0)
 
 
 def _script(argv: Sequence[str]) -> Sequence[str]:
@@ -118,15 +119,18 @@ def _show(progress: str) -> None:
         print(f"\r\x1b[K{progress}", end="", flush=True)
 
 
-def _report(check: Check, run: Run, findings: list[Finding], *, as_json: bool) -> bool:
-    """Print the line of a run, and return whether the run has passed."""
+def _report(check: Check, run: Run, findings: list[Finding], *, as_json: bool) -> int:
+    """Print the line of a run, and return its exit code."""
     _show("")
     fault = f", fault in step {run.plan.fault_step}" if run.plan.fault_step > 0 else ""
-    text = "; ".join([f"ok      {run.length} steps{fault}", *(plain(note.text) for note in findings)])
+    is_doubt = any(note.is_doubt for note in findings)
+    word = "inconclusive" if is_doubt else "ok     "
+    text = "; ".join([f"{word} {run.length} steps{fault}", *(plain(note.text) for note in findings)])
     if fix := findings[0].fix if findings else "":
         log = check.folder_of(run.plan.kind) / LOG
         text = f"FAILED  {plain(findings[0].text)}\n    usual fix: {fix}\n    log: {log}"
     name = run.plan.kind.value
-    result = {"run": name, "ok": not fix, "steps": run.length, "findings": [f._asdict() for f in findings]}
+    code = 1 if fix else 3 * is_doubt
+    result = {"run": name, "ok": not code, "steps": run.length, "findings": [f._asdict() for f in findings]}
     print(json.dumps(result) if as_json else f"{name:<16} {text}", flush=True)
-    return not fix
+    return code

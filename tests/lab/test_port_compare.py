@@ -80,6 +80,11 @@ def test_an_error_that_grows_gradually_does_not_widen_the_tolerance_without_limi
     assert alarms(make(norms=lambda s: {"gradients": 1 + 1e-4 * s**3}), reference)
 
 
+def test_weights_that_vary_without_a_fault_make_a_run_inconclusive():
+    base, run = make(state=lambda s: {"weight": "#1"}), make(Kind.KILL, state=lambda s: {"weight": "#2"})
+    assert judge(base, run, unrepeatable(base, run))[0].is_doubt
+
+
 def test_forced_settings_override_arguments_and_variables():
     environ = {FORCED: json.dumps({"job": "check", "alone": None}), "FTKIT_ALONE": "1"}
     settings = Settings.resolve(environ, job="real", timeout=7)

@@ -37,6 +37,8 @@ class Finding(NamedTuple):
 
     text: str
     fix: str = ""
+    is_doubt: bool = False
+    """Whether this note makes the run inconclusive."""
 
 
 def choose_fault(base: Run) -> Update:
@@ -114,7 +116,9 @@ def _alone(base: Run, _: Run) -> Iterator[Finding]:
 def _exactly(base: Run, run: Run, noisy: set[str]) -> Iterator[Finding]:
     """Compare a run in which all replicas take part in every step, so that nothing may differ."""
     if noisy:
-        yield Finding(f"{len(noisy)} values such as {min(noisy)} vary without a fault, and are not compared")
+        has_tensors = any("#" in _values(base.of_process(0)[-1]).get(name, "") for name in noisy)
+        text = f"{len(noisy)} values such as {min(noisy)} vary without a fault, and are not compared"
+        yield Finding(text, is_doubt=has_tensors)
     # A heal replaces what each replica has of its own, such as BatchNorm's statistics.
     replicas = zip(base.of_process(0), base.of_process(base.plan.ranks), strict=False)
     ignored = noisy | {name for one, other in replicas for name, _ in _differences(one.state, other.state)}
