@@ -56,7 +56,7 @@ class VersionMismatch(SourceError):
 
 
 class TokenRefused(SourceError):
-    """A source rejected the request because the shared secret (the token) was wrong."""
+    """A source rejected the shared secret (the token), or did not prove that it knows the token."""
 
 
 class ChecksumError(SourceError):

@@ -34,7 +34,7 @@ from transport.source.connection import Limits, Service
 from transport.source.memory import Memory, copy_of
 from transport.source.offer import OFFER, Offered, publication_of
 from transport.source.publication import Board, Publication, Sender
-from transport.source.routes import token_for
+from transport.source.routes import proof_of, token_for
 from transport.source.server import Server
 from transport.state.encoded import Encoded, encode
 from transport.state.files import open_file
@@ -59,8 +59,9 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
     Args:
         token: the shared secret, which is sent with every request. For a secret that is known only later,
             pass a callable; all requests are refused while it returns an empty string.
-        hides_token: whether to send each source a substitute that works only at that source's address. The
-            sources need this option too, and must be named by their `address`. They still accept the token.
+        hides_token: whether to send each source a substitute that works only at that source's address, and
+            to accept data only from a source that proves that it knows the token. The sources need this
+            option too, and must be named by their `address`. They still accept the token.
         bind, port: the address to listen on; port 0 picks a free port.
         advertise: the host name or `host:port` at which peers reach this process, if it differs from `bind`.
         streams: the number of connections of one fetch, spread over its sources. Each source gets at least
@@ -148,6 +149,7 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
             substitute=lambda: (
                 token_for(self._token(), self.address) if hides_token and self._token() else ""
             ),
+            prove=lambda challenge: proof_of(self._token(), self.address, challenge),
             limits=limits or Limits(),
             tls=server_ssl,
             same_host=same_host and server_ssl is None,
@@ -409,8 +411,15 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
 
     def _make_link(self, fetch: str, address: str, check: Callable[[], None]) -> Link:
         kind = NearLink if self._same_host else Link
-        token = token_for(self._token(), address) if self._hides_token else self._token()
-        return kind(address, token, tls=self._client_ssl, stall_s=self._stall_s, check=check, fetch=fetch)
+        return kind(
+            address,
+            self._token(),
+            tls=self._client_ssl,
+            stall_s=self._stall_s,
+            check=check,
+            fetch=fetch,
+            hides_token=self._hides_token,
+        )
 
     def _check_open(self) -> None:
         if self._closed:

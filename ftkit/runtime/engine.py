@@ -315,7 +315,7 @@ class Engine:
         kind = DistributedTransport if self.settings.transport == "pg" else HTTPTransport
         return kind(
             token=self._job_token,
-            hides_token=self.settings.token is not None,
+            hides_token=True,
             bind=self.settings.bind,
             advertise=self.settings.advertise,
             same_host=self.settings.same_host,

@@ -8,15 +8,20 @@ thread calls `abort`. The `check` callback is called several times per second.
 from __future__ import annotations
 
 import contextlib
+import hmac
+import secrets
 import socket
 import ssl
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
 from transport import net, wire
+from transport.errors import TokenRefused
+from transport.source.routes import CHALLENGE, PROOF, proof_of, token_for
 from transport.source.visits import FETCH
 
 SLICE_S: Final = 0.2
@@ -63,11 +68,13 @@ class Link:
         stall_s: float,
         check: Callable[[], None],
         fetch: str = "",
+        hides_token: bool = False,
     ) -> None:
         """Store the source's address and the settings. The first request opens the connection.
 
         `fetch` is an ID that is sent with every request, so that the source can tell which connections belong
-        to the same fetch.
+        to the same fetch. With `hides_token`, the source gets a substitute for the token, and must prove in
+        each successful response that it knows the token.
         """
         url = urlsplit(address)
         if url.scheme not in ("http", "https") or not url.hostname:
@@ -75,7 +82,9 @@ class Link:
         self._host, self._port = url.hostname, url.port or (443 if url.scheme == "https" else 80)
         self._tls = (tls or ssl.create_default_context()) if url.scheme == "https" else None
         self._stall_s, self._check = stall_s, check
-        self._headers = {"Host": url.netloc.rpartition("@")[2], "Authorization": f"Bearer {token}"}
+        self._proof = partial(proof_of, token, address) if hides_token else None
+        sent = token_for(token, address) if hides_token else token
+        self._headers = {"Host": url.netloc.rpartition("@")[2], "Authorization": f"Bearer {sent}"}
         if fetch:
             self._headers[FETCH] = fetch
         self._sock: socket.socket | None = None
@@ -140,12 +149,20 @@ class Link:
             self.open()
         sock = self._sock
         assert sock is not None
+        if self._proof is not None:
+            headers = headers | {CHALLENGE: secrets.token_hex(16)}
         try:
             head = wire.format_head(f"{method} {path} HTTP/1.1", self._headers | headers)
             wire.send_all(sock, head, self._stall_s)
         except OSError as error:
             raise Lost(f"the connection broke: {error}") from error
-        return self._read_head(method, self._stall_s + patience_s)
+        reply = self._read_head(method, self._stall_s + patience_s)
+        if self._proof is not None and reply.status < 400:
+            theirs = reply.headers.get(PROOF, "").encode()
+            if not hmac.compare_digest(theirs, self._proof(headers[CHALLENGE]).encode()):
+                self.close()
+                raise TokenRefused("the source did not prove that it knows the token")
+        return reply
 
     def _read_head(self, method: str, stall_s: float) -> Reply:
         data = bytearray(self._ahead)

@@ -21,7 +21,17 @@ from typing import Final
 from transport import near, net, wire
 from transport.source.memory import Memory, Withdrawn
 from transport.source.publication import Board, Content, Publication
-from transport.source.routes import REASONS, Request, Response, authorized, error, parse_request, respond
+from transport.source.routes import (
+    CHALLENGE,
+    PROOF,
+    REASONS,
+    Request,
+    Response,
+    authorized,
+    error,
+    parse_request,
+    respond,
+)
 from transport.source.visits import FETCH, HAVE
 from transport.state.dense import read_dense
 from transport.threadpool import Task
@@ -69,6 +79,8 @@ class Service:
     """Whether clients on the same host may read this process's memory directly."""
     substitute: Callable[[], str] = str
     """A function that returns a second token that is accepted, or an empty string."""
+    prove: Callable[[str], str] = lambda challenge: ""
+    """A function that returns this source's answer to a client's challenge."""
 
 
 class Connection:
@@ -155,6 +167,8 @@ class Connection:
             response = respond(request, token, service.board)
             if response.status != 401:
                 self.authorized = True
+                if CHALLENGE in request.headers:
+                    response.headers[PROOF] = service.prove(request.headers[CHALLENGE])
             if not request.keep_alive:
                 response.close = True
             self._visit(response.asked, request)

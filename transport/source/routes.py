@@ -18,7 +18,8 @@ range of the published tensors. All routes are under `/v1/<version>/`, where the
 
 A process that is still fetching the state serves only two routes: `have`, and `data` for its verified chunks.
 With `?part=c`, the routes `data`, `hashes` and `sent` serve only the chosen pieces, concatenated. On any
-route, `?wait=s` waits up to `s` seconds for a state to be published.
+route, `?wait=s` waits up to `s` seconds for a state to be published, and the header `x-challenge` requests
+the header `x-proof`.
 """
 
 from __future__ import annotations
@@ -50,6 +51,10 @@ CHECKSUM: Final = "x-checksum-xxh3-128"
 
 Tensor data has its own checksums, one per chunk. This header protects other responses, such as the manifest.
 """
+
+CHALLENGE: Final = "x-challenge"
+PROOF: Final = "x-proof"
+"""The HTTP header in which a source answers a client's `CHALLENGE`, to show that it knows the token."""
 
 REASONS: Final = {
     200: "OK", 206: "Partial Content", 304: "Not Modified", 400: "Bad Request", 401: "Unauthorized",
@@ -133,6 +138,11 @@ def parse_request(raw: bytes) -> Request:
 def token_for(token: str, address: str) -> str:
     """Return a substitute for `token` that only the source at `address` accepts."""
     return hmac.digest(f"source {token}".encode(), urlsplit(address).netloc.encode(), "sha256").hex()
+
+
+def proof_of(token: str, address: str, challenge: str) -> str:
+    """Return the answer of the source at `address` to a challenge. No substitute reveals that answer."""
+    return token_for(f"{token}\n{challenge}", address)  # A token has no line break.
 
 
 def authorized(request: Request, token: str) -> bool:
