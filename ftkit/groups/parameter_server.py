@@ -78,7 +78,8 @@ class ParameterServer(ABC):
     # Private names begin with two underscores, because subclasses add attributes of their own.
     def __init__(self, port: int, store_port: int = 0) -> None:
         bind, self.__host = Settings.resolve(group_rank=0, group_world_size=1).address_rule.find()
-        self.__authorization, self.__is_closed = _authorization(), False
+        self.__authorizations = _authorizations()
+        self.__is_closed = False
         self.__strangers: dict[socket.socket, None] = {}
         """The connections whose request has not been answered, oldest first."""
         self.__sessions: dict[str, ProcessGroup | None] = {}
@@ -113,7 +114,7 @@ class ParameterServer(ABC):
         group, url = cls.new_process_group(), urlsplit(address)
         try:
             with closing(http.client.HTTPConnection(url.netloc, timeout=group.timeout_s)) as connection:
-                connection.request("GET", url.path, headers={"Authorization": _authorization()})
+                connection.request("GET", url.path, headers={"Authorization": _authorizations()[0]})
                 with connection.getresponse() as response:
                     if response.status != 200:
                         raise http.client.HTTPException(response.reason)
@@ -150,7 +151,9 @@ class ParameterServer(ABC):
         with suppress(OSError, http.client.HTTPException), sock, sock.makefile("rb") as request:
             is_valid = request.readline(net.MAX_GREETING).split()[:2] == [b"GET", _PATH.encode()]
             theirs = http.client.parse_headers(request).get("Authorization", "")
-            if self.__authorization and not hmac.compare_digest(ascii(theirs), ascii(self.__authorization)):
+            if all(
+                ours and not hmac.compare_digest(ascii(theirs), ascii(ours)) for ours in self.__authorizations
+            ):
                 sock.sendall(b"HTTP/1.0 401 FTKIT_TOKEN differs from the server's\r\n\r\n")
             elif not is_valid:
                 sock.sendall(f"HTTP/1.0 400 the only request is GET {_PATH}\r\n\r\n".encode())
@@ -181,6 +184,11 @@ class ParameterServer(ABC):
             self.__store.keep_only(self.__sessions)
 
 
-def _authorization() -> str:
-    """Return the HTTP header that carries `FTKIT_TOKEN`, or an empty string if no token is set."""
-    return f"Bearer {token.encode().hex()}" if (token := given("token", {})) else ""
+def _authorizations() -> list[str]:
+    """Return the HTTP headers that show `FTKIT_TOKEN`, or one empty string if no token is set.
+
+    A client sends the first, which does not reveal the token. Clients before release 0.4 send the second.
+    """
+    token = (given("token", {}) or "").encode()
+    secrets = (hmac.digest(token, b"parameter server", "sha256"), token)
+    return [f"Bearer {secret.hex()}" for secret in secrets] if token else [""]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import http.client
 import os
 import queue
 import signal
@@ -12,6 +13,7 @@ import threading
 import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -221,6 +223,22 @@ def test_the_server_follows_the_settings_for_the_address_and_the_token(start, mo
         monkeypatch.setenv("FTKIT_TOKEN", token)
         with pytest.raises(GroupError, match="FTKIT_TOKEN differs"):
             server.new_session(server.address())
+
+
+def test_a_client_does_not_send_the_token_but_a_released_client_may(start, monkeypatch) -> None:
+    monkeypatch.setenv("FTKIT_TOKEN", token := "a secret of this test")
+    server, sent, send = start(), [], http.client.HTTPConnection.send
+    monkeypatch.setattr(
+        http.client.HTTPConnection, "send", lambda own, data: sent.append(data) or send(own, data)
+    )
+    assert double(server, 1.0) == 2
+    assert b"Bearer" in sent[0]
+    assert token.encode() not in sent[0]
+    assert token.encode().hex().encode() not in sent[0]
+    with closing(http.client.HTTPConnection(urlsplit(server.address()).netloc, timeout=30)) as released:
+        released.request("GET", "/new_session", headers={"Authorization": f"Bearer {token.encode().hex()}"})
+        with released.getresponse() as response:
+            assert response.status == 200
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MOST_STRANGERS", 2), ("GREETING_S", 0.5)])
