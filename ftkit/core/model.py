@@ -18,7 +18,7 @@ import msgspec
 
 T = TypeVar("T")
 
-SCHEMA = 4
+SCHEMA = 5
 """The version of the protocol between replicas. Replicas with different versions refuse to share a job.
 
 Increase this number when replicas of two releases would misunderstand each other. The etcd keys of every
@@ -365,7 +365,7 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     token: str = ""
     """The secret with which the members authenticate each other. The first member generates it."""
     token_sha256: str = ""
-    """The hash of the token, which is stored instead of `token` if the user has set `FTKIT_TOKEN`."""
+    """The hash of the token, which is stored instead of `token` with `FTKIT_TOKEN` or an embedded etcd."""
     fingerprint: str = ""
     """A hash of the parameter names, shapes and dtypes of the first member's model."""
     layout: tuple[str, ...] = ()

@@ -19,7 +19,7 @@ from ftkit.config.values import USUAL_PLACE
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdError, EtcdNoSpace, EtcdUnavailable
 from ftkit.etcd.compat import load_etcd3
 from ftkit.etcd.dial import CONNECT_S, Dialer
-from ftkit.etcd.login import credentials
+from ftkit.etcd.login import credentials, token_of
 from ftkit.etcd.names import KnownAddresses
 from ftkit.etcd.settings import EtcdSettings
 from ftkit.etcd.tls import read_pem, system_ca
@@ -198,6 +198,7 @@ class Channel:
         self._client: Any = None
         self._token = ""
         self._user, self._password = settings.user, settings.password
+        self._embedded_token: str | None = None
         self._turn = 0
         """The index of the endpoint that is in use, or that the next connection tries first."""
         self._timeouts = 0
@@ -217,6 +218,11 @@ class Channel:
 
         Every thread that was waiting for that connection raises this error.
         """
+
+    def embedded_token(self) -> str | None:
+        """Return the jobs' token if the server is an embedded etcd, also while that server restarts."""
+        self._embedded_token = token_of(self._password) or self._embedded_token
+        return self._embedded_token
 
     @property
     def endpoint(self) -> str:

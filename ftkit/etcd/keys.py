@@ -132,9 +132,9 @@ ROOT = "/ftkit/"
 class JobKeys:
     """The keys of one job."""
 
-    def __init__(self, job: str, token: str | None = None) -> None:
-        self.token = token
-        """The secret with which the members' records are sealed, if the user has set one."""
+    def __init__(self, job: str, token: str | Callable[[], str | None] | None = None) -> None:
+        """Name the keys. Pass a function for a token that is known only after the login to etcd."""
+        self._token = token
         self.prefix = f"{ROOT}{job}/"
         self.config = self.prefix + "config"
         self.quorum = self.prefix + "epoch"
@@ -152,6 +152,11 @@ class JobKeys:
         self.sizes = self.prefix + "sizes/"
         self.spent = self.prefix + "spent"  # It sorts after the keys that every keeper watches.
         self.storage = self.prefix + "storage"  # No keeper watches this key either.
+
+    @property
+    def token(self) -> str | None:
+        """The secret with which the members' records are sealed, if etcd does not hold the job's token."""
+        return self._token() if callable(self._token) else self._token
 
     def member_of(self, replica_id: str) -> str:
         """Return the etcd key under which a live replica group is registered."""

@@ -11,6 +11,8 @@ import hashlib
 import secrets
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ftkit.core.layout import first_difference
 from ftkit.core.model import SCHEMA, JobConfig, Policy, Record
 from ftkit.errors import JobMismatch, KeeperError, Overtaken
@@ -128,7 +130,6 @@ class Admission:
         keys: JobKeys,
         replica_id: str,
         config: JobConfig,
-        token: str | None = None,
         *,
         training: int | None = None,
         takeover: str | None = None,
@@ -137,7 +138,6 @@ class Admission:
         self._keys = keys
         self._replica_id = replica_id
         self._config = config
-        self._token = token
         self._training = training
         self._takeover = takeover
         self.is_member = False
@@ -166,12 +166,15 @@ class Admission:
                 return f"waiting for {busy} to finish the previous training run"
         while True:
             kv = self._etcd.get(self._keys.config)
+            token = self._keys.token  # An embedded etcd's token is known only after a request.
+            if token:
+                self._config = replace(self._config, token="", token_sha256=_digest(token))
             theirs: JobConfig | None = None if kv is None else decode("config", kv.key, kv.value)
             if kv is not None and theirs is not None:
                 differs = None if self.is_member else difference(self._config, theirs)
-                if differs is None and (theirs.token or self._token):
+                if differs is None and (theirs.token or token):
                     self._config = theirs
-                    return Admitted(kv.mod_revision, self._token or theirs.token)
+                    return Admitted(kv.mod_revision, token or theirs.token)
                 if differs is not None and self._others():
                     if self._etcd.get(self._keys.config) != kv:  # That member has just replaced the config.
                         continue
@@ -188,7 +191,7 @@ class Admission:
                 [Put(self._keys.config, encode(self._config))],
             )
             if written.succeeded:
-                return Admitted(written.revision, self._token or self._config.token)
+                return Admitted(written.revision, token or self._config.token)
 
     def _check_alive(self) -> None:
         """Raise KeeperError if etcd records that this replica group has died since it last started.

@@ -30,6 +30,7 @@ from ftkit.core.model import Quorum
 from ftkit.errors import EtcdUnavailable, FtkitError, KeeperError
 from ftkit.keeper import messages as msg
 from ftkit.keeper.progress import make_progress_memory, progress_path
+from ftkit.keeper.sealing import unseal
 from ftkit.keeper.spawn import spawn
 from ftkit.keeper.stacks import StackResponder
 from transport.net import MAX_FRAME, Connection, connect
@@ -285,6 +286,10 @@ class KeeperClient:
                         self._following = message.quorum
             elif isinstance(message, msg.Refused | msg.Gone):
                 self._is_over = True
+            elif isinstance(message, msg.Welcome):
+                assert self._address is not None, "connected"
+                token = unseal(self._address.secret, message.job_token, msg.JOB_TOKEN)
+                message = msgspec.structs.replace(message, job_token=token.decode())
             self._on_message(message)
 
     def _replace(self) -> None:

@@ -43,6 +43,7 @@ from ftkit.keeper.progress import ProgressReader, RankProgress, StepPhase
 from ftkit.keeper.rank_connections import listen_for_ranks, tell
 from ftkit.keeper.reachability import Reachability
 from ftkit.keeper.replica_group import ReplicaGroup
+from ftkit.keeper.sealing import seal
 from ftkit.keeper.setup import Setup
 from ftkit.keeper.sources import choose_sources
 from ftkit.keeper.stack_requests import StackRequests
@@ -97,7 +98,8 @@ class Keeper:
         self._incarnation = request.incarnation
         self._takeover = request.takeover
         self._etcd = etcd
-        self._keys = JobKeys(settings.job, settings.token)
+        self._secret = request.secret
+        self._keys = JobKeys(settings.job, settings.token or etcd.channel.embedded_token)
         self._loop = asyncio.new_event_loop()
         self._loop.set_exception_handler(self._on_crash)
         self._crash: BaseException | None = None
@@ -319,7 +321,6 @@ class Keeper:
             self._keys,
             self._name,
             config,
-            settings.token,
             training=first.run.training if first.may_be_left_out else None,
             takeover=self._incarnation if self._takeover else None,
         )
@@ -343,10 +344,11 @@ class Keeper:
 
     def _welcome(self) -> None:
         assert self._admitted is not None, "its key was written"
+        token = seal(self._secret, self._admitted.token.encode(), msg.JOB_TOKEN)
         for rank, peer in self._ranks.items():
             shared = self._progress is not None and self._is_local(self._group.hellos[rank])
             file = self._progress_file if shared else ""
-            tell(peer, msg.Welcome(job_token=self._admitted.token, progress_file=file))
+            tell(peer, msg.Welcome(job_token=token, progress_file=file))
 
     # -- messages from ranks -----------------------------------------------------------------------
 

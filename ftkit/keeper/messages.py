@@ -173,11 +173,18 @@ class Stored(msgspec.Struct, frozen=True, tag="stored"):
     run: str
 
 
+JOB_TOKEN = b"job token"
+"""The context with which `Welcome.job_token` is sealed."""
+
+
 class Welcome(msgspec.Struct, frozen=True, kw_only=True, tag="welcome"):
     """The keeper's notice to a rank that its replica group has joined the job."""
 
     job_token: str
-    """The secret shared by the job's members, which authenticates state transfers."""
+    """The secret shared by the job's members, which authenticates state transfers.
+
+    A rank may be on another host, so the keeper seals the token with its own secret. `KeeperClient` opens it.
+    """
     progress_file: str = ""
     """The path of the shared memory in which the rank records its progress, or "" on another host."""
 

@@ -1,7 +1,7 @@
 """Encrypt and authenticate small values with a shared secret, so that they can pass through an open store.
 
-The cipher is AES-SIV, which needs no nonce. Its library is imported on first use, because most jobs of one
-rank per replica never need it.
+The cipher is AES-SIV, which needs no nonce. Its library is imported on first use, because most commands
+never need it.
 """
 
 from __future__ import annotations

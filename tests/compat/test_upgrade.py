@@ -17,7 +17,7 @@ from tests.transport.test_pg import make_groups, member_of, size_of, state
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASES = {"e9cf8c2": 1, "9f824d5": 2, "bb7f926": 3}
+RELEASES = {"e9cf8c2": 1, "9f824d5": 2, "bb7f926": 3, "ed0db5e": 4}
 """The releases that are tested, with their protocol versions."""
 *OLDER, LAST = RELEASES
 

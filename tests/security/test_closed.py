@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import queue
 import subprocess
 import sys
 import time
@@ -19,6 +20,7 @@ import torch
 import yaml
 from torch.testing._internal.two_tensor import TwoTensor
 
+from ftkit.config import Settings
 from ftkit.config.private import private_folder
 from ftkit.core.model import Record
 from ftkit.errors import GroupError
@@ -27,16 +29,21 @@ from ftkit.etcd.embedded import EtcdServer
 from ftkit.etcd.keys import JobKeys, decode, encode
 from ftkit.etcd.login import login_file
 from ftkit.groups.link import StoreLink
+from ftkit.keeper.client import KeeperClient
+from ftkit.keeper.messages import Hello, Welcome
+from ftkit.keeper.processes import pid_space
 from ftkit.keeper.records import decode_record, encode_record
 from ftkit.keeper.sealing import seal, unseal
 from ftkit.lab.faults.netns import missing
 from ftkit.runtime.group_secrets import receive, send
 from tests.conftest import wait_until
+from tests.keeper.conftest import World
 from tests.runtime.conftest import cluster
 from transport import HTTPTransport, MalformedState, StateMismatch
 from transport import encode as encode_state
-from transport.errors import TokenRefused
-from transport.source.routes import token_for
+from transport.errors import SourceError, TokenRefused
+from transport.net import Connection
+from transport.source.routes import proof_of, token_for
 from transport.state.destination import Destination
 from transport.state.match import Examples
 
@@ -101,11 +108,72 @@ def test_what_a_joiner_sends_to_one_address_opens_no_other():
         sent = token_for("token", other.address)
         source.publish("v", [1])
         other.publish("v", [2])
-        assert source.fetch([other.address], "v", None, deadline_s=30) == [2]
-        with pytest.raises(TokenRefused):
+        with pytest.raises(TokenRefused, match="did not prove"):  # `other` has accepted what it was sent.
+            source.fetch([other.address], "v", None, deadline_s=30)
+        with pytest.raises(TokenRefused, match="refused the token"):
             other.fetch([source.address], "v", None, deadline_s=30)
         sent = "token"  # A released client sends the token itself.
         assert other.fetch([source.address], "v", None, deadline_s=30) == [1]
+
+
+@pytest.mark.parametrize("same_host", [False, True])
+def test_a_joiner_takes_nothing_from_a_source_that_only_accepts_its_substitute(same_host):
+    """Whoever has taken over a member's address sees the substitute, and can accept it."""
+    with (
+        HTTPTransport(token="token", hides_token=True, same_host=same_host) as joiner,
+        HTTPTransport(token=lambda: token_for("token", false.address)) as false,
+    ):
+        false.publish("v", [torch.ones(3)])
+        false.answer = lambda question: b"a version"
+        own = [torch.zeros(3)]
+        with pytest.raises(TokenRefused, match="did not prove"):
+            joiner.fetch([false.address], "v", own, deadline_s=30)
+        with pytest.raises(SourceError, match="did not prove"):
+            joiner.ask(false.address, "version")
+        assert not own[0].any()
+
+
+def test_a_proof_holds_only_for_its_challenge_and_address():
+    proofs = {
+        proof_of("token", f"http://host:{port}", challenge) for port in (1, 2) for challenge in ("", "a")
+    }
+    assert len(proofs | {token_for("token", "http://host:1")}) == 5
+
+
+@pytest.mark.slow
+def test_an_embedded_etcd_holds_neither_the_token_nor_a_usable_key(tmp_path, job):
+    """Other users of the host can read an old etcd. Replica b stands for one in another container."""
+    with (
+        EtcdServer(data_dir=tmp_path / "data", is_private=True) as server,
+        closing(World(job, server.url)) as world,
+    ):
+        login = login_file(server.client_port).read_text()
+        ranks = [world.start("a"), world.start("b", etcd_user=login)]
+        (token,) = {rank.wait("Welcome")["value"]["job_token"] for rank in ranks}
+        assert len(token) >= 32
+        assert not any(token.encode() in kv.value for kv in world.etcd.list(world.keys.prefix)[0])
+        key = world.keys.member_of("a")
+        assert decode_record(key, world.etcd.get(key).value, token).replica_id == "a"
+
+
+@pytest.mark.slow
+def test_the_keeper_does_not_send_its_ranks_the_token_in_clear_text(etcd_url, job, monkeypatch):
+    token, messages = "a long random token", queue.Queue()
+    settings = Settings.resolve({}, etcd=etcd_url, job=job, replica_id="a", token=token)
+    hello = Hello(rank=0, pid=os.getpid(), pids=pid_space(), host="here", transport="", rendezvous="")
+    client = KeeperClient(
+        settings, rank=0, incarnation="1", hello=lambda: hello, on_message=messages.put, on_lost=messages.put
+    )
+    received, recv = [], Connection.recv
+    monkeypatch.setattr(Connection, "recv", lambda *given: received.append(recv(*given)) or received[-1])
+    client.start()
+    with closing(client):
+        client.connect(client.address())
+        while not isinstance(message := messages.get(timeout=60), Welcome):
+            assert not isinstance(message, Exception)
+    assert message.job_token == token
+    assert b'"welcome"' in b"".join(received)
+    assert token.encode() not in b"".join(received)
 
 
 @pytest.mark.slow
