@@ -171,21 +171,27 @@ class Epochs:
 
     def read(self, count: int) -> tuple[Epoch, int | None]:
         """Make the next `count` batches available. Return their epoch, and its length if that is known."""
-        epoch = self._epoch(self._ledger.head)
         start = self._ledger.head
-        if self._deals and not start.within.position and self._dealer.is_new("order", start):
-            epoch = self._agree_on_order(start)
+        if self.source.follows_first and not start.within.position and self._dealer.is_new("order", start):
+            self._agree_on_order(start)
+        epoch = self._epoch(start)
+        start = self._ledger.head
         with self._positions.watching(start.index) if isinstance(epoch, StreamedEpoch) else nullcontext():
             return epoch, epoch.length(start.within.position + count + 1)
 
-    def _agree_on_order(self, start: Place) -> Epoch:
-        """Return an epoch in the first rank's order. The ranks may have shuffled with different seeds."""
-        if isinstance(self.source, IndexedSource):
-            with self._runtime.channel() as channel:
-                orders = channel.all_gather(self.source.order_of(start.epoch).encode())
-            if orders and self.source.adopt_order(start.epoch, orders[0].decode()):
+    def _agree_on_order(self, start: Place) -> None:
+        """Make all ranks shuffle the epoch that begins as the first rank does, whatever their own seeds."""
+        if isinstance(self.source, IndexedSource) and not self.source.copies_generators:
+            self._epoch(start)  # Only a run of the samplers shows which generators they use.
+        own = self.source.order_of(start.epoch).encode()
+        leader = self._runtime.step_members()[0], 0
+        is_first = (self._manager.replica_id, self._manager.settings.group_rank) == leader
+        with self._runtime.channel() as channel:
+            first = b"".join(channel.exchange(own if is_first else b"") or ())
+        if first and first != own:  # Without an answer, the step has failed.
+            self.source.adopt_order(start.epoch, first.decode())
+            if start.epoch in self._open:
                 self._open.pop(start.epoch).close()
-        return self._epoch(start)
 
     def _epoch(self, place: Place) -> Epoch:
         """Return the batches of an epoch, and run the samplers for it if they have not run yet."""

@@ -5,6 +5,7 @@ The loader's samplers determine the `Order` of each epoch, and the `Prefetcher` 
 
 from __future__ import annotations
 
+import json
 from collections import deque
 from itertools import count, islice
 from typing import Any
@@ -77,6 +78,12 @@ class IndexedSource:
         replica trains on all batches of its own loader.
         """
         self.world_size = sharding.world_size_of(self._sharder) if self._sharder is not None else 1
+        is_accelerated = sharding.is_batch_shard(self._sharder)
+        self.follows_first = is_accelerated or (is_plain and self._sharder is None)
+        """Whether each epoch has the first rank's order. A `DistributedSampler` has its own seed for that."""
+        generators = [getattr(sampler, "generator", None) for sampler in sharding.samplers_of(self._loader)]
+        self.copies_generators = is_accelerated and any(one is not None for one in generators)
+        """Whether the samplers' generators get the first rank's states before an epoch, as in Accelerate."""
         self._replay = replay
         self._prefetcher = Prefetcher(self._loader)
         self._loading: IndexedEpoch | None = None
@@ -141,13 +148,17 @@ class IndexedSource:
                 self._starts[number] = {name: start[name] for name in start if not name.endswith(".epoch")}
 
     def order_of(self, epoch: int) -> str:
-        """Return the random states from which the order of an open epoch was generated."""
-        return encode(self._starts[epoch])
+        """Return the random states that an open epoch began with, and those for `copies_generators`."""
+        now = self._randomness().get() if self.copies_generators else {}
+        own = {name: state for name, state in now.items() if name not in GLOBAL}
+        return json.dumps([encode(self._starts.get(epoch, {})), encode(own)])
 
-    def adopt_order(self, epoch: int, order: str) -> bool:
-        """Use another rank's result of `order_of` in the next `open`, and return whether it differs."""
-        differs, self._starts[epoch] = order != self.order_of(epoch), decode(order)
-        return differs
+    def adopt_order(self, epoch: int, order: str) -> None:
+        """Use another rank's result of `order_of` in the next `open`."""
+        start, now = map(decode, json.loads(order))
+        self._starts.pop(epoch, None)
+        self._starts |= {epoch: start} if start else {}
+        self._randomness().set(now)
 
     def draw_worker_seed(self) -> None:
         """Draw one random number, as torch's DataLoader does whenever it creates an iterator.

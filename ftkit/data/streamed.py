@@ -131,7 +131,7 @@ class StreamedSource:
     def __init__(self, loader: Any, replay: Replay, split: Split | None, world_size: int) -> None:
         self._replay = replay
         self._loader, self._split = inner_loader(loader), split
-        self.is_shared = split is not None
+        self.is_shared = self.follows_first = split is not None
         self.world_size = world_size
         self._now: States | None = None
         """A separate copy of the global random states, which only the loader uses.
@@ -183,6 +183,15 @@ class StreamedSource:
         fill_seeds(self._starts[epoch], self._snapshot())
         self._restore(self._starts[epoch])
         return StreamedEpoch(lambda: split(world_size), self._now, self._replay)
+
+    def order_of(self, epoch: int) -> str:
+        """Return the random states with which an epoch has begun, or would begin now."""
+        return encode(self._starts.get(epoch) or self._snapshot())
+
+    def adopt_order(self, epoch: int, order: str) -> None:
+        """Use another rank's result of `order_of` in the next `open`."""
+        self._starts.pop(epoch, None)
+        self._restore(decode(order))
 
     def reseed(self, first: int) -> None:
         """Make the epochs from `first` on use the seeds of the next `set_epoch`, although they were open."""

@@ -117,6 +117,10 @@ class ScriptedManager:
         """Return this replica's number, because the other replicas contribute nothing."""
         return number
 
+    def channel(self) -> nullcontext[SimpleNamespace]:
+        """Return a channel on which the other replicas contribute nothing."""
+        return nullcontext(SimpleNamespace(exchange=lambda payload: [payload]))
+
     def start_step(self) -> int:
         self.starts += 1
         if not self.in_step:

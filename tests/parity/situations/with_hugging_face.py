@@ -319,6 +319,44 @@ def accelerate_with_a_seeded_random_sampler(run):
     )
 
 
+@situation(kind="ports", victim=0)
+def accelerate_shuffles_with_the_seed_of_rank_zero(run):
+    """The weights are equal, as those of a pretrained model are, so they give no reason to copy a state."""
+    net = mlp()
+    torch.manual_seed(7 + run.index)
+    return accelerate_fit(run, DataLoader(range(32), BATCH // run.size, shuffle=True), net=net)
+
+
+class Shuffled(Stream):
+    def __iter__(self):
+        return iter(torch.randperm(len(self.samples)).tolist())
+
+
+@situation(kind="loaders", victim=0, extended=True)
+def accelerate_dispatches_the_stream_of_rank_zero(run):
+    net = mlp()
+    torch.manual_seed(7 + run.index)
+    return accelerate_fit(run, DataLoader(Shuffled(range(32)), BATCH // run.size), net=net)
+
+
+@situation(kind="loaders", victim=0, extended=True)
+def accelerate_without_a_seed_trains_on_each_sample_once(run):
+    torch.seed()
+    accelerator, net = accelerator_of(run), Tally()
+    loader = DataLoader(range(32), BATCH // run.size, shuffle=True)
+    model, optimizer, loader = accelerator.prepare(net, torch.optim.SGD(net.parameters(), 1.0), loader)
+    for epoch in accelerator.epochs(4) if run.ftkit else range(4):
+        for batch in loader:
+            step = accelerator.manager.current_step() if run.ftkit else 0
+            run.reached("before_forward", step)
+            run.watch_backward(net, step)
+            accelerator.backward(model(batch, epoch))
+            optimizer.step()
+            optimizer.zero_grad()
+            run.reached("after_step", step)
+    return tensors_of(net)
+
+
 @situation(kind="loaders")
 def accelerate_dispatches_a_stream(run):
     return accelerate_fit(run, DataLoader(Stream(range(32)), BATCH // run.size))
