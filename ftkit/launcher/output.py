@@ -31,14 +31,15 @@ class Console:
         self._lock = threading.Lock()
 
     def line(self, label: str, text: str, index: int = 0) -> None:
-        """Write one line with a label as its prefix."""
+        """Write one line with a label as its prefix. The launcher's own lines also get the time of day."""
         head = f"[{label}]"
         if self._colour:
             head = f"\x1b[{_COLOURS[index % len(_COLOURS)]}m{head}\x1b[0m"
         if (origin := json_origin()) is not None:
             text = as_json(origin, label, text)
-        else:  # A rank's output may have colours, but the launcher's messages quote users' texts.
-            text = "\n".join(map(plain, text.split("\n"))) if label == OWN_LABEL else text
+        else:
+            if label == OWN_LABEL:  # A rank's output may have colours, but these messages quote users' texts.
+                text = time.strftime("%H:%M:%S ") + "\n".join(map(plain, text.split("\n")))
             text = f"{head}{' ' * max(0, self._width - len(label))} {text}"
         # A write error, as in `ftkit launch … | head`, must not stop training.
         with self._lock, contextlib.suppress(OSError, ValueError):

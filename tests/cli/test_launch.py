@@ -48,7 +48,8 @@ def test_all_groups_run_and_their_lines_carry_their_names(start: Start, script: 
     for i in range(3):
         assert f"[trainer-{i}] hello --lr 0.1" in run.out
         assert f"[trainer-{i}] trouble" in run.out
-    assert "[ftkit]     3 of 3 replica groups exited without ever joining job default" in run.err
+    verdict = r"(?m)^\[ftkit\] +\d\d:\d\d:\d\d 3 of 3 replica groups exited without ever joining job default$"
+    assert re.search(verdict, "\n".join(run.err))
 
 
 def test_a_group_receives_its_identity_in_the_environment(start: Start, script: Path) -> None:
@@ -186,7 +187,7 @@ with ftkit.Manager(load_state_dict=model.load_state_dict, state_dict=model.state
     assert run.wait(60) == 0
     assert [line for line in run.out if "trained" in line] == ["[trainer-0] trained"]
     assert "the others have finished training" in run.text
-    assert "[ftkit]     all 2 replica groups ended well" in run.err
+    assert any(line.endswith(" all 2 replica groups ended well") for line in run.err)
 
 
 @pytest.mark.slow
