@@ -17,7 +17,7 @@ import torch
 from ftkit.manager import Manager, adapter_interface, passes_of
 from ftkit.runtime.state.objects import load_object, save_object
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
-from ftkit.runtime.state.tree import deep_copy
+from ftkit.runtime.state.savepoint import Savepoint
 
 Part = tuple[Callable[[Any], None], Callable[[], Any]]
 """The functions that load and save one part of the state."""
@@ -44,7 +44,7 @@ class Round:
         """
         self._runtime, self._parts = adapter_interface(manager), parts
         self._passes = passes_of(manager)
-        self._before: list[tuple[Callable[[Any], object], Any]] = []
+        self._before: Savepoint | None = None
         self._results: set[bool] = set()
         """The outcomes of this batch's optimizer updates: True for committed, False for aborted."""
         self._was_healed = False
@@ -55,7 +55,7 @@ class Round:
     @property
     def can_undo(self) -> bool:
         """Whether a backup of the training state exists, so that this batch's updates can be undone."""
-        return bool(self._before)
+        return self._before is not None
 
     @property
     def is_partial(self) -> bool:
@@ -69,19 +69,21 @@ class Round:
         """
         self.end()
         if self._passes.turns.has_top:
-            self._before = [(load, deep_copy(save())) for load, save in map(part_of, self._parts())]
+            self._before = Savepoint()
+            for load, save in map(part_of, self._parts()):
+                self._before.add(save(), load)
 
     def undo(self) -> None:
         """Restore the training state from the backup that was made before this batch's first update.
 
         Each replica restores its own backup, so no state is transferred.
         """
-        for load, state in self._before:
-            load(deep_copy(state))  # an optimizer keeps the tensors that it is given
+        if self._before is not None:
+            self._before.restore()
 
     def end(self) -> None:
         """Discard the backup of the training state, and forget which of the batch's updates succeeded."""
-        self._before, self._results = [], set()
+        self._before, self._results = None, set()
 
     def note_heal(self) -> None:
         """Record that this replica has just loaded another replica's state.

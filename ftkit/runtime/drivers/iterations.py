@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
 
 from ftkit.runtime.feature import Feature, Features, Numbers
 from ftkit.runtime.state.loop_state import LoopState
@@ -53,11 +52,11 @@ class Iterations(Feature):
         if self.current is not None:
             self.num_done = self.current + 1
 
-    def state_dict(self) -> tuple[int | None, Any]:
+    def state_dict(self) -> tuple[int | None, Callable[[], None]]:
         """Return what is needed, besides the prepared objects, to undo a partly committed iteration."""
-        return self.num_done, self._small.copy()
+        return self.num_done, self._small.savepoint().restore
 
-    def load_state_dict(self, state: tuple[int | None, Any]) -> None:
+    def load_state_dict(self, state: tuple[int | None, Callable[[], None]]) -> None:
         """Load a result of `state_dict`."""
-        self.num_done, small = state
-        self._small.restore(small)
+        self.num_done, restore = state
+        restore()

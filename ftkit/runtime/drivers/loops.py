@@ -28,6 +28,7 @@ from ftkit.runtime.feature import Feature
 from ftkit.runtime.joining.lone_exit import LoneExit
 from ftkit.runtime.state.loop_state import LoopState
 from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.savepoint import Savepoint
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.writer import Writer
 
@@ -133,13 +134,13 @@ class Loops(Feature):
         """The data loops that had ended in the received state, and that the script has yet to pass."""
         self._dismissed: set[str] = set()
         """The data loops that were ended because their epoch is stale."""
-        self._begun: Any = None
+        self._begun: Savepoint | None = None
         """The small state at the beginning of the running step."""
-        self._undo: Any = None
+        self._undo: Savepoint | None = None
         """The small state that is restored when the script next asks for a batch, a step or an epoch."""
-        self._held: Any = None
+        self._held: Savepoint | None = None
         """The schedulers before the latest batch, if they may have to wait."""
-        self._saved: Any = None
+        self._saved: Savepoint | None = None
         """The small state that `save_checkpoint` has written at the end of this epoch."""
         self._has_steps = self._read_early = self._has_left_data = self._saved_after_break = False
         self._left_alone_at: int | None = None
@@ -213,7 +214,7 @@ class Loops(Feature):
                 self._end_stale_epoch()
                 if self.epoch >= number:
                     break
-                self._undo = None if self._stage is Stage.START else self.small.copy()
+                self._undo = None if self._stage is Stage.START else self.small.savepoint()
                 if self._rewind is not None:
                     logger.warning(_REPEATS_END, self.epoch)
                 self._writer.choose()
@@ -243,7 +244,7 @@ class Loops(Feature):
         self._dismissed = set()
 
     def _end_epoch(self) -> None:
-        if self._saved is not None and repr(self._saved) != repr(self.small.copy()):
+        if self._saved is not None and self.small.has_changed(self._saved):
             self.warn(_SAVED_EARLY)
         if self._saved_after_break:  # Until now, the script might have meant to stop within the epoch.
             self.warn(_SAVED_AFTER_BREAK)
@@ -343,7 +344,7 @@ class Loops(Feature):
         """Call `enter`, and choose a checkpoint writer even if no step was committed since a resume."""
         enter()
         if self._undo is not None:  # The script's `on_heal` hooks may have changed the received state.
-            self._undo = self.small.copy()
+            self._undo = self.small.savepoint()
         self._writer.choose()
 
     # -- what the data loops call ----------------------------------------------------------------------
@@ -383,7 +384,7 @@ class Loops(Feature):
                 self._watch.begin()
                 self._join(enter)
         if self._begun is None:
-            self._begun, self._undo = self.small.copy(), None
+            self._begun, self._undo = self.small.savepoint(), None
             for schedule in self.small.schedules():
                 if (left := steps_left(schedule)) < 1:  # The script's next call repeats the last step.
                     schedule.last_epoch += left - 1
@@ -398,7 +399,7 @@ class Loops(Feature):
         """Record the place of a batch that the script is about to receive."""
         self.pace.draw(batch)
         if self.pace.may_wait and self.small.schedules():
-            self._held = self.small.copy(only_schedules=True)
+            self._held = self.small.savepoint(only_schedules=True)
 
     def end_batch(self) -> None:
         """Record that the body of a data loop has ended."""
@@ -431,7 +432,7 @@ class Loops(Feature):
             self._undo = None
         if "epochs" in self._running and self._undo is None:
             self.note_last_batch(name)
-            self._rewind = self.small.copy()
+            self._rewind = self.small.export()
 
     def leave_data(self) -> None:
         """Record that the script has broken out of a data loop, possibly after a failed step."""
@@ -455,15 +456,15 @@ class Loops(Feature):
         """Undo what the script has done to its small state since a failed step or a heal."""
         self._repeats.close()
         if self._undo is not None:
-            self.small.restore(self._undo)
+            self._undo.restore()
         if self._held is not None and self.pace.waits:
-            self.small.restore(self._held)
+            self._held.restore()
 
     def note_save(self) -> None:
         """Record that the script saves a checkpoint. At the end of an epoch, the epoch counts as done."""
         self._saved_after_break = self._has_left_data and not self._step.started
         if self._rewind is not None and not self._step.started:
-            self._saved = self.small.copy()
+            self._saved = self.small.savepoint()
 
     def note_read(self) -> None:
         """Record that the script has read the step number, which may be outdated after a resume."""
@@ -492,7 +493,7 @@ class Loops(Feature):
         """Prepare to undo the loop body of a failed step."""
         self.pace.abort()
         if self._step.passes.has_loop:
-            self._begun, self._undo = None, self._undo or self._begun or self.small.copy()
+            self._begun, self._undo = None, self._undo or self._begun or self.small.savepoint()
 
     # -- the replicated state --------------------------------------------------------------------------
 
@@ -538,8 +539,8 @@ class Loops(Feature):
 
     def _keep_received(self) -> None:
         if self._rewind is not None:
-            self.small.restore(self._rewind)
+            self.small.adopt(self._rewind)
         if self._running and (
             self._step.rank.role in STALE_ROLES or self._stage > Stage.START or not self.is_in_epoch
         ):
-            self._undo = self.small.copy()
+            self._undo = self.small.savepoint()

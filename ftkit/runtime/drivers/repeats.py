@@ -6,27 +6,29 @@ a parameter group, prune a layer or reset an optimizer. The state is kept in hos
 
 from __future__ import annotations
 
-import copy
 import logging
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import accumulate
 from typing import Any
 
 import torch
 
-from ftkit.runtime.state.digest import plain_tensors
+from ftkit.runtime.state.digest import checksums, plain_tensors
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.registry import StateRegistry
-from ftkit.runtime.state.tree import map_leaves, tensors_in
+from ftkit.runtime.state.savepoint import Savepoint
+from ftkit.runtime.state.tree import tensors_in
 
 logger = logging.getLogger(__name__)
 
 MOST_BYTES = 2**31
-"""The size of the largest state that is copied. All ranks of a host make their copies at the same time."""
+"""How many bytes of tensors are copied, smallest first. All ranks of a host copy at the same time."""
 
 _TOO_LARGE = (
-    "the script has changed its weights or its optimizer's state at the head of an epoch that had already "
+    "the script has changed its weights or other large tensors at the head of an epoch that had already "
     "begun, and the state is too large to undo that. Record the change in a dict in `state`, and skip it then"
 )
 
@@ -60,25 +62,18 @@ def without_new_groups(state: StateRegistry, *, only_known: bool = False) -> Ite
 @contextmanager
 def undone(state: StateRegistry) -> Iterator[None]:
     """Restore the script's objects after the block."""
-    if sum(tensor.numel() * tensor.itemsize for tensor in state.trained()) > MOST_BYTES:
-        before = state.digest()
-        yield
-        if state.digest() != before:
-            logger.warning(_TOO_LARGE)
-        return
     parts = _script_parts(state)
-    parts = copy.deepcopy(parts, {id(tensor): tensor for tensor in tensors_in(parts)})  # It shares them.
-    values = [(part, part.to("cpu", copy=True)) for part in plain_tensors(tensors_in(parts))]
+    tensors = [*plain_tensors(tensors_in(parts))]
+    sizes = sorted(tensor.nbytes for tensor in tensors)
+    totals = zip(sizes, accumulate(sizes), strict=True)
+    limit = next((size for size, total in totals if total > MOST_BYTES), math.inf)
+    large = [tensor for tensor in tensors if tensor.nbytes >= limit]
+    before, sums = Savepoint(on_host=True).add(parts, state.load_parts, below=limit), checksums(large)
     yield
-    now = _script_parts(state)
-    pairs = zip(plain_tensors(tensors_in(now)), values, strict=False)
-    if _outline(now) == _outline(parts) and all(part.cpu().equal(value) for part, (_, value) in pairs):
-        return
-    with torch.inference_mode():
-        for part, value in values:
-            if 0 not in part.stride():  # An expanded tensor cannot be written.
-                part.copy_(value)
-    state.load_parts(parts)
+    if not before.equals(_script_parts(state)):
+        before.restore()
+    if checksums(large) != sums:
+        logger.warning(_TOO_LARGE)
 
 
 def _script_parts(state: StateRegistry) -> dict[str, object]:
@@ -86,7 +81,3 @@ def _script_parts(state: StateRegistry) -> dict[str, object]:
     return {
         name: part for name, part in state.save().items() if name != "ftkit" and name not in state.positions
     }
-
-
-def _outline(parts: object) -> str:
-    return repr(map_leaves(parts, lambda one: (one.shape, one.dtype) if torch.is_tensor(one) else one))

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator
 from itertools import chain
+from typing import Any
 
 import torch
 
@@ -206,6 +207,18 @@ def plain_tensors(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
             if type(plain) is not torch.Tensor and not is_wrapper:
                 plain = plain.as_subclass(torch.Tensor)
             yield plain.resolve_conj().resolve_neg()
+
+
+def has_same_bits(one: Any, other: Any) -> bool:
+    """Return whether two tensors or two arrays have the same shape, type and elements, including NaN."""
+    if (one.shape, one.dtype) != (other.shape, other.dtype):
+        return False
+    if not isinstance(one, torch.Tensor):
+        return bool(one.tobytes() == other.tobytes())
+    ours, theirs = ([_flat(part).view(torch.uint8) for part in plain_tensors([t])] for t in (one, other))
+    return len(ours) == len(theirs) and all(
+        a.equal(b.to(a.device)) for a, b in zip(ours, theirs, strict=True)
+    )
 
 
 def _flat(tensor: torch.Tensor) -> torch.Tensor:

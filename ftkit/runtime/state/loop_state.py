@@ -1,23 +1,34 @@
 """Copy and restore the small state that a script's loop changes outside of `optimizer.step()`.
 
 This state consists of the schedulers, the values that they set in the optimizers, and the plain dicts in
-`state=`. It is copied in every step, so large tensors are shared with the copy.
+`state=`. It is copied in every step.
 """
 
 from __future__ import annotations
 
 import copy
+import logging
+from collections import deque
+from itertools import chain, repeat
 from typing import Any, Protocol
 
+import numpy as np
 import torch
 
 from ftkit.runtime.state.objects import PlainDict, StateObjects, load_object, save_object
+from ftkit.runtime.state.savepoint import Savepoint, overwrite
 from transport.state.subclasses import clone
+
+logger = logging.getLogger(__name__)
 
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 """The keys of a parameter group that schedules change."""
-_SMALL = 1024
-"""The largest number of elements of a tensor that is cloned."""
+_MANY_BYTES, _MANY_COPIES = 256 << 20, 5000
+_SLOW = (
+    "each step copies the dicts in `state`, so that it can be undone, and they now hold %d containers and "
+    "tensors with %d MiB. To save that time and memory, keep a history as a list of numbers, and keep values "
+    "that steps do not change, such as the best weights, in a module or another object with a state_dict()"
+)
 
 
 class _HasWrappers(Protocol):
@@ -38,6 +49,7 @@ class LoopState:
     def __init__(self, objects: StateObjects, updates: _HasWrappers) -> None:
         self._objects, self._updates = objects, updates
         self._schedules: list[Any] = []
+        self._has_warned = False
 
     def add(self, schedule: Any) -> None:
         """Include a scheduler that is not replicated through `state=`, or a metric."""
@@ -56,16 +68,13 @@ class LoopState:
     def _groups(self) -> list[dict[str, Any]]:
         return [group for wrapper in self._updates.wrappers for group in wrapper.param_groups]
 
-    def copy(self, *, only_schedules: bool = False) -> dict[str, Any]:
-        """Return a copy of the state, which can also be sent to a peer."""
+    def _save(self, *, only_schedules: bool = False) -> dict[str, Any]:
         named = self._items().items()
         items = {name: save_object(item) for name, item in named if not only_schedules or is_scheduler(item)}
         groups = [{key: group[key] for key in _SCHEDULED if key in group} for group in self._groups()]
-        return {"items": _copied(items), "groups": _copied(groups)}
+        return {"items": items, "groups": groups}
 
-    def restore(self, state: dict[str, Any]) -> None:
-        """Load a result of `copy`, which stays usable."""
-        state = _copied(state)
+    def _load(self, state: dict[str, Any]) -> None:
         for name, item in self._items().items():
             if name in state["items"]:
                 load_object(item, state["items"][name])
@@ -76,16 +85,47 @@ class LoopState:
                 else:
                     group[key] = value
 
+    def savepoint(self, *, only_schedules: bool = False) -> Savepoint:
+        """Return a savepoint of the state, and warn once if that slows the steps down."""
+        state, found = self._save(only_schedules=only_schedules), Savepoint()
+        for number, item in enumerate(self._schedules):
+            if not is_scheduler(item):  # A metric replaces its totals, and its lists grow in each step.
+                found.add(state["items"].get(f"/{number}"), below=0)
+        found.add(state, self._load)
+        if (found.nbytes > _MANY_BYTES or len(found.copies) > _MANY_COPIES) and not self._has_warned:
+            self._has_warned = True
+            logger.warning(_SLOW, len(found.copies), found.nbytes >> 20)
+        return found
 
-def _copied(value: Any) -> Any:
-    """Copy nested dicts and lists. The elements of a long list, such as a history of losses, are shared."""
-    if isinstance(value, torch.Tensor):
-        return clone(value) if value.numel() <= _SMALL else value
-    if isinstance(value, list):
-        return [*map(_copied, value)] if len(value) <= _SMALL else [*value]
+    def has_changed(self, since: Savepoint) -> bool:
+        """Return whether the state differs from a result of `savepoint`."""
+        return not since.equals(self._save())
+
+    def export(self) -> dict[str, Any]:
+        """Return a copy of the state that can be sent to a peer."""
+        return _copied(self._save(), None, set())
+
+    def adopt(self, state: dict[str, Any]) -> None:
+        """Load a result of `export`, which stays usable. The script's tensors and arrays are reused."""
+        self._load(_copied(state, self._save(), set()))
+
+
+def _copied(value: Any, live: Any, used: set[int]) -> Any:
+    """Return a deep copy of `value`, in which each tensor or array of `live` that fits is used once."""
     if isinstance(value, dict):
         found = copy.copy(value)
         for key, item in value.items():
-            found[key] = _copied(item)
+            found[key] = _copied(item, live.get(key) if isinstance(live, dict) else None, used)
         return found
-    return value
+    if type(value) in (list, tuple, deque):
+        known = chain(live if type(live) is type(value) else (), repeat(None))
+        items = map(_copied, value, known, repeat(used))
+        return deque(items, value.maxlen) if isinstance(value, deque) else type(value)(items)
+    is_array = type(value) in (torch.Tensor, np.ndarray) and type(live) is type(value)
+    if is_array and (live.shape, live.dtype) == (value.shape, value.dtype) and id(live) not in used:
+        used.add(id(live))
+        overwrite(live, value)
+        return live
+    if isinstance(value, torch.Tensor):
+        return clone(value)
+    return copy.copy(value) if isinstance(value, np.ndarray | set | bytearray) else value

@@ -1,0 +1,170 @@
+"""Copy a part of the training state, and restore it in place, so that the script's references stay valid.
+
+A savepoint remembers each mutable object that its states reach, together with that object's content. It holds
+values of any size and depth. It warns once about each type of value that it cannot restore.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import sys
+from collections import deque
+from collections.abc import Callable, Collection
+from functools import cache
+from operator import is_
+from types import NoneType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+
+from ftkit.runtime.state.digest import has_same_bits, plain_tensors
+
+logger = logging.getLogger(__name__)
+
+_CONSTANTS = frozenset((NoneType, bool, int, float, str, np.float32, np.float64, np.int64, torch.dtype))
+"""The most frequent immutable types. A container of nothing else is copied without a loop in Python."""
+_CONTAINERS = (dict, list, deque, set, bytearray)
+_UNKNOWN = (
+    "the state holds a value of the type %s, which ftkit cannot restore after a failed step. Use numbers, "
+    "tensors, arrays, lists and dicts, and give a model or a generator its own name in `state`"
+)
+
+
+class Savepoint:
+    """Some states as they were when they were added. It can restore them any number of times."""
+
+    def __init__(self, *, on_host: bool = False) -> None:
+        """With `on_host`, the copies of tensors are kept in host memory."""
+        self._device = "cpu" if on_host else None
+        self._states: list[tuple[Any, Callable[[Any], object] | None]] = []
+        self.copies: dict[int, tuple[Any, Any]] = {}
+        """Each container, tensor and array by its id, with a copy of its content."""
+        self.nbytes = 0
+        """The size of the copied tensors and arrays."""
+
+    def add(
+        self, state: Any, load: Callable[[Any], object] | None = None, *, below: float = math.inf
+    ) -> Savepoint:
+        """Remember a nested state, and return this savepoint.
+
+        `load` gives the restored state back to its owner, which live objects do not need. Only tensors of
+        less than `below` bytes are copied. Pass 0 if the owner replaces its tensors and never writes to them.
+        """
+        self._states.append((state, load))
+        constants = _CONSTANTS if below else _CONSTANTS | {torch.Tensor}
+        waiting = [state]
+        while waiting:
+            value = waiting.pop()
+            if type(value) in constants or id(value) in self.copies:
+                continue
+            if isinstance(value, _CONTAINERS):
+                self.copies[id(value)] = value, dict(value) if isinstance(value, dict) else list(value)
+            elif _is_array(value):
+                size, is_tensor = math.prod(value.shape) * value.itemsize, isinstance(value, torch.Tensor)
+                if size < below or not is_tensor:
+                    content = value.detach().to(self._device, copy=True) if is_tensor else value.copy()
+                    self.copies[id(value)] = value, content
+                    self.nbytes += size
+            if not constants.issuperset(map(type, parts := _parts(value))):
+                waiting += parts
+        return self
+
+    def restore(self) -> None:
+        """Give each object its content back, and then load the states in the order of their addition."""
+        for value, content in self.copies.values():
+            if isinstance(value, _CONTAINERS):
+                _refill(value, content)
+            else:
+                overwrite(value, content)
+        for state, load in self._states:
+            if load is not None:
+                load(state)
+
+    def equals(self, state: Any) -> bool:
+        """Return whether `state` has exactly the values that the last state had when it was added."""
+        waiting, seen = [(self._states[-1][0], state)], set()
+        while waiting:
+            before, now = waiting.pop()
+            if type(before) is not type(now):
+                return False
+            if id(before) in self.copies:
+                if (id(before), id(now)) in seen:
+                    continue
+                seen.add((id(before), id(now)))
+                before = self.copies[id(before)][1]
+            old, new = _parts(before), _parts(now)
+            if len(old) != len(new) or not _look_alike(before, now):
+                return False
+            waiting += () if isinstance(now, set) else zip(old, new, strict=True)
+        return True
+
+
+def _is_array(value: Any) -> bool:
+    """Return whether a value is a tensor or an array that has its own elements."""
+    if isinstance(value, torch.Tensor):
+        return not (
+            hasattr(value, "__tensor_flatten__") or torch.nn.parameter.is_lazy(value) or value.is_meta
+        )
+    return isinstance(value, np.ndarray) and not value.dtype.hasobject
+
+
+def _parts(value: Any) -> Collection[Any]:
+    """Return the values within a value. The keys of a dict are constants."""
+    if isinstance(value, dict):
+        return value.values()
+    if isinstance(value, (*_CONTAINERS, tuple)):
+        return value
+    if isinstance(value, torch.Tensor):
+        return [*plain_tensors([value])] if hasattr(value, "__tensor_flatten__") else ()
+    return [vars(value)] if not _is_array(value) and _has_attributes(type(value)) else ()
+
+
+@cache
+def _has_attributes(kind: type) -> bool:
+    """Return whether a type keeps its content in `__dict__`. Warn if it has content elsewhere."""
+    if issubclass(kind, torch.optim.Optimizer):  # A scheduler may refer to it, but only a commit changes it.
+        return False
+    package = kind.__module__.partition(".")[0]  # Files, threads and loggers must not be turned back.
+    is_foreign = package in (*sys.stdlib_module_names, "ftkit", "numpy") or issubclass(kind, torch.nn.Module)
+    if kind is SimpleNamespace or (kind.__dictoffset__ and not is_foreign):
+        return True
+    is_function = "__call__" in dir(kind) and not issubclass(kind, torch.nn.Module)
+    if kind.__hash__ in (None, object.__hash__) and not (is_function or kind is slice):  # It is mutable.
+        logger.warning(_UNKNOWN, f"{kind.__module__}.{kind.__qualname__}")
+    return False
+
+
+def _refill(value: Any, content: Any) -> None:
+    keeps_keys = len(value) == len(content) and all(map(is_, value, content))
+    if not (keeps_keys and all(map(is_, _parts(value), _parts(content)))):
+        value.clear()
+        (value.update if isinstance(value, dict | set) else value.extend)(content)
+
+
+def overwrite(value: Any, content: Any) -> None:
+    """Give a tensor or an array the shape and the elements of `content`."""
+    if has_same_bits(value, content):  # The memory of a constant may not be writable.
+        return
+    if isinstance(value, np.ndarray):
+        if value.shape != content.shape:
+            value.resize(content.shape, refcheck=False)
+        value[...] = content
+    elif (value.shape, value.dtype, value.layout) == (content.shape, content.dtype, torch.strided) and (
+        0 not in value.stride()
+    ):
+        with torch.inference_mode():  # An evaluation may have created the tensor.
+            value.data.copy_(content)
+    else:
+        value.data = content.to(value.device, copy=True)
+
+
+def _look_alike(before: Any, now: Any) -> bool:
+    """Return whether two values are equal, apart from the values within them."""
+    if isinstance(now, dict | set):
+        return set(before) == set(now) if isinstance(now, set) else [*before] == [*now]
+    if _is_array(now):
+        return has_same_bits(now, before)
+    is_plain = not (isinstance(now, (*_CONTAINERS, tuple, torch.Tensor)) or _has_attributes(type(now)))
+    return not is_plain or before is now or repr(before) == repr(now)  # NaN does not equal itself.
