@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Iterable, Mapping, Sequence, Set
-from copy import deepcopy
 from typing import NamedTuple
 
 import torch
@@ -12,6 +11,7 @@ from torch import nn
 
 from ftkit.algorithms.torch_inside import copy_all, keeps_running_statistics, versions
 from ftkit.runtime.state.digest import checksums
+from ftkit.runtime.state.savepoint import Savepoint
 from ftkit.runtime.state.torch_inside import buffers_of
 
 _SMALL_BYTES = 4096
@@ -146,18 +146,19 @@ class ExtraStates:
             and type(module).set_extra_state is not nn.Module.set_extra_state
         ]
         self._step = 0
-        self._copies: dict[nn.Module, object] = {}
+        self._before = Savepoint()
 
     def save(self, step: int) -> None:
         """Back up the result of each module's `get_extra_state()`, at most once per training step."""
         if self._modules and step != self._step:
-            self._step, self._copies = step, {m: deepcopy(m.get_extra_state()) for m in self._modules}
+            self._step, self._before = step, Savepoint()
+            for module in self._modules:
+                self._before.add(module.get_extra_state(), module.set_extra_state)
 
     def restore(self, step: int) -> None:
         """Restore each module's extra state from the backup, if `save` was called for the same `step`."""
-        copies, self._copies = self._copies, {}
-        for module, state in copies.items() if step == self._step else ():
-            module.set_extra_state(state)
+        if step == self._step:
+            self._before.restore()
 
 
 def overwrite(buffers: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -> None:

@@ -21,7 +21,6 @@ from torch.utils.weak import TensorWeakRef
 
 from ftkit.algorithms.combined import CombinedOptimizer
 from ftkit.algorithms.gradients import average_gradients
-from ftkit.algorithms.rollback import Rollback
 from ftkit.algorithms.torch_inside import creates_state, unscales_gradients, versions
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
@@ -37,6 +36,7 @@ from ftkit.runtime.state.optimizer_state import (
     prepare_optimizer_state,
 )
 from ftkit.runtime.state.registry import refuse_step_in_backward
+from ftkit.runtime.state.savepoint import Savepoint
 
 logger = logging.getLogger(__name__)
 
@@ -302,7 +302,8 @@ class Optimizer(torch.optim.Optimizer):
         if not needs_closure(self.optimizer):  # SAM begins with the gradients of an earlier backward pass.
             self._passes.end()
         self._runtime.start_step()
-        rollback = Rollback(self.optimizer)
+        parts = self.optimizer, *nested_optimizers(self.optimizer).values()  # SAM has a base optimizer.
+        before = Savepoint().add([(part.state, part.param_groups) for part in parts])
         committed = False
         try:
             result = run(evaluate)
@@ -310,7 +311,7 @@ class Optimizer(torch.optim.Optimizer):
             committed = self._vote()
         finally:
             if not committed:
-                rollback.restore()
+                before.restore()
         if committed:
             with self._applying():
                 self._step_schedulers()

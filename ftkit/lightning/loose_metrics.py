@@ -16,8 +16,9 @@ import torch
 
 from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import Prepared
-from ftkit.lightning.metrics import MetricsBefore, wrap_all_metrics
+from ftkit.lightning.metrics import save_totals, wrap_all_metrics
 from ftkit.manager import adapter_interface
+from ftkit.runtime.state.savepoint import Savepoint
 
 _IS_DIVIDED = "_ftkit_is_divided"
 """The name of a flag that ftkit sets on a metric.
@@ -39,7 +40,7 @@ class _Job:
 
     def __init__(self, prepared: Prepared) -> None:
         self._prepared = prepared
-        self._before: dict[int, MetricsBefore] = {}
+        self._before: dict[int, Savepoint] = {}
         """Snapshots of the metrics that the current step has updated, keyed by `id(metric)`.
 
         Each snapshot holds the totals from before the step. They are restored if the step fails.
@@ -61,7 +62,7 @@ class _Job:
         """Record that a metric is about to be updated, and snapshot its totals in case the step fails."""
         is_divided = self._prepared.is_dealing and self._prepared.has_model_in_training()
         if is_divided and id(metric) not in self._before:
-            self._before[id(metric)] = MetricsBefore([metric], {})
+            self._before[id(metric)] = save_totals([metric], {})
         if is_added:
             vars(metric)[_IS_DIVIDED] = is_divided
 

@@ -9,10 +9,12 @@ from __future__ import annotations
 import importlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 import torch
+
+from ftkit.runtime.state.savepoint import Savepoint
 
 
 class SharedMetrics:
@@ -52,28 +54,26 @@ class SharedMetrics:
             self._set(self._ours)
 
 
-class MetricsBefore:
-    """The running totals of torchmetrics and of `self.log` at the start of a step.
+def save_totals(metrics: list[Any], results: Any) -> Savepoint:
+    """Return a savepoint of the running totals of torchmetrics and of `self.log`.
 
-    Restoring them keeps the batches of a failed step from being counted twice.
+    Restoring it keeps the batches of a failed step from being counted twice.
     """
 
-    def __init__(self, metrics: list[Any], results: Any) -> None:
-        self._results = results
-        # Lightning replaces its totals in each update, whereas torchmetrics changes them in place.
-        self._logged = {key: _totals(logged, copies=False) for key, logged in results.items()}
-        self._metrics = [(metric, _totals(metric, copies=True), metric._update_count) for metric in metrics]
-
-    def restore(self) -> None:
-        """Reset the metrics to the totals that they had when this object was created."""
-        for key, logged in self._results.items():
-            if key in self._logged:
-                _set_totals(logged, self._logged[key])
+    def load_logged(totals: dict[str, Any]) -> None:
+        for key, logged in results.items():
+            if key in totals:
+                _set_totals(logged, totals[key])
             elif logged.is_tensor:
                 logged.reset()
-        for metric, totals, count in self._metrics:
-            _set_totals(metric, totals)
-            metric._update_count, metric._computed = count, None
+
+    # Lightning replaces its totals. torchmetrics changes them in place, except for the tensors in a list.
+    found = Savepoint().add({key: _totals(logged) for key, logged in results.items()}, load_logged, below=0)
+    for metric in metrics:
+        totals = {**_totals(metric), "_update_count": metric._update_count, "_computed": None}
+        found.add([total for total in totals.values() if isinstance(total, list)], below=0)
+        found.add(totals, partial(_set_totals, metric))
+    return found
 
 
 def wrap_all_metrics(
@@ -119,18 +119,10 @@ def metrics_of(model: torch.nn.Module) -> list[Any]:
     return [module for module in model.modules() if hasattr(module, "distributed_available_fn")]
 
 
-def _totals(metric: Any, *, copies: bool) -> dict[str, Any]:
-    """Return a metric's states.
-
-    A state that is a list is represented by its length, because such a list only grows.
-    """
-    states = {name: getattr(metric, name) for name in metric._defaults}
-    return {name: len(s) if isinstance(s, list) else s.clone() if copies else s for name, s in states.items()}
+def _totals(metric: Any) -> dict[str, Any]:
+    return {name: getattr(metric, name) for name in metric._defaults}
 
 
 def _set_totals(metric: Any, totals: dict[str, Any]) -> None:
     for name, total in totals.items():
-        if isinstance(total, int):
-            del getattr(metric, name)[total:]
-        else:
-            setattr(metric, name, total.clone())
+        setattr(metric, name, total)

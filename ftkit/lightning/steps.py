@@ -23,10 +23,11 @@ from ftkit.frameworks.rounds import Round
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.loaders import TrainingLoaders
-from ftkit.lightning.metrics import MetricsBefore, metrics_of
+from ftkit.lightning.metrics import metrics_of, save_totals
 from ftkit.lightning.progress import count_batches, count_updates
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
-from ftkit.runtime.state.optimizer_state import ScheduleBefore, needs_closure, nested_optimizers
+from ftkit.runtime.state.optimizer_state import needs_closure, nested_optimizers
+from ftkit.runtime.state.savepoint import Savepoint
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +58,7 @@ class Steps(CommonStrategy):
         self._accumulates = False
         self._in_training_step = False
         self._torchmetrics: list[Any] | None = None
-        self._metrics_before: MetricsBefore | None = None
+        self._metrics_before = Savepoint()
         self._substitute: tuple[Any, ...] | None = None
         """Replacement arguments for `training_step`, or None.
 
@@ -72,7 +73,7 @@ class Steps(CommonStrategy):
         """
         self._spans_epochs = False
         """With manual optimization: whether the current step includes gradients from an earlier epoch."""
-        self._failed: list[ScheduleBefore] = []
+        self._failed: list[Savepoint] = []
         """Snapshots of the LR schedulers, taken after an optimizer step that failed and was skipped.
 
         The script still calls `scheduler.step()` afterwards. Restoring a snapshot undoes that call. The list
@@ -110,7 +111,7 @@ class Steps(CommonStrategy):
             module = self.lightning_module
             if self._torchmetrics is None or batch_idx == 0:
                 self._torchmetrics = metrics_of(module)
-            self._metrics_before = MetricsBefore(self._torchmetrics, inside.logged_totals(module.trainer))
+            self._metrics_before = save_totals(self._torchmetrics, inside.logged_totals(module.trainer))
         self._num_batches += 1
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
@@ -191,7 +192,7 @@ class Steps(CommonStrategy):
         epoch = self.lightning_module.current_epoch
         for config in self.lr_scheduler_configs if self._schedulers_wait else ():
             if config.scheduler.optimizer is optimizer and getattr(config.scheduler, "last_epoch", 0) > epoch:
-                self._failed.append(ScheduleBefore(config.scheduler))
+                self._failed.append(_save_schedule(config.scheduler))
 
     def _vote_and_update(self, optimizer: Any, closure: Callable[[], Any], update: Callable[..., Any]) -> Any:
         manager = self.manager
@@ -237,8 +238,7 @@ class Steps(CommonStrategy):
             return advance(fetcher)
         except _Rehearsed:
             fetcher.done = False
-        if self._metrics_before is not None:
-            self._metrics_before.restore()
+        self._metrics_before.restore()
         for optimizer in self.optimizers:
             optimizer.zero_grad()
         assert self.manager is not None, "a fit is running"
@@ -258,8 +258,7 @@ class Steps(CommonStrategy):
         count_batches(trainer, begun=-self._num_batches, ended=1 - self._num_batches)
         count_updates(trainer, begun=-1)
         self._num_batches, self._substitute = 0, None
-        if self._metrics_before is not None:
-            self._metrics_before.restore()
+        self._metrics_before.restore()
         self.manager.start_step()
         if not inside.skips_backward(trainer):
             for optimizer in self.optimizers:
@@ -352,5 +351,13 @@ class Steps(CommonStrategy):
             type(optimizer).__name__,
         )
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
-        self._failed += [ScheduleBefore(s) for s in schedulers if s.optimizer is optimizer]
+        self._failed += [_save_schedule(s) for s in schedulers if s.optimizer is optimizer]
         count_updates(self.lightning_module.trainer, begun=-1, ended=-1)  # Lightning is about to add one
+
+
+def _save_schedule(schedule: Any) -> Savepoint:
+    """Return a savepoint of a scheduler and of the settings in its optimizer's parameter groups."""
+    found = Savepoint().add(schedule.state_dict(), schedule.load_state_dict)
+    for group in schedule.optimizer.param_groups:
+        found.add({name: value for name, value in group.items() if name != "params"}, group.update)
+    return found

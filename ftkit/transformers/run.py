@@ -25,6 +25,7 @@ from ftkit.frameworks.prepared import place_of, replicate_model
 from ftkit.frameworks.saving import LoadFailure
 from ftkit.manager import Manager, adapter_interface, passes_of
 from ftkit.runtime.state.registry import reshard
+from ftkit.runtime.state.savepoint import Savepoint
 from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.collectives import routed
@@ -71,6 +72,7 @@ class Run:
         self._before_evaluation: dict[str, Any] = {}
         """What a checkpoint needs to repeat the running evaluation; see `TrainerParts.unfinished`."""
         self._runtime.declare_validation()
+        self._before_step = Savepoint()
         self._repeated_inputs: Any = None
         """The last batch of a step that had to be repeated.
 
@@ -182,7 +184,7 @@ class Run:
         self._parts.unfinished = {}  # a step has begun, so it is too late for that evaluation
         self._processes.distribute(True)
         self._loader.begin_step()
-        self._parts.remember()
+        self._before_step = self._parts.savepoint()
         return method(*args, **kwargs)
 
     def training_step(self, method: Method, *args: Any, **kwargs: Any) -> Any:
@@ -207,7 +209,7 @@ class Run:
         same calls as that loop, so that callbacks and collectives match on all replicas.
         """
         trainer, args = self._trainer, self._trainer.args
-        self._parts.roll_back()
+        self._before_step.restore()
         trainer.model.zero_grad()
         self._repeated_inputs = None
         most = args.gradient_accumulation_steps

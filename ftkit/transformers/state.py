@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import torch
@@ -23,6 +24,7 @@ from ftkit.errors import JobMismatch
 from ftkit.manager import Manager
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
+from ftkit.runtime.state.savepoint import Savepoint
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.generations import LOCAL_TO_TRL
 from ftkit.transformers.limits import Limits
@@ -55,10 +57,6 @@ class TrainerParts:
     def __init__(self, trainer: Any, optimizer: Optimizer, limits: Limits) -> None:
         self._trainer, self._optimizer, self._limits = trainer, optimizer, limits
         self._initial = self._numbers()
-        self._before_step = self._initial
-        self._scores_before_step: dict[str, Any] = {}
-        self._tokens_before_step = 0
-        self._loss_before_step = torch.zeros(())
         self.unfinished: dict[str, Any] = {}
         """Entries that replace the live ones in `state_dict`, if the state is saved during an evaluation.
 
@@ -114,8 +112,7 @@ class TrainerParts:
             vars(callback).update(state["callbacks"].get(name, {}))
         for name, saved in state["tensors"].items():
             self._assign(name, send_to_device(saved["value"], "cpu" if saved["on_host"] else self._device))
-        for name, number in state["numbers"].items():
-            self._assign(name, number)
+        self._load_numbers(state["numbers"])
         objects, owners = self._objects(), self._owners()
         for name, saved in state["objects"].items():
             if name in objects:
@@ -131,20 +128,16 @@ class TrainerParts:
 
     # -- repeating a step --------------------------------------------------------------------------------
 
-    def remember(self) -> None:
-        """Save the Trainer's counters and running loss before a step, so that a failed step can be undone."""
-        trainer = self._trainer
-        self._before_step, self._scores_before_step = self._numbers(), self._scores()
-        self._tokens_before_step = trainer.state.num_input_tokens_seen
-        self._loss_before_step = inside.running_loss(trainer).clone()
+    def savepoint(self) -> Savepoint:
+        """Return a savepoint of the Trainer's counters and running loss, for undoing a failed step."""
+        state = self._trainer.state
+        found = Savepoint().add(inside.running_loss(self._trainer)).add(self._numbers(), self._load_numbers)
+        found.add(state.num_input_tokens_seen, partial(setattr, state, "num_input_tokens_seen"))
+        return found.add(self._scores(), self._load_scores, below=0)
 
-    def roll_back(self) -> None:
-        """Restore the Trainer's counters and running loss to their values from before the failed step."""
-        for name, number in self._before_step.items():
+    def _load_numbers(self, numbers: Mapping[str, float]) -> None:
+        for name, number in numbers.items():
             self._assign(name, number)
-        self._load_scores(self._scores_before_step)
-        self._trainer.state.num_input_tokens_seen = self._tokens_before_step
-        inside.running_loss(self._trainer).copy_(self._loss_before_step)
 
     # -- finding the state -------------------------------------------------------------------------------
 

@@ -6,7 +6,6 @@ the peers' values directly into them, without a second copy.
 
 from __future__ import annotations
 
-import copy
 import inspect
 from collections.abc import Iterable
 from contextlib import nullcontext, suppress
@@ -234,23 +233,3 @@ def _part(value: Any, parameter: torch.Tensor) -> Any:
     if isinstance(value, DTensor) or value.shape != parameter.shape:
         return value
     return distribute_tensor(value.to(parameter.device), parameter.device_mesh, parameter.placements)
-
-
-class ScheduleBefore:
-    """A saved copy of a learning rate scheduler's state.
-
-    A script may call `scheduler.step()` even after a training step that failed. Restoring the copy undoes
-    that call.
-    """
-
-    def __init__(self, schedule: Any) -> None:
-        self._schedule = schedule
-        self._state = copy.deepcopy(schedule.state_dict())
-        groups = schedule.optimizer.param_groups
-        self._groups = [{name: value for name, value in g.items() if name != "params"} for g in groups]
-
-    def restore(self) -> None:
-        """Restore the scheduler and the settings of the optimizer's parameter groups."""
-        self._schedule.load_state_dict(self._state)
-        for group, before in zip(self._schedule.optimizer.param_groups, self._groups, strict=True):
-            group.update(before)
