@@ -151,6 +151,24 @@ def is_proven(*, remains: bool, known_age_s: float, lease_ttl: float, is_last: b
     return remains and (is_last or known_age_s < lease_ttl)
 
 
+def is_result_stored(version: Version, saved: Version) -> bool:
+    """Return whether a replica whose script has ended at `version` may record the end (invariant C5).
+
+    `saved` is the newest version that the replica knows to be in a checkpoint. A record without that
+    checkpoint would keep a later start from training the missing steps.
+    """
+    return version.step <= 0 or saved == version
+
+
+def patience_s(unsaved_s: float, *, least_s: float, most_s: float) -> float:
+    """Return for how long the final checkpoint waits for a store that does not work.
+
+    `unsaved_s` is the age of the newest checkpoint. A later start needs about that long to train the missing
+    steps, so a longer wait would leave the machines idle for more time than it can save.
+    """
+    return min(most_s, max(least_s, unsaved_s))
+
+
 def has_no_state(version: Version, token: int) -> bool:
     """Return whether none of the replicas has trained since the job was started.
 

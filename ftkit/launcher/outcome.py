@@ -71,14 +71,17 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         stopped = self.asked and self.code == 128 + signal.SIGTERM
         if stopped or self.code == LEFT_EXIT or (self.asked and not self.code and not self.finished):
             return LEFT_EXIT, "the group has left on request and should be started again"
+        if self.unsaved and self.code in (0, FINAL_EXIT):
+            return (
+                FINAL_EXIT,
+                "the last checkpoint could not be saved; repair the storage and start the job again",
+            )
         if self.code == FINAL_EXIT:
             return self.code, f"{self.cause}, and a restart cannot fix that error"
         if self.code == SICK_EXIT:
             return self.code, f"{self.cause}, which marks {NO_RESTART[SICK_EXIT]}"
         if self.code and self.repeats >= MOST_REPEATS and not self.asked:
             return FINAL_EXIT, f"{self.cause}, and {describe_repeats(self.repeats)}"
-        if self.unsaved and not self.code:
-            return FINAL_EXIT, "the script has finished, but its last checkpoint could not be saved"
         how = "finished" if self.joined else "exited without joining the job"
         return self.code, self.cause or f"the script has {how}"
 

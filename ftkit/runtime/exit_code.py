@@ -5,6 +5,8 @@ Python exits with code 1 after any uncaught exception, so a launcher would other
 
 from __future__ import annotations
 
+import atexit
+import ctypes
 import dis
 import functools
 import importlib
@@ -23,6 +25,8 @@ from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, LEFT_EXIT, SICK_EXIT, ConfigE
 _GRACEFUL = (None, 0, LEFT_EXIT, 128 + signal.SIGTERM)
 """The exit codes that do not mean a failure. Many SIGTERM handlers use the last one."""
 _AROUND_A_CALL = ("PUSH_NULL", "PRECALL", "EXTENDED_ARG", "RAISE_VARARGS")
+_unsaved: dict[tuple[int, str], int] = {}
+"""The exit code that each process owes for each checkpoint directory that lacks its final state."""
 
 
 @functools.cache
@@ -46,6 +50,24 @@ def install_exit_code() -> None:
             raise SystemExit(SICK_EXIT if isinstance(error, ReplicaSick) else FINAL_EXIT)
 
     sys.excepthook = hook
+    atexit.register(_fail_if_unsaved)
+
+
+def note_final_save(directory: str, code: int) -> None:
+    """Make this process exit with `code` because `directory` lacks the final state. 0 withdraws that.
+
+    An exception would skip the rest of the script, which may still save the model somewhere else.
+    """
+    _unsaved[os.getpid(), directory] = code
+
+
+def _fail_if_unsaved() -> None:
+    code = max((code for (pid, _), code in _unsaved.items() if pid == os.getpid()), default=0)
+    if code and getattr(sys, "last_value", None) is None:
+        # `os._exit` would skip the other exit handlers and drop the buffers of open files. The C library
+        # calls `_exit(code)` only after Python has shut down.
+        libc = ctypes.CDLL(None)
+        libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(code), None)
 
 
 def running_script() -> FrameType | None:

@@ -150,6 +150,11 @@ class Feature:
     def before_exit(self, *, ended: bool) -> None:
         """Act before an orderly exit, while the state is intact. `ended` means that training is complete."""
 
+    @property
+    def lacks_result(self) -> bool:
+        """Whether this replica must not record that training has finished, after `before_exit` has run."""
+        return False
+
     def before_goodbye(self) -> None:
         """Send a last report before the keeper is told that this rank exits, for whatever reason."""
 

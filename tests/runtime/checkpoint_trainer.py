@@ -39,16 +39,16 @@ def group_mesh() -> dist.DeviceMesh:
 def pace(args: argparse.Namespace, step: int) -> None:
     """Train slowly from the step `--slow-from`, and stop at `--hold-at`, so that the test can act."""
     time.sleep(args.period_ms / 1000 * (step >= args.slow_from))
-    while step == args.hold_at:
-        time.sleep(1)
+    while step == args.hold_at and not Path(args.until).with_name("go").exists():
+        time.sleep(0.1)
 
 
 def disturb(args: argparse.Namespace) -> None:
-    """Let the disk be full while the file `full` exists, and stall the first write or commit if asked to."""
+    """Let the disk be full while `full` or `full-REPLICA-RANK` exists, and stall a write or a commit."""
     folder, write = Path(args.until).parent, Storage.write
 
     def write_unless_full(*given: Any, **options: Any) -> None:
-        if (folder / "full").exists():
+        if (folder / "full").exists() or (folder / f"full-{args.place}").exists():
             raise StorageError("No space left on device")
         write(*given, **options)
 
@@ -159,6 +159,7 @@ def main() -> None:
     parser.add_argument("--visible-s", type=float, default=probe.VISIBLE_S)
     parser.add_argument("--mount", help="what the last rank really finds under the path of checkpoint_dir")
     args = parser.parse_args()
+    args.place = f"{os.environ['FTKIT_REPLICA_ID']}-{os.environ.get('RANK', 0)}"
     probe.VISIBLE_S = args.visible_s
     logging.basicConfig(level=logging.INFO)
     torch.set_num_threads(1)

@@ -135,6 +135,7 @@ def run(
         job.process_class, job.ailment, job.max_retries = WrongProcess, Ailment(schedule.ailment), MAX_RETRIES
     if schedule.saves:
         job.process_class, job.directory = SavingProcess, Directory(job)
+        job.directory.fails_at_end = schedule.expect == "no final checkpoint"
         # In an empty etcd, the quorum that resumes may reuse an id. It commits nothing.
         job.checks.forgiving |= any(f.what == "resume in an emptied etcd" for f in schedule.faults)
     job.has_hangs = any(f.what in HANGS for f in schedule.faults)
@@ -569,6 +570,12 @@ def draw_saving(seed: int) -> Schedule:
         return Schedule(seed, num, min_replicas=num, faults=(fault,), saves=True, expect="saved")
     schedule = draw_lives(seed) if seed % 2 == 0 else draw_schedule(seed)
     return replace(schedule, num_ranks=1, saves=True)
+
+
+def draw_saved_end(seed: int) -> Schedule:
+    """Draw a schedule in which a job with `checkpoint_dir` ends while its store or a writer fails."""
+    expect = "" if seed % 2 else "no final checkpoint"
+    return replace(draw_end(seed), overshoot=0, saves=True, expect=expect)
 
 
 def draw_planned(seed: int) -> Schedule:

@@ -1,4 +1,4 @@
-"""Simulated ranks of a job with `checkpoint_dir`, and the checks of the invariants C1 to C4.
+"""Simulated ranks of a job with `checkpoint_dir`, and the checks of the invariants C1 to C5.
 
 The ranks use the real decisions of `ftkit.core.checkpoints`, and follow `ftkit.runtime.checkpoints`.
 Storage is a list of versions. Each replica group has one rank.
@@ -10,8 +10,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from ftkit.core import checkpoints
-from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version
+from ftkit.core import events as ev
+from ftkit.core.model import BROKEN, FRESH, Departed, Finished, Quorum, QuorumMember, Version
 from ftkit.core.rank import Phase
 from ftkit.core.vote import ballot
 from tests.simulation.trainer import COLLECTIVE_S, HEAL_S, Process, Trainer
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
 
 EVERY, INTERVAL_S, WRITE_S, POLL_S = 16, 1.0, (0.02, 0.6), 0.05
 VOTE = len(ballot(ok=True, next=0, quorum_id=0, step=0))
+PATIENCE_S = 3.0
 NOTICED_S = 2.5
 """The longest time for which a member may be unaware of its exclusion: a lease, and the lag of a watch."""
 
@@ -33,6 +37,8 @@ class Directory:
     def __init__(self, job: Job) -> None:
         self.job = job
         self.token = 0
+        self.fails_at_end = False
+        """Whether the store is down for longer than the final checkpoint waits."""
         self.stored: dict[Version, int] = {}
         self.shares: dict[object, set[str]] = {}
         self.committed: set[object] = set()
@@ -50,6 +56,11 @@ class Directory:
     def _put(self, key: str, value: object) -> None:
         if key == "epoch" and isinstance(value, Quorum):
             self._formed.setdefault((value.id, value.members), (self.job.world.now, value, self.newest))
+        end = value.reached_end if isinstance(value, Departed) else value
+        if isinstance(end, Finished) and self.newest < end.version:
+            raise Violation(
+                "C5", f"{end.by} records the end at {end.version}, but only {self.newest} is stored"
+            )
         self._check_put(key, value)
 
     def begins(self, process: Process, quorum: Quorum, is_due: bool) -> None:
@@ -96,6 +107,7 @@ class SavingProcess(Process):
         self._above = FRESH
         """The highest version of the job at the time when this rank resumed."""
         self._voted_at = self._voting_since = -1e9
+        self._last_quorum: Quorum | None = None
         self._attempt: object = None
         self._stopped: set[object] = set()
         want = self.rank.want
@@ -208,6 +220,29 @@ class SavingProcess(Process):
             self.directory.trains(self, quorum, before)
             if self.version.epoch <= self._above.epoch:
                 raise Violation("I9", f"{self.name} commits {self.version} after resuming from {self._above}")
+
+    # -- the end --------------------------------------------------------------------------------------
+
+    def _finish(self) -> None:
+        self._last_quorum = self.rank.quorum
+        super()._finish()
+
+    def tell(self, message: ev.Event) -> None:
+        quorum, self._last_quorum = self._last_quorum, None
+        if quorum is None or not isinstance(message, ev.Goodbye):
+            super().tell(message)
+        elif self.directory.fails_at_end:
+            self.soon(WRITE_S[1], self._end_script, message)
+        else:
+            self._begin(quorum, then=partial(self._end_script, message))
+            self.soon(PATIENCE_S, self._stopped.add, self._attempt)
+
+    def _end_script(self, goodbye: ev.Goodbye) -> None:
+        saved = self.version if self.version in self.directory.stored else BROKEN
+        if not checkpoints.is_result_stored(self.version, saved):
+            goodbye = msgspec.structs.replace(goodbye, finished=False, reached_end=False)
+        self.goodbye = goodbye
+        super().tell(goodbye)
 
     # -- writing --------------------------------------------------------------------------------------
 

@@ -8,7 +8,7 @@ import pytest
 from ftkit.core import checkpoints
 from ftkit.core.checkpoints import Schedule
 from ftkit.core.rank import Rank
-from tests.simulation.run import draw_saving, run
+from tests.simulation.run import draw_saved_end, draw_saving, run
 
 
 @pytest.mark.slow
@@ -61,3 +61,16 @@ def a_resumed_job_keeps_counting_its_quorums_from_one(patch):
 def test_each_check_catches_its_bug(plant, invariant, seeds, monkeypatch):
     plant(monkeypatch)
     assert any(run(draw_saving(seed)).invariant == invariant for seed in seeds)
+
+
+@pytest.mark.slow
+def test_a_job_records_its_end_only_if_its_final_state_is_stored():
+    outcomes = [run(draw_saved_end(seed)) for seed in range(24)]
+    assert [outcome.violation for outcome in outcomes if outcome.violation] == []
+    assert {outcome.checks.job.etcd.revision_of("finished") > 0 for outcome in outcomes} == {True, False}
+
+
+@pytest.mark.parametrize("seeds", [range(0, 8, 2), range(1, 400, 2)], ids=["an outage", "a writer dies"])
+def test_an_end_that_is_recorded_without_its_checkpoint_is_caught(seeds, monkeypatch):
+    monkeypatch.setattr(checkpoints, "is_result_stored", lambda *_: True)
+    assert any(run(draw_saved_end(seed)).invariant == "C5" for seed in seeds)

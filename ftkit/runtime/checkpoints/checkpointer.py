@@ -10,23 +10,25 @@ import logging
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from itertools import compress
 
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.config import FIELDS, is_set
-from ftkit.core.checkpoints import Schedule, has_no_state, may_be_outdated
-from ftkit.core.model import BROKEN, Quorum, Record
+from ftkit.core.checkpoints import Schedule, has_no_state, is_result_stored, may_be_outdated, patience_s
+from ftkit.core.model import BROKEN, Quorum, Record, Version
 from ftkit.core.rank import Phase
-from ftkit.errors import Aborted, CheckpointError, ConfigError, FtkitError, GroupError
+from ftkit.errors import FINAL_EXIT, LEFT_EXIT, Aborted, CheckpointError, ConfigError, FtkitError, GroupError
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.sections import section
-from ftkit.runtime.checkpoints.attempt import Directory
+from ftkit.runtime.checkpoints.attempt import Directory, Outcome
 from ftkit.runtime.checkpoints.claim import Claim
 from ftkit.runtime.checkpoints.contents import PROVISIONAL, Contents, Reason, version_of
 from ftkit.runtime.checkpoints.joiner import JoinerCheck
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.checkpoints.resume import Resumer
 from ftkit.runtime.checkpoints.saver import Saver
+from ftkit.runtime.exit_code import note_final_save
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
@@ -39,6 +41,10 @@ HAND_OVER_S = 0.5
 
 The replica does not need to save a checkpoint if they continue.
 """
+_UNFINISHED = (
+    "the job has not finished, because its last step, %d, could not be saved to %s. Repair the storage and "
+    "start the job again, which trains the missing steps"
+)
 
 
 def create_checkpointer(quorums: Quorums, registry: StateRegistry, training: int) -> Checkpointer | None:
@@ -71,6 +77,7 @@ class Checkpointer(Feature):
         settings = self._settings = quorums.settings
         self._quorums = quorums
         self._rank = quorums.rank
+        self._store = store
         self._claim = Claim(store, settings.job)
         self.membership = Membership(quorums)
         directory = Directory(settings, store, self._claim, self.membership, training)
@@ -95,6 +102,10 @@ class Checkpointer(Feature):
         """
         self._last = BROKEN, Reason.PERIODIC
         """The version that the method `save` has stored last, and the reason."""
+        self._waits: dict[Version, float] = {}
+        """When the last save before an exit first tried to store each version. A second one adds no wait."""
+        self._has_failed = False
+        """Whether the last call of `save` has given up on the final checkpoint."""
         self.script_has_failed = False
         """Whether local training has ended with a failure. The exit then saves nothing."""
         self._voting_since = 0.0
@@ -327,9 +338,11 @@ class Checkpointer(Feature):
     def save(self, reason: Reason) -> bool:
         """Write a checkpoint of the current state if there is none yet. Return whether one exists now.
 
-        All ranks of the group must call this method together, while the state does not change.
+        All ranks of the group must call this method together, while the state does not change. The last save
+        before an exit waits for a store that does not work.
         """
         rank, saver, connections = self._rank, self._saver, self._quorums.connections
+        self._has_failed = False
         with self._stalling():
             try:
                 has_state = rank.plan is not None and rank.held >= rank.plan.version and self._claim.token
@@ -344,7 +357,11 @@ class Checkpointer(Feature):
                 is_early = self._last[0] == rank.version and reason.replaces(self._last[1].value)
                 if not connections.agree([saver.saved != rank.version or is_early])[0]:
                     return True
-                if not saver.save(reason):
+                outcome = saver.save(reason, partial(self._left_s, reason))
+                if outcome is not Outcome.COMMITTED:
+                    is_replaced = outcome is Outcome.LOST and self._quorums.mailbox.fatal is None
+                    if reason is Reason.FINAL and not is_replaced:
+                        self._give_up()
                     return False
             except GroupError as error:
                 if reason is Reason.REQUESTED:
@@ -357,7 +374,32 @@ class Checkpointer(Feature):
                 )
                 return False
         self._last = rank.version, reason
+        note_final_save(self._store.location, 0)
         return True
+
+    def _give_up(self) -> None:
+        """Report that the final state is not stored, in the log and with the exit code."""
+        self._has_failed = True
+        logger.error(_UNFINISHED, self._rank.version.step, self._store.url)
+        note_final_save(self._store.location, LEFT_EXIT if self._quorums.was_asked else FINAL_EXIT)
+
+    def _left_s(self, reason: Reason) -> float:
+        """Return for how many more seconds a failed checkpoint is tried again."""
+        if reason not in (Reason.FINAL, Reason.EXIT):
+            return 0.0
+        settings, now = self._settings, time.monotonic()
+        since = self._waits.setdefault(self._rank.version, now)
+        if reason is Reason.EXIT or self._quorums.was_asked:  # Someone is waiting for this exit.
+            return since + settings.timeout - now
+        unsaved_s = since - self._saver.saved_at
+        return (
+            since + patience_s(unsaved_s, least_s=settings.heal_timeout, most_s=settings.quorum_timeout) - now
+        )
+
+    @property
+    def lacks_result(self) -> bool:
+        """Whether this replica does not know of a checkpoint that holds its last state."""
+        return self._has_failed or not is_result_stored(self._rank.version, self._saver.saved)
 
     def before_exit(self, *, ended: bool) -> None:
         """Save a checkpoint before this replica exits.

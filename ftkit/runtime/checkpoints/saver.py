@@ -10,7 +10,7 @@ import secrets
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from ftkit.checkpoint.finite import describe
@@ -20,7 +20,7 @@ from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import Checkpoint, checkpoint_name
 from ftkit.core.checkpoints import Schedule
 from ftkit.core.model import BROKEN, Quorum, QuorumMember, Version
-from ftkit.errors import CheckpointError, GroupError, StorageError
+from ftkit.errors import CheckpointDirInUse, CheckpointError, GroupError, StorageError
 from ftkit.keeper.messages import CheckpointReport
 from ftkit.runtime.checkpoints.attempt import Assignment, Attempt, Directory, Outcome
 from ftkit.runtime.checkpoints.contents import DIRECTORY, Contents, Reason
@@ -38,6 +38,8 @@ PATIENCE_S = 3.0
 The wait is short because a peer may not be saving at all, in which case its part never arrives.
 """
 _POLL_S = 0.1
+FIRST_PAUSE_S, LAST_PAUSE_S = 0.5, 10.0
+"""The shortest and the longest pause between two tries of the last checkpoint before an exit."""
 
 
 class Saver:
@@ -53,6 +55,12 @@ class Saver:
         self._schedule = schedule
         self.saved = BROKEN
         """The version of the newest training state that this rank knows to be in a checkpoint."""
+        self.saved_at = time.monotonic()
+        """When this rank last helped to write a checkpoint, or else when it started."""
+        self._whole_s = 0.0
+        """An estimate of the seconds that one replica needs to write the whole state."""
+        self._is_hopeless = False
+        """Whether the last failure has a cause that waiting does not cure."""
         self.has_failed = False
         """Whether the last periodic checkpoint failed on this rank.
 
@@ -250,9 +258,26 @@ class Saver:
 
     # -- at once ---------------------------------------------------------------------------------------
 
+    def save(self, reason: Reason, left_s: Callable[[], float]) -> Outcome:
+        """Write the current state and block until that is done. All ranks get the same result.
+
+        A failed try is repeated as long as `left_s` returns a positive number of seconds on all ranks. The
+        result is `LOST` if the job has continued without this replica.
+        """
+        pause_s = FIRST_PAUSE_S
+        while (outcome := self._try(reason)) in (Outcome.FAILED, Outcome.LATE):
+            if self._quorums.connections.agree([self._is_hopeless or left_s() <= 0])[0]:
+                break
+            if pause_s == FIRST_PAUSE_S and self._settings.group_rank == 0:
+                text = "this replica is about to exit, so it retries the checkpoint for up to %.0f s"
+                logger.warning(text, left_s())
+            time.sleep(max(0.0, min(pause_s, left_s())))
+            pause_s = min(2 * pause_s, LAST_PAUSE_S)
+        return outcome
+
     @rare_collections()
-    def save(self, reason: Reason) -> bool:
-        """Write the current state and block until that is done. Return whether the state is in storage.
+    def _try(self, reason: Reason) -> Outcome:
+        """Try once to store the current state.
 
         All ranks of the replica group must call this method. The replica does not know whether the other
         replicas are saving too. It first assumes that they are, and writes only its own part of the state.
@@ -263,6 +288,7 @@ class Saver:
         """
         quorum, version, began = self._quorums.quorum, self._quorums.rank.version, time.monotonic()
         assert quorum is not None, "a quorum has been joined"
+        self._is_hopeless = False
         try:
             with self._contents.collect(with_inner=True) as state:
                 outcome = self._save(state, quorum, reason, began)
@@ -270,11 +296,10 @@ class Saver:
             raise
         except Exception as error:
             self._fail(version, error)
-            self._agree(Outcome.FAILED)  # The other ranks wait for this rank's next result.
-            return False
+            outcome = self._agree(Outcome.FAILED)  # The other ranks wait for this rank's next result.
         if outcome is Outcome.COMMITTED:
             self.saved = version
-        return outcome is Outcome.COMMITTED
+        return outcome
 
     def _save(self, state: object, quorum: Quorum, reason: Reason, began: float) -> Outcome:
         own = quorum.entry(self._settings.replica_id)
@@ -286,6 +311,7 @@ class Saver:
                 break
             attempt = self._prepare(state, writers, reason)
             if attempt.assignment.name in self._used:
+                turn_s = max(turn_s, 2 * self._whole_s)  # After an outage, not all must write at once.
                 break
             self._used.add(attempt.assignment.name)
             outcome = self._write(attempt, PATIENCE_S, began)
@@ -357,6 +383,8 @@ class Saver:
         assignment, seconds = attempt.assignment, time.monotonic() - began
         if outcome is Outcome.COMMITTED:
             self.saved = max(self.saved, assignment.version)
+            self.saved_at = time.monotonic()
+            self._whole_s = attempt.write_s * len(assignment.writers)
             self.report(attempt.committed or Checkpoint(assignment.name, None), publishes=attempt.commits)
             self._quorums.record("checkpoint", saved=assignment.version.step, seconds=seconds)
             text = "wrote the checkpoint %s to %s in %.2f s (%s)"
@@ -374,6 +402,7 @@ class Saver:
     def _fail(self, version: Version, error: Exception) -> None:
         why = first_line(error) if isinstance(error, CheckpointError) else repr(error)
         logger.error("could not write the checkpoint of step %d: %s", version.step, why)
+        self._is_hopeless = isinstance(error, CheckpointDirInUse) or not isinstance(error, CheckpointError)
         self._schedule.retry_later(time.monotonic())
         self._quorums.record("checkpoint_failed", why=why)
         self._quorums.tell_keeper(CheckpointReport(error=why, failed_step=version.step))

@@ -159,6 +159,8 @@ class Quorums:
         """
         self.finished = False
         """Whether training has reached its end."""
+        self.was_asked = False
+        """Whether an operator or a signal has told this rank to leave."""
         self.on_left: Callable[[], None] = lambda: None
         """Runs when this rank has left on request. It may raise an exception in place of `Left`."""
         self._has_discarded = False
@@ -223,6 +225,7 @@ class Quorums:
 
         `asked` means that an operator or a signal told the group to leave before its training had ended.
         """
+        self.was_asked = self.was_asked or asked
         with self.rank.lock:
             if self.rank.leaving:
                 return
@@ -648,8 +651,11 @@ class Quorums:
         """Tell the sidecar process that this replica exits on purpose. Wait until etcd has recorded that.
 
         `finished` means that training is complete. A replica that restarts later then has nothing left to do.
-        `reached_end` only keeps such a replica from training again from step 0.
+        `reached_end` only keeps such a replica from training again from step 0. Neither is recorded unless
+        the final state is stored (invariant C5).
         """
+        if any(feature.lacks_result for feature in self.features):
+            finished = reached_end = False
         self.progress.mark(StepPhase.LEAVING)
         self.record("left")
         self.features.call(Feature.before_goodbye)
