@@ -88,7 +88,7 @@ chaos: $(STAMP)
 	@$(BIN)/python -m pytest -m long -n 2 --maxschedchunk 1 $(ARGS)
 
 soak: $(STAMP)
-	@$(BIN)/python scripts/chaos.py --default-settings --groups 3 --seconds $$(($(MINUTES) * 60)) --seed $(SEED) $(ARGS)
+	@$(BIN)/python scripts/chaos.py --default-settings --audit --groups 3 --seconds $$(($(MINUTES) * 60)) --seed $(SEED) $(ARGS)
 
 # The restarts would otherwise compile ftkit again and again if Python is configured not to write bytecode.
 benchmarks: $(STAMP)

@@ -6,6 +6,7 @@
     python scripts/chaos.py --faults kill,etcd-wipe --every 3   inject only these kinds
     python scripts/chaos.py --etcd-servers 3                    also lose a server, the leader or a majority
     python scripts/chaos.py --kinds                             list the kinds of faults
+    python scripts/chaos.py --audit                             add total losses, and check `ftkit report`
     make soak MINUTES=30                                        run a long test with the default settings
 
 The script starts an etcd and replica groups that run train_lm.py. Each group has its own `ftkit launch`, as
@@ -41,6 +42,7 @@ from ftkit.lab.faults.kinds import (
     SICK,
     STAGES,
     TABLE,
+    TOTAL,
 )
 from ftkit.lab.faults.netns import missing
 from ftkit.lab.faults.plan import plan
@@ -79,6 +81,7 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--max-pause", type=float, metavar="S", help="longest pause allowed (default: 1.5 × `timeout`)")
     add("--patience", type=float, metavar="S", help="longest recovery allowed (default: 12.5 × `timeout`)")
     add("--min-goodput", type=float, default=0.0, metavar="G", help="fail below this goodput (default: 0)")
+    add("--audit", action="store_true", help="add total losses, and compare `ftkit report` with the faults")
     add("--out", type=Path, metavar="DIR", help="folder for the logs (default: a temporary folder)")
     add("--plan", action="store_true", help="print the plan and exit")
     add("--json", action="store_true", help="print one JSON object; progress goes to stderr")
@@ -92,7 +95,8 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
 
 def wanted(args: argparse.Namespace) -> list[str]:
     """Return the fault kinds to inject. Skip unsupported kinds, or raise if one was requested by name."""
-    chosen = args.faults or [kind for kind in ALL if kind not in ASKED_FOR + STAGES]
+    unusual = ASKED_FOR + STAGES + (() if args.audit else TOTAL)
+    chosen = args.faults or [kind for kind in ALL if kind not in unusual]
     no_machines = missing() if set(chosen) & set(PARTITIONS) else ""
     found = []
     for kind in chosen:
@@ -132,6 +136,8 @@ def main(argv: list[str] | None = None) -> int:
             when = (
                 "with --sync-every"
                 if name in LOCAL
+                else "with --audit"
+                if name in TOTAL
                 else ""
                 if name in DEFAULT + HANGS
                 else "only if named in --faults"
@@ -166,7 +172,7 @@ def main(argv: list[str] | None = None) -> int:
         lease_ttl=args.lease_ttl,
         timeout=args.timeout,
         settings={
-            **(saves if "kill-in-save" in kinds else {}),
+            **(saves if args.audit or {"kill-in-save", *TOTAL} & set(kinds) else {}),
             "rehearse": args.catch_up or not args.default_settings or None,
             "catch_up": args.catch_up or None,
             "check_gradients": any(kind in SICK for kind in kinds) or None,
@@ -188,6 +194,11 @@ def main(argv: list[str] | None = None) -> int:
         max_pause_s=args.max_pause,
         min_goodput=args.min_goodput,
     )
+    if args.audit:
+        from chaos_audit import audit
+
+        is_true, report.audit = audit(folder / "checkpoints", job.history)
+        report.ok = report.ok and is_true
     encoded = msgspec.json.encode(report)
     (folder / "report.json").write_bytes(msgspec.json.format(encoded))
     marks = [Mark(s.at, job.name_of(s.fault), f"{s.text}: {s.longest_pause_s:.2f} s") for s in report.strikes]

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from ftkit.lab.chaos.gauges import Gauges
-from ftkit.lab.faults.kinds import PARTITIONS, TABLE
+from ftkit.lab.faults.kinds import PARTITIONS, TABLE, TOTAL
 from ftkit.lab.faults.netns import Machines
 from ftkit.lab.faults.plan import Fault, may_strike
 from ftkit.lab.faults.proxy import Proxy
@@ -106,9 +106,12 @@ class ChaosJob(LocalJob):
     def ready_for(self, fault: Fault) -> bool:
         """Return whether the fault may be injected now.
 
-        A fault has to wait if it would disable the last replica group that has the latest training state.
+        A fault has to wait if it would disable the last replica group that has the latest training state. A
+        total loss waits for the first checkpoint.
         """
         newest = self.history.newest()
+        if fault.kind in TOTAL and not self.history.events("checkpoint"):
+            return False
         return newest is not None and may_strike(
             fault,
             self.name_of(fault),
@@ -132,7 +135,13 @@ class ChaosJob(LocalJob):
             return super().strike(fault)
         self.note("fault", kind=kind, replica="" if fault.victim < 0 else name)
         undo: Undo | None
-        if kind in PARTITIONS:
+        if kind in TOTAL:
+            victims = [*map(self.victim, self.names)]
+            for part in ("kill-keeper", "lose-machine"):  # No keeper may live to report a peer's death.
+                for victim in victims:
+                    victim.strike(part)
+            undo = self.etcd.strike("etcd-wipe", fault.chance) if fault.lasting else None
+        elif kind in PARTITIONS:
             assert self._machines is not None, "partitions need network namespaces"
             away = self.names[(len(self.names) + 1) // 2 :] if kind == "part-halves" else (name,)
             near = {*self.names, *(() if kind == "part-data" else (ETCD,))}.difference(away)

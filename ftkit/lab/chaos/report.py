@@ -40,6 +40,8 @@ class ChaosReport(msgspec.Struct, kw_only=True):
     """The size of etcd's database before the first fault and after the last."""
     leaks: list[str] = []
     """A description of each resource that grew by more than its limit."""
+    audit: list[str] = []
+    """The result of comparing `ftkit report` with the injected faults, if that was requested."""
     verdict: Judgement
     folder: str
 
@@ -69,6 +71,7 @@ def as_text(report: ChaosReport) -> str:
     sizes = " and then ".join(f"{size // 1024} KiB" for size in report.etcd_bytes)
     lines.append(f"etcd database size: {sizes}")
     lines += [f"  FAILED  {leak}" for leak in report.leaks]
+    lines += report.audit
     if report.num_skipped:
         lines.append(f"{report.num_skipped} planned faults were not injected before the run ended")
     pace = f"{report.fault_free_steps_per_s:.1f} steps/s before the faults"

@@ -99,6 +99,9 @@ TABLE: dict[str, Kind] = {
     "kill-in-snapshot": _kill("snapshot", "SIGKILL while a round copies the member's local progress"),
     "kill-in-round": _kill("round", "SIGKILL while a round is summed over the members"),
     "kill-in-merge": _kill("merge", "SIGKILL right after the model has merged a round's result"),
+    # -- total losses --
+    "lose-all": _all("SIGKILL to all keepers and trainers: the job resumes from a checkpoint"),
+    "lose-all-and-etcd": _all("the same, and etcd restarts without its data", OUTAGE),
     # -- leases --
     "revoke-lease": Kind("lease", "", "", "revoke a lease: the keys of a running member are deleted"),
     "revoke-all": _all("revoke all members' leases at once"),
@@ -152,7 +155,9 @@ SICK = {"nan-gradients": float("nan"), "huge-gradients": 1e6}
 
 They ruin the training unless the job has `check_gradients`, which excludes that replica.
 """
-NOT_LOCAL = ("nan", "corrupt", *SICK, *HANGS, *STAGES)
+TOTAL = ("lose-all", "lose-all-and-etcd")
+"""The faults that leave no replica with the state. The job needs checkpoints to survive them."""
+NOT_LOCAL = ("nan", "corrupt", *SICK, *HANGS, *STAGES, *TOTAL)
 """The faults that do not apply to a job that trains with LocalSGD or DiLoCo."""
 ASKED_FOR = ("nan", "corrupt", "net-flip", *SICK)
 """The faults that silently corrupt data.
@@ -166,7 +171,7 @@ PARTITIONS = tuple(name for name in TABLE if name.startswith("part-"))
 
 The hosts are simulated with network namespaces. `netns.missing` tells whether that is possible here.
 """
-_SPECIAL = {*LOCAL, *STAGES, *HANGS, *ASKED_FOR, *OF_THREE, *PARTITIONS, "etcd-expire-token"}
+_SPECIAL = {*LOCAL, *STAGES, *HANGS, *ASKED_FOR, *OF_THREE, *PARTITIONS, *TOTAL, "etcd-expire-token"}
 DEFAULT = tuple(name for name in TABLE if name not in _SPECIAL)
 """The faults that a plan contains by default."""
 FROM_OUTSIDE = tuple(n for n, kind in TABLE.items() if isinstance(kind.act, Signals) or "revoke" in n)

@@ -12,7 +12,7 @@ from collections.abc import Sequence, Set
 import msgspec
 
 from ftkit.errors import ConfigError
-from ftkit.lab.faults.kinds import ALL, DEFAULT, LONG, OUTAGE, SHORT, STAGES, TABLE, TAKES_TWO
+from ftkit.lab.faults.kinds import ALL, DEFAULT, LONG, OUTAGE, SHORT, STAGES, TABLE, TAKES_TWO, TOTAL
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,7 +105,7 @@ def plan(
                 chance=round(chance, 6),
                 # Some faults need a healthy job: running members must repopulate a wiped etcd, half of the
                 # members must continue after a partition, and a state source is killed after another member.
-                calm=unrest >= turmoil or kind in ("etcd-wipe", "part-halves", *TAKES_TWO, *STAGES),
+                calm=unrest >= turmoil or kind in ("etcd-wipe", "part-halves", *TAKES_TWO, *STAGES, *TOTAL),
             )
         )
         at += gap * every_s

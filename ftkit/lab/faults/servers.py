@@ -189,7 +189,7 @@ def impossible(kind: str, *, num: int, auth: bool) -> str:
         return f"{kind} needs three etcd servers (--etcd-servers 3)"
     if kind == "etcd-expire-token" and not auth:
         return f"{kind} needs an etcd with authentication (--etcd-auth)"
-    if kind == "etcd-wipe" and auth:
+    if kind in ("etcd-wipe", "lose-all-and-etcd") and auth:
         return f"{kind} cannot be used with authentication (--etcd-auth), because it deletes etcd's users"
     if kind == "etcd-full" and not etcdctl_path().is_file():
         return f"{kind} needs etcdctl to undo the fault, but {etcdctl_path()} is missing"
