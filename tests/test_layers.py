@@ -69,6 +69,7 @@ LAYERS = {
 NEIGHBOURS = {
     ("ftkit.core", "ftkit.errors"),
     ("ftkit.compat.lab", "ftkit.lab"),
+    ("ftkit.keeper", "ftkit.checkpoint"),
     ("ftkit.keeper", "ftkit.etcd"),
     ("ftkit.keeper", "ftkit.groups"),
     ("ftkit.runtime.joining", "ftkit.runtime.features"),

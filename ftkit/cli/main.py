@@ -29,6 +29,7 @@ Fault tolerant PyTorch training over etcd.
   ftkit launch --groups 2 -- train.py           run two replica groups, restart them if they fail
   ftkit run -- train.py                         run one node of a job under a scheduler
   ftkit status                                  show which groups are training, or why none is
+  ftkit report DIR                              tell afterwards what has failed, and what it has cost
   ftkit doctor                                  check etcd, settings and this machine
 
 A quorum is the agreed set of replica groups that train together.
@@ -45,6 +46,7 @@ COMMANDS = {
     "status": "show the members, quorum and step, or why there is no quorum",
     "watch": "follow quorums, arrivals, departures and aborts as they happen",
     "dashboard": "a live view of the job in the browser or the terminal",
+    "report": "tell what has happened to a job: its faults, their costs, skipped data",
     "drain": "ask a replica group to leave at its next step boundary",
     "evict": "remove a replica group, and kill it if it does not leave in time",
     "stack": "print the Python stacks of a replica group, even a hung one",

@@ -2,7 +2,8 @@
 
 A quorum is the agreed set of replica groups that train together.
 
-The output starts with the job's most recent quorums and the groups that are currently live.
+The output starts with the job's most recent quorums, the faults since the first of them, and the groups that
+are currently live. `ftkit report` shows the whole past.
 """
 
 from __future__ import annotations
@@ -38,7 +39,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of `ftkit watch`."""
     add_json(parser)
     parser.add_argument(
-        "--history", type=int, default=10, metavar="N", help="past quorums to show first (default: 10)"
+        "--history",
+        type=int,
+        default=10,
+        metavar="N",
+        help="past quorums to show first, with the events among them (default: 10)",
     )
     parser.add_argument("--tickets", action="store_true", help="also show requests to join a new quorum")
     add_duration(parser, "--for", "exit after S seconds", dest="for_s")
@@ -63,7 +68,7 @@ def run(args: argparse.Namespace) -> int:
         inbox.put(nothing or timeline.listed(found, num_history=args.history))
 
     def changes(events: Sequence[WatchEvent], _revision: int) -> None:
-        inbox.put([moment for e in events for moment in timeline.changed(e.key, e.value)])
+        inbox.put([moment for e in events for moment in timeline.changed(e.key, e.value)] + timeline.logged())
 
     # Each outage is reported once below, so silence the library's log messages about it.
     logging.getLogger("ftkit.etcd").addHandler(logging.NullHandler())

@@ -114,6 +114,7 @@ class Board:
         """
         for change in changes:
             self._tell(self.timeline.changed(change.key, change.value), wall)
+        self._tell(self.timeline.logged(), wall)
 
     def untold(self, keys: Iterable[KV]) -> tuple[str, str] | None:
         """Return the etcd key range of the quorums that have not been displayed yet.
@@ -161,7 +162,7 @@ class Board:
             rows=tuple(map(self._row, shown[:NUM_MEMBERS])),
             num_hidden=max(0, len(members) - NUM_MEMBERS),
             rates=tuple(self._rates),
-            spans=spans,
+            spans=self.timeline.history(),
             moments=tuple(self._moments),
             etcd_error=clip(etcd_error),
             etcd_bytes=None if space is None else space.size,

@@ -74,7 +74,7 @@ def parse(name: str, keys: Mapping[str, bytes]) -> Job:
 
 
 def read(etcd: Etcd, name: str) -> Job:
-    """Read the job's keys, except for the quorum history, which can be large."""
+    """Read the job's keys, except for the event log and the quorum history, which can be large."""
     keys = JobKeys(name)
-    found, _ = etcd.range(keys.prefix, keys.timeline)
+    found, _ = etcd.range(keys.prefix, keys.log)
     return parse(name, {kv.key: kv.value for kv in found})

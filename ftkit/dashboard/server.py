@@ -19,11 +19,11 @@ import threading
 import time
 from collections.abc import Iterable
 from http import HTTPStatus
-from importlib.resources import files
 from typing import Any
 
 import msgspec
 
+from ftkit.dashboard.account_views import page_file
 from ftkit.dashboard.feed import Feed
 from ftkit.dashboard.guard import Guard, is_address
 from ftkit.errors import ConfigError
@@ -37,7 +37,7 @@ _NOT_READ = "the job has not been read from etcd yet"
 _PAGE = {
     "/": ("page.html", "text/html"),
     "/page.css": ("page.css", "text/css"),
-    "/page.js": ("page.js", "text/javascript"),
+    "/page.js": ("parts.js", "page.js", "text/javascript"),
 }
 _POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; "
@@ -114,8 +114,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         if refusal is not None:
             self.send_error(HTTPStatus.FORBIDDEN, refusal)
         elif path in _PAGE:
-            name, kind = _PAGE[path]
-            self._send((files("ftkit.dashboard") / "page" / name).read_bytes(), f"{kind}; charset=utf-8")
+            *names, kind = _PAGE[path]
+            self._send(page_file(*names).encode(), f"{kind}; charset=utf-8")
         elif path == "/state.json":
             self._send_state()
         elif path == "/events":

@@ -2,21 +2,31 @@
 
 This module does no I/O. If the etcd watch has missed changes, the caller reads all keys again. The module
 then compares them with its cache, and reports the differences.
+
+Some keys hold the job's event log. It adds the past that the other keys have forgotten, and faults that they
+never show. An event that both sources know is shown once.
 """
 
 from __future__ import annotations
 
+import math
+import zlib
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from ftkit.core.judge import is_graceful_exit
 from ftkit.core.model import Abort, Control, Departed, Quorum, Record, Ticket
+from ftkit.dashboard.account import Account, Fault, account
 from ftkit.dashboard.job import decode
 from ftkit.dashboard.text import clip, count
 from ftkit.etcd.keys import KINDS, JobKeys
+from ftkit.telemetry import event_log
+from ftkit.telemetry.event_log import ID_LENGTH, Event
 
 NUM_SPANS = 60
+_MOST_LOGGED = 20_000
 NUM_NAMES = 40
 """The maximum number of member names stored per quorum for the membership chart."""
 
@@ -28,7 +38,7 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
     """The kind of event.
 
     It is `epoch` (a new quorum), `joined`, `vanished`, `departed`, `abort`, `ticket` (a join request),
-    `request` or `acknowledged`.
+    `request` or `acknowledged`. The event log adds `fault` and `note`.
     """
     text: str
     replica_id: str = ""
@@ -41,6 +51,10 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
     """
     earlier: bool = False
     """Whether the event had already happened when ftkit began to watch the job in etcd."""
+    graceful: bool = False
+    """Whether the event belongs to a departure that is no failure, as at the end of training."""
+    id: str = ""
+    """A text that is equal for the reports of one quorum or exit in etcd's keys and in the event log."""
 
     def stamped(self, now: float) -> Moment:
         """Return the event with a missing time set to `now`.
@@ -63,6 +77,83 @@ class Span(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
 
 
+def logged_spans(events: Sequence[Event], most: int) -> list[Span]:
+    """Return the newest quorums of an event log."""
+    return [
+        Span(
+            epoch=event.quorum,
+            time=event.time,
+            num_members=len(event.members),
+            members=tuple(map(clip, list(event.members)[:NUM_NAMES])),
+            reason=clip(event.text),
+        )
+        for event in _quorums(events)[-most:]
+    ]
+
+
+def logged_moments(events: Sequence[Event], told: Account, most: int) -> list[Moment]:
+    """Return the newest events of a log, oldest first. `told` is the account of `events`."""
+    moments = [
+        Moment(
+            event="epoch",
+            text=_describe(e.quorum, list(e.members), e.text) + (f", step {e.step}" if e.step else ""),
+            epoch=e.quorum,
+            time=e.time,
+            id=_quorum_id(e.quorum, e.members.values()),
+        )
+        for e in _quorums(events)[-most:]
+    ]
+    moments += map(_of_fault, (*told.faults[-most:], *told.departures[-most:]))
+    moments += (
+        Moment(event="note", text=f"{note.kind}: {note.text}", time=note.time)
+        for note in (*told.skipped[-most:], *told.notes[-most:])
+    )
+    moments += (
+        Moment(
+            event="departed",
+            text=f"{e.replica} has finished the training at step {e.step}",
+            replica_id=e.replica,
+            time=e.time,
+            graceful=True,
+            id=_exit_id(e.replica, e.incarnation, is_graceful=True),
+        )
+        for e in events
+        if e.kind == "finished"
+    )
+    return sorted(moments, key=lambda moment: moment.time or 0.0)[-most:]
+
+
+def _quorums(events: Sequence[Event]) -> list[Event]:
+    """Return the events of the quorums, without the second copy of each."""
+    return list({(e.quorum, *e.members.values()): e for e in events if e.kind == "quorum"}.values())
+
+
+def _of_fault(fault: Fault) -> Moment:
+    who = _some([fault.replica, *fault.others]) + (f" on {fault.host}" if fault.host else "")
+    is_graceful = fault.kind == "left"
+    return Moment(
+        event="departed" if fault.exited else "vanished" if fault.kind == "lost" else "fault",
+        text=": ".join(filter(None, (who, fault.kind, fault.error or fault.cause))),
+        replica_id=fault.replica,
+        time=fault.time,
+        graceful=is_graceful,
+        id=_exit_id(fault.replica, fault.incarnation, is_graceful=is_graceful) if fault.exited else "",
+    )
+
+
+def _quorum_id(number: int, incarnations: Iterable[str]) -> str:
+    return f"{number}/{zlib.crc32(' '.join(one[-ID_LENGTH:] for one in incarnations).encode()):x}"
+
+
+def _exit_id(replica_id: str, incarnation: str, *, is_graceful: bool) -> str:
+    return f"{replica_id}/{incarnation[-ID_LENGTH:]}/{'left' if is_graceful else 'failed'}"
+
+
+def _describe(number: int, names: Sequence[str], reason: str) -> str:
+    text = f"quorum {number}: {count(len(names), 'replica group')} ({_some(names)})"
+    return f"{text}, {reason}" if reason else text
+
+
 class Timeline:
     """A cache of a job's etcd keys that turns changes to those keys into events."""
 
@@ -71,7 +162,13 @@ class Timeline:
         self.complete = False
         """Whether all of the job's keys have been read at least once."""
         self.spans: deque[Span] = deque(maxlen=NUM_SPANS)
-        self._prefix = JobKeys(job).prefix
+        self._prefix, self._log = JobKeys(job).prefix, JobKeys(job).log
+        self._logged_spans: list[Span] = []
+        self._logged: dict[tuple[str, str, float | None], Moment] = {}
+        """The events of the log that have been returned, by their id, their text and otherwise their time."""
+        self._logged_ids: set[str] = set()
+        self._live_ids: deque[str] = deque(maxlen=_MOST_LOGGED)
+        self._log_has_grown = False
         self._tickets = tickets
         self._last: Quorum | None = None
 
@@ -85,13 +182,19 @@ class Timeline:
         if first:
             history = sorted(key for key in keys if key.startswith(f"{self._prefix}timeline/"))
             self.known.update((key, keys[key]) for key in history[: max(0, len(history) - num_history)])
-        moments: list[Moment] = []
+        for key in [key for key in keys if key.startswith(self._log) and self.known.get(key) != keys[key]]:
+            self.changed(key, keys[key])
+        moments = self.logged()
+        if first:
+            starts = [at for at, moment in enumerate(moments) if moment.event == "epoch"] + [len(moments)]
+            moments = moments[starts[-1 - num_history] if num_history < len(starts) - 1 else 0 :]
         for key in sorted(set(self.known) - set(keys), key=self._order):
             moments += self.changed(key, None)
         for key in sorted(keys, key=self._order):
             if self.known.get(key) != keys[key]:
                 moments += self.changed(key, keys[key])
         if first:  # Live groups are current information. All other events predate the watch.
+            moments.sort(key=lambda moment: moment.time or math.inf)
             return [m if m.event == "joined" else msgspec.structs.replace(m, earlier=True) for m in moments]
         return moments
 
@@ -100,10 +203,36 @@ class Timeline:
         before = self.known.pop(key, None)
         if value is not None:
             self.known[key] = value
+        if key.startswith(self._log):
+            self._log_has_grown = self._log_has_grown or value is not None
+            return []
         section, _, name = key.removeprefix(self._prefix).partition("/")
         kind = KINDS.get("epoch" if section in ("timeline", "membership") else section, dict)
         moment = self._moment(section, name, before, None if value is None else decode(value, kind))
-        return [] if moment is None else [moment]
+        if moment is None or (moment.id and moment.id in self._logged_ids):
+            return []
+        self._live_ids.append(moment.id)
+        return [moment]
+
+    def logged(self) -> list[Moment]:
+        """Return what the event log has added since the last call. Call this after each batch of changes."""
+        if not self._log_has_grown:
+            return []
+        self._log_has_grown = False
+        events, _ = event_log.decode(value for key, value in self.known.items() if key.startswith(self._log))
+        told, before = account(events), self._logged
+        moments = logged_moments(events, told, _MOST_LOGGED)
+        self._logged = {(m.id, m.text, None if m.id else m.time): m for m in moments}
+        self._logged_ids, self._logged_spans = {m.id for m in moments}, logged_spans(events, NUM_SPANS)
+        # Only the log has the last line of a traceback, so such an exit is worth a second line.
+        errors = {_exit_id(f.replica, f.incarnation, is_graceful=False) for f in told.faults if f.error}
+        shown = set(self._live_ids) - errors - {""}
+        return [m for key, m in self._logged.items() if key not in before and m.id not in shown]
+
+    def history(self) -> tuple[Span, ...]:
+        """Return the newest quorums. Unlike `spans`, they include those of the job's earlier runs."""
+        since = self.spans[0].time - 0.001 if self.spans else math.inf
+        return (*(span for span in self._logged_spans if span.time < since), *self.spans)[-NUM_SPANS:]
 
     def _order(self, key: str) -> tuple[int, str]:
         """Return a sort key for an etcd key.
@@ -121,7 +250,8 @@ class Timeline:
         """
         match found:
             case None if section == "members":
-                return Moment(event="vanished", replica_id=name, text=f"{name} is no longer live")
+                text, has_left = f"{name} is no longer live", self._has_left(name, before)
+                return Moment(event="vanished", replica_id=name, text=text, graceful=has_left)
             case None if section == "control":
                 what, _, who = name.partition("/")
                 return Moment(event="acknowledged", replica_id=who, text=f"{what} of {who} acknowledged")
@@ -140,10 +270,13 @@ class Timeline:
             case Departed(replica_id=who):
                 where = f" on {found.host}" if found.host else ""
                 text = f"{who} exited{where}: {found.how or 'unknown'}, version {found.version}"
-                return Moment(event="departed", replica_id=who, text=text)
+                has_left = found.how == "left"
+                same = _exit_id(who, found.incarnation, is_graceful=has_left)
+                return Moment(event="departed", replica_id=who, text=text, graceful=has_left, id=same)
             case Abort(epoch=quorum_id, by=by):
                 text = f"quorum {quorum_id} aborted by {by or 'unknown'}: {found.why or 'no reason given'}"
-                return Moment(event="abort", replica_id=by, epoch=quorum_id, text=text)
+                has_left = found.why in (f"{by}: left", f"{by} leaves") or is_graceful_exit(found.why)
+                return Moment(event="abort", replica_id=by, epoch=quorum_id, text=text, graceful=has_left)
             case Control(replica_id=who):
                 by = f" by {found.by}" if found.by else ""
                 return Moment(event="request", replica_id=who, text=f"{found.what} of {who} requested{by}")
@@ -152,6 +285,14 @@ class Timeline:
                 text = f"{who} {what}, version {found.version}"
                 return Moment(event="ticket", replica_id=who, epoch=quorum_id, text=text)
         return None
+
+    def _has_left(self, name: str, member: bytes | None) -> bool:
+        """Return whether etcd records a graceful exit of the start that the key `member` has described."""
+        record = decode(member or b"", Record)
+        gone = decode(self.known.get(f"{self._prefix}departed/{name}", b""), Departed)
+        if isinstance(record, str) or isinstance(gone, str):
+            return False
+        return gone.how == "left" and gone.proves(record.incarnation)
 
     def _quorum(self, quorum: Quorum) -> Moment | None:
         if quorum == self._last:  # The `epoch` key and its copy under `timeline` are the same event.
@@ -167,15 +308,15 @@ class Timeline:
                 reason=clip(quorum.reason),
             )
         )
-        text = f"quorum {quorum.id}: {count(len(names), 'replica group')} ({_some(names)})"
-        text += f", {quorum.reason}" if quorum.reason else ""
+        text = _describe(quorum.id, names, quorum.reason)
         if quorum.members:
             highest = quorum.newest()
             behind = [entry.replica_id for entry in quorum.members if entry.version != highest]
             if not quorum.after:  # Otherwise the version is outdated, because the members kept training.
                 text += f", version {highest}"
             text += f", {_some(behind)} must heal" if behind else ""
-        return Moment(event="epoch", text=text, epoch=quorum.id, time=quorum.time or None)
+        same = _quorum_id(quorum.id, (entry.incarnation for entry in quorum.members))
+        return Moment(event="epoch", text=text, epoch=quorum.id, time=quorum.time or None, id=same)
 
 
 def _some(names: Iterable[str]) -> str:

@@ -147,6 +147,7 @@ class JobKeys:
         self.departed = self.prefix + "departed/"
         self.control = self.prefix + "control/"
         self.timeline = self.prefix + "timeline/"
+        self.log = self.prefix + "timeline-log/"  # It directly precedes `timeline`, which is as large.
         self.stats = self.prefix + "stats/"
         self.setup = self.prefix + "setup/"
         self.sizes = self.prefix + "sizes/"

@@ -25,6 +25,7 @@ from ftkit.core.hang import Verdict
 from ftkit.core.model import FRESH
 from ftkit.errors import EtcdAuthError, EtcdError, EtcdNoSpace, FtkitError, GroupOver, KeeperError
 from ftkit.etcd.client import Etcd
+from ftkit.etcd.folder import EtcdFolder
 from ftkit.etcd.keys import JobKeys
 from ftkit.groups.store import host_of
 from ftkit.keeper import messages as msg
@@ -42,6 +43,7 @@ from ftkit.keeper.processes import pid_space
 from ftkit.keeper.progress import ProgressReader, RankProgress, StepPhase
 from ftkit.keeper.rank_connections import listen_for_ranks, tell
 from ftkit.keeper.reachability import Reachability
+from ftkit.keeper.recorder import Recorder
 from ftkit.keeper.replica_group import ReplicaGroup
 from ftkit.keeper.sealing import seal
 from ftkit.keeper.setup import Setup
@@ -156,6 +158,7 @@ class Keeper:
             on_admitted=self._on_admitted,
             on_error=self._on_error,
         )
+        self._recorder = Recorder(settings, self._incarnation, self._core.seen, EtcdFolder(etcd, self._keys))
         self._hangs = HangMonitor(settings, self._core)
         self._absentees = Absentees(self._loop, self._core)
         self._reach = Reachability(
@@ -201,6 +204,7 @@ class Keeper:
         self._heartbeat()
         if self._takeover:  # A rank that died together with the previous keeper never reconnects.
             self._loop.call_later(self._settings.timeout, self._give_up_missing)
+            self._recorder.trouble("keeper", "its keeper died or stood still, and was replaced")
         self._loop.run_forever()
         if self._crash is not None:
             raise self._crash
@@ -235,6 +239,8 @@ class Keeper:
             time.sleep(_RECOVERY_S)
         self._core.close()
         self._goodput.close(self._last_totals())
+        self._recorder.progress(self._last_totals())
+        self._recorder.close()
         self._etcd.close()
         if self._progress is not None:
             self._progress.close()
@@ -244,6 +250,7 @@ class Keeper:
     def _on_handled(self, event: ev.Event) -> None:
         self._stacks.note(event)
         self._checkpoints.look()
+        self._recorder.handled(event)
         if isinstance(event, ev.Held) and event.member and not self._is_member:
             self._is_member = True
             self._welcome()
@@ -261,6 +268,7 @@ class Keeper:
         if isinstance(effect, ev.Offer):
             self._group.offered()
             self._reach.offered(effect)
+            self._recorder.offered(effect)
             if self._totals() is None:
                 self._goodput.read(lambda totals: self._soon(self._tell_stored, totals))
             self._is_first = effect.quorum.members[0].replica_id == self._name
@@ -291,6 +299,8 @@ class Keeper:
         self._ranks[hello.rank] = peer
         self._size.keep(hello.planned_replicas)
         self._hangs.has_copies = hello.has_copies
+        if hello.running is not None:  # This keeper replaces one that may have reported for the job.
+            self._is_first = hello.running.members[0].replica_id == self._name
         self._launcher.unit = "round" if hello.trains_locally else "step"
         if self._is_local(hello) and not self._liveness.reports(hello.rank):
             self._liveness.add(hello.rank, hello.pid)
@@ -374,6 +384,9 @@ class Keeper:
                 tell(peer, msgspec.structs.replace(answer, checkpoint=unfinished))
         elif isinstance(message, msg.CheckpointReport):
             self._checkpoints.hear(message)
+            self._recorder.saved(message)
+        elif isinstance(message, msg.Note):
+            self._recorder.hear(message)
         elif isinstance(message, msg.Renewal):
             self._lock_key.write(message, self._core.lease.id)
         elif isinstance(message, msg.AskRenewal):
@@ -458,6 +471,7 @@ class Keeper:
         # This is a fallback for old kernels. Normally `liveness.py` notices the exit sooner.
         if os.getppid() != self._parent:
             self._on_end(0, "ended")
+        self._recorder.look(self.position()[1], self._last_error[0])
         self._core.look()
         self._check_reach()
         self._absentees.look()
@@ -510,6 +524,7 @@ class Keeper:
             )
             if totals is not None:
                 self._goodput.write(totals)
+                self._recorder.progress(totals)
 
     def _totals(self) -> Totals | None:
         totals = None if self._times.latest is None else self._times.latest.totals
@@ -620,6 +635,7 @@ class Keeper:
         finished = isinstance(event, ev.Goodbye) and event.finished
         # The ranks answer `finished` like a request, and they do not answer a request between two quorums.
         asked = self._told_to_leave != "finished" if self._told_to_leave else self._core.leaves
+        self._recorder.exiting(event, finished=finished, asked=asked)
         self._launcher.exiting(
             event.version.step,
             finished=finished,
@@ -670,6 +686,7 @@ class Keeper:
             self._refuse(error)
             return
         text = str(error)
+        self._recorder.trouble("etcd", text)
         level = logging.DEBUG if text == self._last_error[0] else logging.WARNING
         logger.log(level, "%s: %s", self._name, text)
         self._last_error = (text, time.monotonic())

@@ -310,8 +310,18 @@ class Renewal(msgspec.Struct, frozen=True, kw_only=True, tag="renewal"):
     """The index of the script's training that uses the directory."""
 
 
+class Note(msgspec.Struct, frozen=True, tag="note"):
+    """A rank's entry for the job's event log. The kind `error` has the last line of the rank's traceback."""
+
+    time: float
+    kind: str
+    text: str
+    step: int
+    replica: str = ""
+
+
 _AboutCheckpoints: TypeAlias = CheckpointReport | AskRenewal | Renewal
 ToKeeper: TypeAlias = (
-    Hello | AskSetup | AskSources | Moved | Size | Timings | WhoRemains | _AboutCheckpoints | RankEvent
+    Hello | AskSetup | AskSources | Moved | Note | Size | Timings | WhoRemains | _AboutCheckpoints | RankEvent
 )
 ToRank: TypeAlias = Welcome | Sources | Stored | RankEffect | Heartbeat | Remaining | Renewal | Refused | Gone

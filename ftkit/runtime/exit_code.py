@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from types import FrameType, TracebackType
 
+from ftkit.config.scrub import scrub
 from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, LEFT_EXIT, SICK_EXIT, ConfigError, Overtaken, ReplicaSick
 
 _GRACEFUL = (None, 0, LEFT_EXIT, 128 + signal.SIGTERM)
@@ -138,6 +139,19 @@ def describe_exit() -> str:
     if isinstance(error, SystemExit) and has_crashed():
         return f"exit {error.code if isinstance(error.code, int) else 1}"
     return f"raised {type(error).__name__}" if has_crashed() and not isinstance(error, Overtaken) else "left"
+
+
+def describe_error() -> str:
+    """Return the last line of the traceback with which the script is ending, without secrets, or ""."""
+    error = sys.exc_info()[1] or getattr(sys, "last_value", None)
+    if error is None or isinstance(error, SystemExit) or describe_exit() == "left":
+        return ""
+    lines = scrub("".join(traceback.format_exception_only(error))).splitlines()
+    line = next((line for line in lines if not line.startswith(" ")), "")  # A SyntaxError quotes code first.
+    places = [
+        f" ({os.path.basename(f.filename)}:{f.lineno})" for f in traceback.extract_tb(error.__traceback__)
+    ]
+    return line + scrub("".join(places[-1:]))
 
 
 def before_thread_pools_close(function: Callable[..., None], *arguments: object) -> None:

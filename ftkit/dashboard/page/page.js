@@ -1,68 +1,19 @@
-"use strict";
-// Everything that comes from the job is set as text (textContent, createTextNode), never as markup.
+
+// -- the dashboard, which follows parts.js ------------------------------------------------------
 
 const QUIET_MS = 6000;
 const PARTS = ["data", "compute", "wait", "recovery"];
-const USES = {productive: "committed steps", quorum: "waiting for a quorum", repeated: "repeated steps", pauses: "other pauses",
-  idle: "since the last step"};
-const $ = (id) => document.getElementById(id);
-let board = null, behind = 0, heard = Date.now(), shown = {};
-
-function h(tag, props, ...children) {
-  const node = document.createElement(tag);
-  for (const [key, value] of Object.entries(props || {})) node[key] = value;
-  node.append(...children.flat().map((c) => (c instanceof Node ? c : document.createTextNode(String(c)))));
-  return node;
-}
-
-function s(tag, attributes, ...children) {
-  const node = document.createElementNS("http://www.w3.org/2000/svg", tag);
-  for (const [key, value] of Object.entries(attributes || {})) node.setAttribute(key, String(value));
-  node.append(...children);
-  return node;
-}
-
-// -- formatting ---------------------------------------------------------------------------------
-
-const now = () => Date.now() / 1000 - behind;
-
-function duration(seconds) {
-  if (seconds < 10) return `${Math.max(0, seconds).toFixed(1)} s`;
-  for (const [unit, smaller, size, small] of [["d", "h", 86400, 3600], ["h", "m", 3600, 60], ["m", "s", 60, 1]])
-    if (seconds >= size) return `${Math.floor(seconds / size)}${unit} ${Math.floor((seconds % size) / small)}${smaller}`;
-  return `${Math.floor(seconds)} s`;
-}
-
-function size(bytes) {
-  for (const unit of ["B", "KiB", "MiB", "GiB"]) {
-    if (bytes < 1024) return `${bytes.toFixed(unit === "B" ? 0 : 1)} ${unit}`;
-    bytes /= 1024;
-  }
-  return `${bytes.toFixed(1)} TiB`;
-}
-
-function clock(seconds) {
-  const date = new Date(seconds * 1000);
-  if (isNaN(date)) return "?";
-  const time = date.toLocaleTimeString([], {hour12: false});
-  return now() - seconds > 43200 ? `${date.getMonth() + 1}-${date.getDate()} ${time}` : time;
-}
+let board = null, heard = Date.now(), shown = {};
 
 const unit = () => (board.local ? "round" : "step");
 const ago = (seconds) => `${duration(now() - seconds)} ago`;
-const known = (value, show) => (value === null || value === undefined ? "–" : show(value));
 const short = (seconds) => (seconds >= 1 ? duration(seconds) : `${(seconds * 1000).toFixed(seconds < 0.01 ? 1 : 0)} ms`);
 const perSecond = (rate) => (rate && rate < 0.1 ? rate.toPrecision(2) : rate.toFixed(2));
-const percent = (share) => `${(100 * share).toFixed(1)}%`;
-const plural = (n, thing) => `${n} ${thing}${n === 1 ? "" : "s"}`;
 // The JSON keeps the released names, in which "epoch" means a quorum.
 const stateLabel = (state) => (state === "in epoch" ? "in quorum" : state);
 const healthLabel = (health) => ({healthy: "training", degraded: "short of replicas"})[health] || health;
-const slug = (text) => text.replace(/[^a-z]+/g, "-");
 
 // -- charts -------------------------------------------------------------------------------------
-
-const room = (id, least) => Math.max(least, $(id).clientWidth);
 
 function rateChart(rates) {
   const width = room("rate", 240), height = 84, left = 38, bottom = 14;
@@ -85,46 +36,6 @@ function rateChart(rates) {
     label(left - 5, y(top) + 8, String(Number(top.toPrecision(2))), "end"), label(left - 5, base, "0", "end"),
     label(left, height - 1, clock(from), "start"), label(width, height - 1, clock(to), "end"));
   svg.setAttribute("aria-label", `steps per second, last ${rates[rates.length - 1][1]}`);
-  return svg;
-}
-
-function lanes(spans, moments) {
-  const timed = spans.filter((e) => e.time > 0);
-  if (!timed.length) return h("p", {className: "muted"}, "No quorum has formed yet.");
-  const names = [...new Set(timed.flatMap((e) => e.members))].sort().slice(0, 30);
-  const end = Math.max(now(), timed[timed.length - 1].time + 1), from = timed[0].time;
-  const width = room("lanes", 480), row = 20, left = 130, foot = 18, height = names.length * row + foot;
-  const x = (t) => left + ((t - from) / (end - from)) * (width - left - 4);
-  const svg = s("svg", {width, height, role: "img", "aria-label": "members of each quorum"});
-  const write = (px, py, text, anchor) => {
-    const node = s("text", {x: px, y: py, "text-anchor": anchor});
-    node.textContent = text;
-    svg.append(node);
-  };
-  names.forEach((name, i) => write(left - 8, i * row + 14, name.length > 18 ? `${name.slice(0, 17)}…` : name, "end"));
-  const deaths = moments.filter((m) => m.time && (m.event === "departed" || m.event === "vanished"));
-  timed.forEach((quorum, i) => {
-    const until = i + 1 < timed.length ? timed[i + 1].time : end;
-    const span = (a, b) => Math.max(1, x(b) - x(a) - 1);
-    for (const name of quorum.members) {
-      const lane = names.indexOf(name);
-      if (lane < 0) continue;
-      const title = s("title");
-      title.textContent = `quorum ${quorum.epoch}, ${plural(quorum.num_members, "member")}: ${quorum.reason}`;
-      const died = deaths.find((m) => m.replica_id === name && m.time > quorum.time && m.time < until);
-      svg.append(s("rect", {x: x(quorum.time), y: lane * row + 4, width: span(quorum.time, died ? died.time : until), height: row - 8,
-        class: quorum.epoch % 2 ? "odd" : "even"}, title));
-    }
-    if (span(quorum.time, until) > 26) write(x(quorum.time) + span(quorum.time, until) / 2, height - 4, quorum.epoch, "middle");
-  });
-  for (const moment of moments) {
-    const lane = names.indexOf(moment.replica_id);
-    if (lane < 0 || !moment.time || moment.time < from || !["departed", "vanished", "joined"].includes(moment.event)) continue;
-    const title = s("title");
-    title.textContent = moment.text;
-    svg.append(s("circle", {cx: x(moment.time), cy: lane * row + row / 2, r: 4,
-      class: moment.event === "joined" ? "mark-join" : "mark-death"}, title));
-  }
   return svg;
 }
 
@@ -157,26 +68,6 @@ function checkpoint() {
   const {step, time, error} = board.checkpoint;
   const words = [time ? ago(time) : "", error ? "the last attempt has failed" : ""].filter(Boolean).join(" · ");
   return [figure("checkpoint", "Newest checkpoint", step === null ? "none yet" : `${unit()} ${step}`, words, error)];
-}
-
-// `parts` is a list of [class, seconds].
-function bar(parts, title) {
-  const total = parts.reduce((sum, [, seconds]) => sum + seconds, 0) || 1;
-  return h("span", {className: "bar", title}, parts.map(([name, seconds]) => {
-    const part = h("i", {className: `p-${name}`});
-    part.style.width = `${(100 * seconds) / total}%`;
-    return part;
-  }));
-}
-
-const legend = (name, words) => h("span", {className: "legend"}, h("span", {className: `dot p-${name}`}), words);
-
-function goodput() {
-  if (!board.goodput) return h("p", {className: "muted"}, "The goodput is known after the first steps.");
-  const {ratio, productive_s, lost_s, idle_s} = board.goodput;
-  const parts = [["productive", productive_s], ...Object.entries(lost_s), ["idle", idle_s]].filter(([, seconds]) => seconds >= 0.05);
-  return [h("div", {className: "share"}, h("b", {}, percent(ratio)), bar(parts, "")),
-    h("div", {}, parts.map(([name, seconds]) => legend(name, `${USES[name] || name} ${duration(seconds)}`)))];
 }
 
 function timeCell(row) {
@@ -216,12 +107,6 @@ function members() {
   return h("div", {}, table, ...more);
 }
 
-function moments() {
-  return h("ol", {}, [...board.moments].reverse().map((m) => h("li", {},
-    h("time", {}, m.time ? clock(m.time) : "earlier"),
-    h("span", {className: `dot e-${slug(m.event)}`, title: m.event === "epoch" ? "quorum" : m.event}), h("span", {}, m.text))));
-}
-
 function rest() {
   const lists = [["Requests not yet acknowledged", board.requests],
     ["Keys that cannot be read", board.broken]].filter(([, items]) => items.length);
@@ -235,11 +120,6 @@ function put(id, of, make) {
   if (shown[id] === key) return;
   shown[id] = key;
   $(id).replaceChildren(...[make()].flat());
-}
-
-function banner(id, text) {
-  $(id).hidden = !text;
-  if ($(id).textContent !== text) $(id).textContent = text;
 }
 
 function show() {
@@ -260,12 +140,12 @@ function show() {
   banner("warnings", [...board.warnings, ...(board.checkpoint?.error ? [`A checkpoint has failed on ${board.checkpoint.error}`] : [])].join("\n"));
   $("counts").textContent = Object.entries(board.counts).map(([state, n]) => `${n} ${stateLabel(state)}`).join(" · ");
   $("figures").replaceChildren(...figures());
-  put("goodput", board.goodput, goodput);
+  put("goodput", board.goodput, () => goodput(board.goodput));
   put("rate", [board.rates, $("rate").clientWidth], () => rateChart(board.rates));
   put("members", [board.rows, board.num_hidden, board.local], members);
   for (const cell of $("members").querySelectorAll("time")) cell.textContent = ago(Number(cell.dateTime));
-  $("lanes").replaceChildren(lanes(board.spans, board.moments));
-  put("moments", board.moments, moments);
+  $("lanes").replaceChildren(lanes(board.spans, board.moments, now()));
+  put("moments", board.moments, () => moments(board.moments));
   put("rest", [board.requests, board.broken], rest);
 }
 

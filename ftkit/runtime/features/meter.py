@@ -296,6 +296,7 @@ class Meter(Feature):
         self._report_at = 0.0
         if settings.group_rank == 0 and settings.replica_id in (name, self._quorums.members()[0]):
             logger.warning("%s %s", name, text % found)
+            self._quorums.log_event("straggler", f"{name} {text % found}")
 
     def before_goodbye(self) -> None:
         """Send the latest times to the keeper."""

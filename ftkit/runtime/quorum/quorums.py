@@ -17,6 +17,7 @@ from functools import partial
 import msgspec
 
 from ftkit.config import Settings
+from ftkit.config.scrub import scrub
 from ftkit.core import events as ev
 from ftkit.core.model import BROKEN, Quorum, newest_quorums
 from ftkit.core.rank import FINISHED, Fault, Phase
@@ -37,9 +38,11 @@ from ftkit.groups.reach import unreachable
 from ftkit.groups.store import host_of
 from ftkit.keeper.client import KeeperClient
 from ftkit.keeper.hangs import patience_s
+from ftkit.keeper.messages import Note
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.timer import StepTimer, Use
+from ftkit.runtime.exit_code import describe_error
 from ftkit.runtime.feature import Feature, Features
 from ftkit.runtime.quorum.connections import Connections, first_line
 from ftkit.runtime.quorum.healing import Healer
@@ -539,6 +542,8 @@ class Quorums:
                 text = "%s diverged from %s at version %s; tensors that differ: %s"
                 logger.warning(text, names, others, plan.version, tensors)
                 self.record("drifted", members=list(plan.drifted), kept=list(plan.sources))
+                if own == plan.sources[0] and self.settings.group_rank == 0:
+                    self.log_event("diverged", text % (names, others, plan.version, tensors))
             if own in plan.drifted:
                 self.progress.drifted(plan.version)
         if rank.drift.own_again:
@@ -658,6 +663,8 @@ class Quorums:
             finished = reached_end = False
         self.progress.mark(StepPhase.LEAVING)
         self.record("left")
+        if how.startswith("raised "):
+            self.log_event("error", describe_error())
         self.features.call(Feature.before_goodbye)
         version, since = self.rank.held, self.rank.trains_since or 0
         self._keeper.send(
@@ -676,6 +683,13 @@ class Quorums:
         """Add an event to the timeline, labeled with the current quorum id and step."""
         quorum = self.rank.quorum
         self._timeline.record(kind, 0 if quorum is None else quorum.id, self.rank.version.step, **detail)
+
+    def log_event(self, kind: str, text: str, replica: str = "") -> None:
+        """Add an event to the job's log, for `ftkit report`. One rank of one replica should call this.
+
+        The report lists the kind `skipped` as skipped data, and `sick` as a fault of `replica`.
+        """
+        self._keeper.send(Note(time.time(), kind, scrub(text), self.rank.version.step, replica))
 
     def fence(self) -> str | None:
         """Return the reason why this replica must not commit a step, or None if it may commit.

@@ -1,0 +1,72 @@
+"""Tell what has happened to a job: each fault with its cause and cost, the goodput, and the skipped data.
+
+The job keeps a log of its events in its checkpoint directory, and the command needs nothing else. Without
+DIR, it reads the copy in etcd, which is shorter and is lost with etcd's data. The job may still be running.
+"""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+import msgspec
+
+from ftkit.checkpoint.storage import Storage
+from ftkit.cli.connect import add_connection, open_etcd, settle
+from ftkit.cli.flags import add_json
+from ftkit.config import argument
+from ftkit.config.values import read_location
+from ftkit.dashboard.account import account
+from ftkit.dashboard.account_views import as_html, as_text
+from ftkit.errors import FtkitError
+from ftkit.telemetry.event_log import Event, read
+
+EXAMPLES = """\
+examples:
+  ftkit report s3://bucket/run-7
+  ftkit report run-7 --html run-7.html     one page that needs no server and no network
+  ftkit report --job llm-7                 a job without checkpoints
+  ftkit report run-7 --json | jq '.faults[] | select(.kind == "exception")'
+
+exit code: 0 if there is a log, whatever has happened to the job, and 1 if there is none.
+"""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare the flags of `ftkit report`."""
+    text = "the job's checkpoint_dir"
+    parser.add_argument("directory", nargs="?", type=argument(read_location), metavar="DIR", help=text)
+    add_json(parser)
+    parser.add_argument("--html", type=Path, metavar="FILE", help="write the report as a web page")
+    add_connection(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Print or write the report."""
+    events, warnings = _read(args)
+    told = account(events, warnings)
+    if args.html is not None:
+        args.html.write_text(as_html(told, events), encoding="utf-8")
+    if args.json:
+        print(msgspec.json.encode(told).decode())
+    else:
+        print(as_text(told) if args.html is None else f"wrote {args.html}")
+    return 0
+
+
+def _read(args: argparse.Namespace) -> tuple[list[Event], list[str]]:
+    if args.directory is not None:
+        storage = Storage(args.directory)
+        events, warnings = read(storage)
+        missing = f"{storage.url} has no event log; pass the checkpoint_dir of a job that has begun to train"
+    else:
+        from ftkit.etcd.folder import EtcdFolder  # These imports load grpc, which a directory does not need.
+        from ftkit.etcd.keys import JobKeys
+
+        settings = settle(args)
+        with open_etcd(settings) as etcd:
+            events, warnings = read(EtcdFolder(etcd, JobKeys(settings.job)))
+        missing = f"etcd has no event log of job {settings.job}; pass the job's checkpoint_dir, or see --job"
+    if not events:
+        raise FtkitError("; ".join(warnings) or missing)
+    return events, warnings

@@ -1,0 +1,315 @@
+"""Turn a job's event log into an account of its faults, their costs and its goodput. This module does no I/O.
+
+A replica whose host is lost writes no event. Its loss shows as a quorum that lacks it without an explanation.
+Likewise, the loss of all replicas shows as a quorum in which no member has a state.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+
+import msgspec
+
+from ftkit.core.goodput import Goodput, Totals
+from ftkit.telemetry.event_log import Event
+
+_ENDS = ("exit", "left", "ended", "finished")
+_TROUBLES = ("frozen", "hang", "keeper", "lease", "etcd", "wipe")
+_EXITS = {"raised": "exception", "hung": "hang", "gave": "gave up", "evicted": "evicted"}
+"""The kinds of faults, by the first word of `Departed.how`. Any other exit is a `crash`."""
+_NOT_THE_HOST = ("etcd", "lease", "wipe")
+_VANISHED = "it vanished without an exit, as when its host is lost"
+_TOGETHER_S = 3.0
+"""Trouble with etcd that begins within this many seconds on several replicas is one fault."""
+_EXPLAINS_S = 60.0
+"""How much later than the quorum without a replica its exit may come, and still explain its absence."""
+_RECOVERY_S = 900.0
+"""For how long lost time counts towards the last fault. Its replica usually rejoins within that time."""
+
+
+class Fault(msgspec.Struct, kw_only=True, gc=False):
+    """A failure, or a replica's departure on request. Unknown values are None or empty."""
+
+    time: float
+    """The Unix time at which the fault was noticed. For a total loss, it is the last sign of life."""
+    kind: str
+    """One of `crash`, `exception`, `hang`, `gave up`, `evicted`, `sick`, `lost`, `excluded`, `frozen`,
+    `keeper`, `lease`, `etcd`, `wipe` and `total loss`, or `left` for a departure.
+    """
+    replica: str = ""
+    incarnation: str = ""
+    host: str = ""
+    step: int | None = None
+    cause: str = ""
+    error: str = ""
+    """The last line of the traceback."""
+    others: list[str] = []
+    """The other replicas that had the same trouble with etcd."""
+    exited: bool = False
+    cost_s: float = 0.0
+    """The time that the job lost. Faults between the same two reports of the goodput share their cost."""
+
+
+class Host(msgspec.Struct, frozen=True):
+    """The faults of one host."""
+
+    host: str
+    num_faults: int
+    cost_s: float
+
+
+class Note(msgspec.Struct, frozen=True, gc=False):
+    """An event that is no fault, such as skipped data."""
+
+    time: float
+    kind: str
+    step: int | None
+    text: str
+
+
+class Account(msgspec.Struct, frozen=True, kw_only=True):
+    """What has happened to a job, as `ftkit report --json` prints it. The oldest events come first."""
+
+    job: str
+    state: str
+    """`finished`, `stopped` if all replicas have exited before that, or `unknown` if no end is recorded."""
+    step: int | None
+    start: float | None
+    end: float | None
+    """The Unix time of the last event."""
+    goodput: Goodput | None
+    faults: list[Fault]
+    departures: list[Fault]
+    skipped: list[Note]
+    notes: list[Note]
+    hosts: list[Host]
+    """The hosts with faults, beginning with the one that has most."""
+    warnings: Sequence[str]
+
+
+def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:
+    """Build the account of events that are sorted by time."""
+    story = _Story(events)
+    for event in events:
+        story.read(event)
+    found = sorted(story.faults, key=lambda fault: fault.time)
+    numbers, costs = Counter[str](), dict[str, float]()
+    for fault in found:
+        fault.cost_s = round(max(0.0, fault.cost_s), 3)
+        if fault.host and fault.kind not in ("left", *_NOT_THE_HOST):
+            numbers[fault.host] += 1
+            costs[fault.host] = costs.get(fault.host, 0.0) + fault.cost_s
+    has_stopped = story.quorum.members and all(one in story.ends for one in story.quorum.members.items())
+    return Account(
+        job=story.quorum.job,
+        state="finished" if story.has_finished else "stopped" if has_stopped else "unknown",
+        step=story.step,
+        start=events[0].time if events else None,
+        end=events[-1].time if events else None,
+        goodput=story.costs.goodput(),
+        faults=[fault for fault in found if fault.kind != "left"],
+        departures=[fault for fault in found if fault.kind == "left"],
+        skipped=[note for note in story.notes.values() if note.kind == "skipped"],
+        notes=[note for note in story.notes.values() if note.kind != "skipped"],
+        hosts=[Host(host, num, round(costs[host], 3)) for host, num in numbers.most_common()],
+        warnings=warnings,
+    )
+
+
+class _Story:
+    """A reader of the events in their order. A pair of strings is a replica and its incarnation."""
+
+    def __init__(self, events: Sequence[Event]) -> None:
+        self.ends = {(e.replica, e.incarnation): e.time for e in reversed(events) if e.kind in _ENDS}
+        self._last_quorum_at = {member: e.time for e in events for member in e.members.items()}
+        self.quorum = Event(time=0.0, kind="quorum")
+        self.faults: list[Fault] = []
+        self.notes: dict[tuple[str, int | None, str], Note] = {}
+        self.costs = _Costs()
+        self.step: int | None = None
+        self.has_finished = self._has_trained = False
+        self._alive_at = 0.0
+        self._hosts: dict[str, str] = {}
+        self._joining: set[tuple[str, str]] = set()
+        """The new members of a planned quorum that has committed no step. It may be replaced without them."""
+        self._open: dict[tuple[str, str], Fault] = {}
+        """The trouble that each replica is in."""
+        self._exits: dict[tuple[str, str, str], Fault] = {}
+        self._shared: dict[str, Fault] = {}
+        """The last fault of each kind that may hit several replicas."""
+
+    def read(self, event: Event) -> None:
+        """Take the next event."""
+        kind, who = event.kind, (event.replica, event.incarnation)
+        if event.totals is not None:
+            self.costs.read(event.totals)
+            self.step, self._alive_at, self._has_trained = _step_of(event.totals), event.time, True
+            if event.totals.quorum_id == self.quorum.quorum:
+                self._joining = set()
+        elif kind == "quorum":
+            self._enter(event)
+        elif kind in ("exit", "left"):
+            self._exit(event)
+        elif kind in _TROUBLES:
+            self._open[who] = self._trouble(event)
+        elif kind == "back":
+            self._open.pop(who, None)
+        elif kind == "sick":
+            self._add(event, kind)
+        elif kind == "finished":
+            self.has_finished, self.step = True, event.step
+        elif kind not in ("ended", "trimmed"):
+            note = Note(event.time, kind, event.step, event.text)
+            self.notes.setdefault((kind, event.step, event.text), note)
+
+    def _add(self, event: Event, kind: str) -> Fault:
+        fault = Fault(
+            time=event.time,
+            kind=kind,
+            replica=event.replica,
+            incarnation=event.incarnation,
+            host=event.host,
+            step=event.step,
+            cause=event.text,
+        )
+        self.faults.append(fault)
+        self.costs.note(fault)
+        return fault
+
+    def _exit(self, event: Event) -> None:
+        """Merge the reports of one exit, which come from its own keeper and from up to two others."""
+        who, key = (event.replica, event.incarnation), (event.replica, event.incarnation, event.kind)
+        if key not in self._exits:
+            word = re.sub(r"^rank \d+: ", "", event.text).partition(" ")[0].rstrip(":")
+            kind = "left" if event.kind == "left" else _EXITS.get(word, "crash")
+            hang = self._open.get(who)
+            self._exits[key] = hang if hang and hang.kind == kind else self._add(event, kind)
+        fault = self._exits[key]
+        fault.cause = "it was asked to leave" if event.kind == "left" else event.text
+        fault.exited, fault.error = True, fault.error or event.error
+        self._alive_at = event.time
+
+    def _trouble(self, event: Event) -> Fault:
+        shared = self._shared.get(event.kind)
+        if shared is None or event.time > shared.time + _TOGETHER_S or event.replica == shared.replica != "":
+            shared = self._add(event, event.kind)
+            if event.kind in _NOT_THE_HOST:
+                self._shared[event.kind] = shared
+        elif event.replica:
+            shared.others.append(event.replica)
+        return shared
+
+    def _enter(self, quorum: Event) -> None:
+        before, members = self.quorum, quorum.members.items()
+        if (quorum.quorum, quorum.members) == (before.quorum, before.members):
+            return  # This is the second member's copy.
+        is_start = quorum.step is None
+        noticed_at = self._alive_at if is_start else max(before.time, quorum.time - quorum.waited_s)
+        for who in () if quorum.planned else sorted(before.members.items() - members):
+            self._miss(who, quorum, noticed_at)
+        if is_start:
+            self._start(quorum, before)
+        self._hosts |= quorum.hosts
+        self._joining = (self._joining | (members - before.members.items())) if quorum.planned else set()
+        self.quorum, self._alive_at = quorum, quorum.time
+        self._has_trained = self._has_trained or quorum.planned
+
+    def _miss(self, who: tuple[str, str], quorum: Event, noticed_at: float) -> None:
+        """Record a member that `quorum` lacks, unless other events explain that."""
+        trouble = self._open.get(who)
+        if self.ends.get(who, math.inf) < quorum.time + _EXPLAINS_S:
+            return
+        is_alive = who in self.ends or self._last_quorum_at[who] > quorum.time
+        if is_alive and (trouble or who in self._joining):
+            return
+        if trouble and trouble.kind in ("frozen", "hang") and quorum.step is not None:
+            return
+        kind, text = ("excluded", "its peers went on without it") if is_alive else ("lost", _VANISHED)
+        step = self.step if quorum.step is None else quorum.step
+        fault = self._add(Event(time=noticed_at, kind=kind, step=step, text=text), kind)
+        (fault.replica, fault.incarnation), fault.host = who, self._hosts.get(who[0], "")
+
+    def _start(self, quorum: Event, before: Event) -> None:
+        """Handle a quorum without a state, which follows a finish, a graceful stop or a total loss."""
+        if self._has_trained:
+            last = before.members.items()
+            has_failed = any(who not in self.ends or (*who, "exit") in self._exits for who in last)
+            cause = None if self.has_finished else "failures" if has_failed else "quorum"
+            self.costs.restart(cause)
+            if cause == "failures":
+                text = "no replica with the state was left"
+                text += ", and etcd had no record of the job" if quorum.quorum == 1 else ""
+                self._add(Event(time=self._alive_at, kind="", step=self.step, text=text), "total loss")
+        self.has_finished = self._has_trained = False
+
+
+class _Costs:
+    """Adds up the goodput of all runs, and assigns the lost time to faults.
+
+    The replicas' own totals begin at zero in an empty etcd, and otherwise continue from a copy that may be
+    old. So only their growth counts, and the time across a restart is divided by the clock and the steps.
+    """
+
+    def __init__(self) -> None:
+        self._last: Totals | None = None
+        self._seconds = defaultdict[str, float](float)
+        self._work_s, self._num_steps = 0.0, 0
+        self._downtime: list[str | None] = []
+        """The cause of the time until the next totals, if the job has restarted. None: it had finished."""
+        self._new: list[Fault] = []
+        self._blamed: list[Fault] = []
+
+    def note(self, fault: Fault) -> None:
+        """Take a fault, which the next lost time belongs to."""
+        self._new.append(fault)
+
+    def restart(self, cause: str | None) -> None:
+        """Take note that the next totals do not continue the last ones."""
+        self._downtime.append(cause)
+
+    def read(self, totals: Totals) -> None:
+        """Take the next totals."""
+        last, self._last = self._last, totals
+        spent = self._growth(last or Totals(), totals)
+        if last is not None and (self._downtime or spent["productive"] < -totals.productive_s):
+            spent = self._across_restart(last, totals)
+        elif last is not None:
+            spent["productive"] += spent.pop("repeated", 0.0)  # `_across_restart` has counted these steps.
+            self._work_s += spent["productive"]
+            self._num_steps += _step_of(totals) - _step_of(last)
+        for cause, seconds in spent.items():
+            self._seconds[cause] += seconds
+        self._blamed = [f for f in self._new if f.kind == "total loss"] or self._new or self._blamed
+        age_s = 0.0 if self._new or not (last and self._blamed) else last.time - self._blamed[-1].time
+        # A later pause is rather an evaluation. A fault's time may be a little early, though.
+        causes = ("failures", "joins", "quorum", "repeated", *(["pauses"] if age_s < _TOGETHER_S else []))
+        cost_s = sum(spent.get(cause, 0.0) for cause in causes) if age_s < _RECOVERY_S else 0.0
+        for fault in self._blamed:
+            fault.cost_s += cost_s / len(self._blamed)
+        self._new, self._downtime = [], []
+
+    @staticmethod
+    def _growth(last: Totals, totals: Totals) -> dict[str, float]:
+        lost = {c: totals.lost_s.get(c, 0.0) - last.lost_s.get(c, 0.0) for c in last.lost_s | totals.lost_s}
+        return {**lost, "productive": totals.productive_s - last.productive_s}
+
+    def _across_restart(self, last: Totals, totals: Totals) -> dict[str, float]:
+        cause, gap_s = (*self._downtime, "failures")[0], totals.time - last.time
+        step_s = self._work_s / self._num_steps if self._num_steps > 0 else 0.0
+        gained_s = max(-self._seconds["productive"], min(gap_s, (_step_of(totals) - _step_of(last)) * step_s))
+        spent = {"productive": gained_s, "repeated": max(0.0, -gained_s)}
+        return {} if cause is None else {**spent, cause: gap_s - max(0.0, gained_s)}
+
+    def goodput(self) -> Goodput | None:
+        """Return the goodput of all runs together, or None if no totals are known."""
+        if self._last is None:
+            return None
+        lost = {cause: round(max(0.0, seconds), 3) for cause, seconds in self._seconds.items()}
+        return Totals(productive_s=lost["productive"], lost_s=lost, time=self._last.time).goodput()
+
+
+def _step_of(totals: Totals) -> int:
+    return totals.highest if totals.version is None or totals.version.step <= 0 else totals.version.step

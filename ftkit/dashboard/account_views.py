@@ -1,0 +1,105 @@
+"""Format a job's account as text for a terminal, or as one web page that needs nothing else."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import time
+from collections.abc import Sequence
+from importlib.resources import files
+from string import Template
+
+import msgspec
+
+from ftkit.core.goodput import describe
+from ftkit.dashboard.account import Account, Fault, Note
+from ftkit.dashboard.text import count, duration, known, table
+from ftkit.dashboard.timeline import logged_moments, logged_spans
+from ftkit.telemetry.event_log import Event
+from ftkit.telemetry.logs import plain
+
+_NUM_HOSTS = 10
+_NUM_SPANS, _NUM_MOMENTS = 200, 1000
+"""How much of the timeline the page draws. Its tables are complete."""
+_STATES = {
+    "finished": "finished",
+    "stopped": "stopped before its end",
+    "unknown": "no end is recorded, so it is running or was lost; last seen",
+}
+
+
+def page_file(*names: str) -> str:
+    """Return the joined content of some files of the web pages."""
+    return "".join((files("ftkit.dashboard") / "page" / name).read_text(encoding="utf-8") for name in names)
+
+
+def headline(told: Account) -> str:
+    """Say in one line how the job has ended."""
+    step = "" if told.step is None else f" at step {told.step}"
+    return f"{_STATES[told.state]}{step}, with {count(len(told.faults), 'fault')}"
+
+
+def as_text(told: Account) -> str:
+    """Return the whole account as text. Times are in this machine's time zone."""
+    lines = [f"job {told.job or '?'}: {headline(told)}"]
+    lines.append(f"  from {_date(told.start)} to {_date(told.end)} {time.strftime('%Z')}")
+    lines += [f"  warning: {warning}" for warning in told.warnings]
+    faults, notes = ("time", "replica", "host", "step", "kind", "cost", "cause"), ("time", "step", "what")
+    hosts = [(one.host, str(one.num_faults), duration(one.cost_s)) for one in told.hosts[:_NUM_HOSTS]]
+    lines += _section("faults", faults, [*map(_fault, told.faults)])
+    lines += _section("departures on request", faults, [*map(_fault, told.departures)])
+    lines += ["", "goodput: unknown" if told.goodput is None else describe(told.goodput)]
+    lines += _section("skipped data", notes, [_note(note, note.text) for note in told.skipped])
+    lines += _section("other events", notes, [_note(n, f"{n.kind}: {n.text}") for n in told.notes])
+    lines += _section("hosts that failed most", ("host", "faults", "cost"), hosts)
+    return "\n".join(map(plain, lines))
+
+
+def _section(title: str, head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    return ["", f"{title}:", *(f"  {line}" for line in table([head, *rows]))] if rows else []
+
+
+def _fault(fault: Fault) -> tuple[str, ...]:
+    who = (fault.replica or "-") + (f" and {len(fault.others)} more" if fault.others else "")
+    cause = f"{fault.cause}; {fault.error}" if fault.error else fault.cause
+    return (
+        _date(fault.time),
+        who,
+        fault.host or "-",
+        known(fault.step),
+        fault.kind,
+        duration(fault.cost_s),
+        cause,
+    )
+
+
+def _note(note: Note, text: str) -> tuple[str, ...]:
+    return _date(note.time), known(note.step), text
+
+
+def _date(when: float | None) -> str:
+    try:
+        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(when))
+    except (OverflowError, OSError, ValueError):
+        return "?"
+
+
+def as_html(told: Account, events: Sequence[Event]) -> str:
+    """Return the account as a page, whose script inserts all data as text.
+
+    A Content Security Policy allows only that script and the page's style, and forbids all requests.
+    """
+    spans, moments = logged_spans(events, _NUM_SPANS), logged_moments(events, told, _NUM_MOMENTS)
+    data = {"report": told, "headline": headline(told), "spans": spans, "moments": moments}
+    script, style = page_file("parts.js", "report.js"), page_file("page.css")
+    return Template(page_file("report.html")).substitute(
+        data=msgspec.json.encode(data).decode().replace("<", "\\u003c"),  # No text can end the element.
+        script=script,
+        script_hash=_hash(script),
+        style=style,
+        style_hash=_hash(style),
+    )
+
+
+def _hash(text: str) -> str:
+    return base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()

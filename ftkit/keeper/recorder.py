@@ -1,0 +1,210 @@
+"""Decide what a keeper writes to the job's event log, from which `ftkit report` tells what has happened.
+
+Each keeper records the troubles and the exit of its own group. The first two members of a quorum also record
+the quorum and their peers' exits, because a keeper may die before it has written. A group that is lost with
+its keeper leaves no event, and `dashboard/account.py` infers its loss from the quorums.
+
+Every event goes to etcd, where the dashboard finds it, and to `checkpoint_dir` if the job has one. Each of
+the two has its own thread, so neither delays the other or the keeper.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from ftkit.config import Settings
+from ftkit.config.scrub import scrub
+from ftkit.core import events as ev
+from ftkit.core.goodput import Totals
+from ftkit.core.model import FRESH, Departed, Quorum
+from ftkit.core.seen import Seen
+from ftkit.errors import FtkitError, StorageError
+from ftkit.etcd.folder import EtcdFolder
+from ftkit.keeper import messages as msg
+from ftkit.telemetry.event_log import DIRECTORY_BYTES, ETCD_BYTES, ID_LENGTH, Event, LogWriter, read
+
+if TYPE_CHECKING:
+    from ftkit.checkpoint.storage import Storage
+
+_STOOD_STILL_S = 1.5
+"""The gap between two calls of `look` from which the keeper counts as suspended. The usual gap is 0.5 s."""
+_CALM_S = 1.0
+"""How long no symptom must appear before a trouble is over. One fault often has several symptoms."""
+_LAST_WRITE_S = 3.0
+
+
+class Recorder:
+    """One keeper's part of the event log. Its methods run on the event loop, and only `close` waits."""
+
+    def __init__(self, settings: Settings, incarnation: str, seen: Seen, in_etcd: EtcdFolder) -> None:
+        self._settings, self._incarnation, self._seen = settings, incarnation, seen
+        self._etcd = LogWriter(lambda: in_etcd, ETCD_BYTES)
+        self._directory = LogWriter(self._open_directory, DIRECTORY_BYTES)
+        self._etcd.start()
+        self._quorum: Quorum | None = None
+        """The last quorum that the ranks were offered."""
+        self._quorum_at = self._asked_at = self._totals_at = 0.0
+        self._leads = self._is_registered = False
+        self._error = self._trouble = ""
+        self._lasting: dict[type, bool] = {}
+        """Whether the last `Frozen` and the last `Silence` were on."""
+        self._looked_at = self._troubled_at = time.monotonic()
+        self._step: int | None = None
+
+    @cached_property
+    def _storage(self) -> Storage:
+        from ftkit.checkpoint.storage import Storage  # This import would delay the keeper's start.
+
+        return Storage(self._settings.checkpoint_dir or "")
+
+    def _open_directory(self) -> Storage:
+        """Return the directory if it has a job's lock, so that no file lands on an empty mount point."""
+        if self._storage.size("owner.json") is None:
+            raise StorageError(f"{self._storage.url} has no owner.json")
+        return self._storage
+
+    def _add(self, kind: str, text: str = "", *, at: float = 0.0, **fields: Any) -> None:
+        settings = self._settings
+        text = text and scrub(text, (settings.token, (settings.etcd_user or "").partition(":")[2]))
+        event = Event(time=round(at or time.time(), 3), kind=kind, text=text, **fields)
+        self._etcd.add(event)
+        if settings.checkpoint_dir is not None:
+            self._directory.add(event)
+
+    def _add_own(self, kind: str, text: str = "", **fields: Any) -> None:
+        who = {"replica": self._settings.replica_id, "incarnation": self._incarnation[-ID_LENGTH:]}
+        self._add(kind, text, **{**who, "host": socket.gethostname(), "step": self._step, **fields})
+
+    def hear(self, note: msg.Note) -> None:
+        """Record a rank's event. The last line of a traceback waits for the exit that follows it."""
+        if note.kind == "error":
+            self._error = self._error or note.text
+            return
+        record = self._seen.members.get(note.replica)
+        who = record and {"incarnation": record.incarnation[-ID_LENGTH:], "host": record.host}
+        self._add(note.kind, note.text, at=note.time, step=note.step, replica=note.replica, **who or {})
+
+    def saved(self, report: msg.CheckpointReport) -> None:
+        """Record a failed checkpoint. A report about the directory shows that it is this job's."""
+        if report.directory:
+            self._directory.start()
+        if report.error and self._leads:
+            self._add("checkpoint failed", report.error, step=report.failed_step)
+
+    def progress(self, totals: Totals | None) -> None:
+        """Record the job's goodput if it has changed."""
+        if totals is not None and (totals.time > self._totals_at or totals.end):
+            self._totals_at = totals.time
+            self._add("progress", at=totals.time, totals=totals)
+
+    def offered(self, offer: ev.Offer) -> None:
+        """Record a quorum."""
+        quorum, before, led = offer.quorum, self._quorum, self._leads
+        # The proposers' clocks may differ, but readers order the quorums by their times.
+        self._quorum, self._quorum_at = quorum, max(quorum.time, self._quorum_at + 0.001)
+        self._leads = any(member.replica_id == self._settings.replica_id for member in quorum.members[:2])
+        if not self._leads:
+            return
+        if not led:
+            self._tidy_soon()
+        new = (m.replica_id for m in quorum.members if before is None or not before.names(*m[:2]))
+        self._add(
+            "quorum",
+            quorum.reason,
+            at=self._quorum_at,
+            job=self._settings.job,
+            quorum=quorum.id,
+            step=quorum.newest().step if quorum.newest() > FRESH else None,
+            members={member.replica_id: member.incarnation[-ID_LENGTH:] for member in quorum.members},
+            hosts={name: offer.records[name].host for name in new},
+            planned=bool(quorum.after),
+            waited_s=round(time.monotonic() - self._asked_at, 3) if before and self._asked_at else 0.0,
+        )
+        if quorum.id == 1:
+            self._refill_etcd()
+
+    def handled(self, event: ev.Event) -> None:
+        """Record what an event of the state machine tells about this group, its peers or etcd."""
+        seen = self._seen
+        match event:
+            case ev.Want():
+                self._asked_at = self._asked_at or time.monotonic()
+            case ev.Entered(version=version) if version is not None:
+                self._asked_at = 0.0
+                self._directory.start()  # Only the ranks can tell that the directory is this job's.
+            case ev.Leaving(asked=asked):
+                self._add_own("left" if asked else "ended")
+            case ev.Frozen(on=True, how=how):
+                self.trouble("hang" if how.startswith("hangs") else "frozen", how)
+            case ev.Silence(on=True):
+                self.trouble("etcd", "etcd has not renewed its lease in time")
+            case ev.Changed(value=Departed() as gone) if self._leads:
+                who = {"replica": gone.replica_id, "incarnation": gone.incarnation[-ID_LENGTH:]}
+                kind = "ended" if gone.how == "left" else "exit"
+                self._add(kind, gone.how, host=gone.host, step=gone.version.step, **who)
+            case ev.Changed(section="members") | ev.Listed(section="members"):
+                was, self._is_registered = self._is_registered, self._settings.replica_id in seen.members
+                if was and not self._is_registered:
+                    self.trouble("lease", "its lease has expired or was revoked")
+            case ev.Changed(section="epoch") | ev.Listed(section="epoch") if self._quorum is not None:
+                if seen.quorum is None:
+                    self._add("wipe", "etcd has lost its data")
+                elif seen.quorum.restored and self._leads:
+                    self._refill_etcd()
+        if isinstance(event, ev.Frozen | ev.Silence):
+            self._lasting[type(event)] = event.on
+
+    def trouble(self, kind: str, text: str, *, since_s: float = 0.0) -> None:
+        """Record that this group's trouble has begun, unless this is a symptom of a recorded one."""
+        self._notice_suspension()
+        if kind != self._trouble and not (self._trouble and kind in ("etcd", "lease")):
+            self._trouble = kind
+            self._add_own(kind, text, at=time.time() - since_s)
+        self._troubled_at = time.monotonic()
+
+    def look(self, step: int | None, etcd_error: str) -> None:
+        """Notice a suspension of this keeper, and the end of a trouble. Call this twice a second."""
+        self._step = step
+        self._notice_suspension()
+        if etcd_error or any(self._lasting.values()):
+            self._troubled_at = self._looked_at
+        elif self._trouble and self._is_registered and self._looked_at > self._troubled_at + _CALM_S:
+            self._trouble = ""
+            self._add_own("back", at=time.time() - _CALM_S)
+
+    def _notice_suspension(self) -> None:
+        before, self._looked_at = self._looked_at, time.monotonic()
+        if (gap_s := self._looked_at - before) > _STOOD_STILL_S:
+            self.trouble("frozen", f"its keeper or host stood still for about {gap_s:.0f} s", since_s=gap_s)
+
+    def exiting(self, event: ev.Died | ev.Goodbye, *, finished: bool, asked: bool) -> None:
+        """Record this group's exit."""
+        kind = "exit" if event.how != "left" else "finished" if finished else "left" if asked else "ended"
+        self._add_own(kind, event.how, step=event.version.step, error=self._error)
+        self._trouble = "exit"  # The group is about to give up its lease.
+        if len(self._seen.members) <= 2:  # The log stays bounded even if no quorum ever forms.
+            self._tidy_soon()
+
+    def _tidy_soon(self) -> None:
+        self._etcd.tidy_soon()
+        self._directory.tidy_soon()
+
+    def _refill_etcd(self) -> None:
+        """Copy the newest events from the directory to an etcd that is new, so that viewers see the past."""
+
+        def copy() -> None:
+            with suppress(FtkitError, RuntimeError):  # The latter is raised while the interpreter exits.
+                self._etcd.add(*read(self._storage, ETCD_BYTES // 8)[0])
+
+        if self._settings.checkpoint_dir is not None:
+            threading.Thread(target=copy, name="keeper log", daemon=True).start()
+
+    def close(self) -> None:
+        """Write the last events, but give up on a store or an etcd that does not answer."""
+        self._directory.close(_LAST_WRITE_S)
+        self._etcd.close(_LAST_WRITE_S / 3)

@@ -1,0 +1,181 @@
+"""Tests of what `ftkit report` concludes from an event log, and of how the other views show that log."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from ftkit.cli.main import main
+from ftkit.core.model import Abort, Departed, Quorum, QuorumMember, Record, Version
+from ftkit.dashboard.account import account
+from ftkit.dashboard.timeline import Timeline
+from ftkit.telemetry.event_log import Event
+from tests.dashboard.logs import START, many, own, progress, quorum, store
+
+TRAINING = (quorum(0, 1, "a1 b1", None), progress(1, 1, 1, 1), progress(10, 1, 10, 10))
+"""Two replicas have trained ten steps of one second."""
+P = "/ftkit/j/"
+
+
+def told(*events: Event):
+    return account(sorted((*TRAINING, *events), key=lambda event: event.time))
+
+
+def faults(*events: Event) -> list[tuple[str, str]]:
+    return [(fault.replica, fault.kind) for fault in told(*events).faults]
+
+
+@pytest.mark.parametrize(
+    ("how", "kind"),
+    [
+        ("SIGKILL", "crash"),
+        ("rank 3: exit 1", "crash"),
+        ("raised KeyError", "exception"),
+        ("rank 0: hung after step 3 for 9 s (progress_timeout)", "hang"),
+        ("hung: no progress", "hang"),
+        ("gave up: its gradients are bad", "gave up"),
+    ],
+)
+def test_three_reports_of_an_exit_are_one_fault_with_its_cost_and_that_of_the_return(
+    how: str, kind: str
+) -> None:
+    (fault,) = told(
+        own(11, "exit", "b1", how, step=10),
+        own(11.1, "exit", "b1", how, error="KeyError: 'x'"),
+        own(11.2, "exit", "b1", how),
+        quorum(12, 2, "a1"),
+        progress(14, 2, 12, 12, failures=2),
+        quorum(20, 3, "a1 b2", planned=True),
+        progress(31, 3, 20, 20, failures=2, joins=1, pauses=5, checkpoints=3),
+        progress(2000, 3, 1000, 1000, failures=2, joins=1),
+        progress(3000, 4, 2000, 2000, failures=2, joins=9),
+    ).faults
+    assert (fault.time, fault.replica, fault.host, fault.step) == (START + 11, "b", "host-b", 10)
+    assert (fault.kind, fault.cause, fault.error, fault.cost_s) == (kind, how, "KeyError: 'x'", 3)
+
+
+def test_a_member_that_vanishes_is_lost_and_one_that_returns_was_excluded() -> None:
+    without = quorum(15, 2, "a1", waited_s=4.0)
+    (lost,) = told(without, without, quorum(20, 3, "a1 b2", planned=True)).faults
+    assert (lost.replica, lost.kind, lost.host, lost.time) == ("b", "lost", "host-b", START + 11)
+    assert faults(without, quorum(20, 3, "a1 b1", planned=True)) == [("b", "excluded")]
+
+
+def test_a_trouble_explains_an_absence_only_while_it_lasts() -> None:
+    without, back = quorum(15, 2, "a1"), quorum(20, 3, "a1 b1", planned=True)
+    assert faults(own(11, "frozen", "b1"), without, back) == [("b", "frozen")]
+    assert faults(own(11, "hang", "b1"), without, own(500, "exit", "b1", "hung: x")) == [("b", "hang")]
+    assert faults(own(5, "frozen", "b1"), own(7, "back", "b1"), without) == [("b", "frozen"), ("b", "lost")]
+
+
+def test_departures_and_joiners_that_must_wait_are_no_faults() -> None:
+    drained = told(own(11, "left", "b1"), quorum(12, 2, "a1"), own(13, "left", "b1"))
+    assert (drained.faults, len(drained.departures), drained.hosts) == ([], 1, [])
+    planned, again = quorum(11, 2, "a1 b1 c1", planned=True), quorum(20, 4, "a1 c1", planned=True)
+    assert faults(planned, own(12, "exit", "b1"), quorum(13, 3, "a1"), again) == [("b", "crash")]
+
+
+def test_an_etcd_outage_is_one_fault_that_blames_no_host() -> None:
+    outage = told(own(11, "etcd", "a1"), own(11.5, "etcd", "b1"), own(30, "etcd", "b1"))
+    assert [(f.replica, f.others) for f in outage.faults] == [("a", ["b"]), ("b", [])]
+    assert not outage.hosts
+
+
+@pytest.mark.parametrize("kept", [0, 7, 10], ids=["empty etcd", "old totals", "current totals"])
+@pytest.mark.parametrize(("resumed", "repeated_s", "failures_s"), [(4, 4, 30), (13, 0, 25)])
+def test_a_total_loss_costs_the_same_whatever_etcd_has_kept(kept, resumed, repeated_s, failures_s) -> None:
+    """The job is back at 40 s, two steps after its checkpoint, which may be newer than its last totals."""
+    own_losses = {"failures": 39.0 - kept} if kept else {}
+    found = told(
+        quorum(35, 2 if kept else 1, "a2 b2", None),
+        quorum(36, 900, "a2 b2", resumed),
+        progress(40, 900, resumed + 2, kept + 1, **own_losses),
+        progress(60, 900, resumed + 22, kept + 21, **own_losses),
+    )
+    assert [(f.replica, f.kind) for f in found.faults] == [("a", "lost"), ("b", "lost"), ("", "total loss")]
+    assert found.goodput.productive_s == resumed + 22
+    assert (found.goodput.lost_s["repeated"], found.goodput.lost_s["failures"]) == (repeated_s, failures_s)
+    assert [fault.cost_s for fault in found.faults] == [0, 0, repeated_s + failures_s]
+
+
+@pytest.mark.parametrize(("end", "waited_s"), [("left", 88), ("finished", 0)])
+def test_a_start_after_a_stop_or_a_finish_is_no_total_loss(end: str, waited_s: float) -> None:
+    ends = own(11, end, "a1"), own(11, "ended", "b1")
+    found = told(*ends, quorum(90, 1, "a2", None), quorum(91, 900, "a2", 10), progress(100, 900, 12, 1))
+    assert (found.faults, found.goodput.lost_s["failures"]) == ([], 0)
+    assert found.goodput.lost_s["quorum"] == waited_s
+
+
+def test_only_a_recorded_finish_is_reported_as_one() -> None:
+    finished = own(11, "finished", "a1", step=11)
+    assert (told(finished).state, told(finished).step) == ("finished", 11)
+    assert told().state == told(own(11, "exit", "a1")).state == "unknown"
+    assert told(own(11, "exit", "a1", "raised StorageError"), own(11, "ended", "b1")).state == "stopped"
+    assert told(finished, own(11, "ended", "b1"), quorum(50, 1, "a2", None)).state == "unknown"
+
+
+def test_the_command_needs_only_the_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    skipped = Event(time=START + 5, kind="skipped", step=5, text="samples 8 to 15 of a.tar\x1b[2J")
+    store(tmp_path, [*many(15), skipped, msgspec.structs.replace(skipped, time=START + 6)])
+    assert main(["report", str(tmp_path)]) == 0
+    text = capsys.readouterr().out
+    assert (
+        len(re.findall(r"\d\d:\d\d:\d\d  c +host-c +\d+ +exception +2.0 s .* OSError: bad sector", text)) == 3
+    )
+    assert "lost to joins 3.0 s, failures 3.0 s" in text
+    assert text.count("samples 8 to 15 of a.tar\\x1b[2J") == 1
+    assert main(["report", "--json", str(tmp_path)]) == 0
+    assert json.loads(capsys.readouterr().out)["hosts"] == [{"host": "host-c", "num_faults": 3, "cost_s": 6}]
+
+
+def test_a_directory_without_a_log_is_not_reported_as_free_of_faults(tmp_path: Path, capsys) -> None:
+    assert main(["report", str(tmp_path / "typo")]) == 1
+    assert "has no event log" in capsys.readouterr().err
+    assert not list(tmp_path.iterdir())
+
+
+def log_key(name: str, *events: Event) -> dict[str, bytes]:
+    return {f"{P}timeline-log/events/{name}": msgspec.json.Encoder().encode_lines(events)}
+
+
+def test_the_history_has_what_the_keys_have_forgotten_and_nothing_twice() -> None:
+    current = Quorum(id=900, members=(QuorumMember("a", "2", Version(2, 10)),), time=START + 36)
+    keys = {
+        **log_key("1", *TRAINING, own(11, "exit", "b1", "SIGKILL"), quorum(12, 2, "a1")),
+        **log_key("2", quorum(35, 3, "a2", None), quorum(36, 900, "a2")),
+        f"{P}epoch": msgspec.json.encode(current),
+        f"{P}departed/b": msgspec.json.encode(Departed(replica_id="b", incarnation="1", how="SIGKILL")),
+    }
+    timeline = Timeline("j")
+    moments = timeline.listed(keys, num_history=100)
+    assert [m.epoch or m.event for m in moments] == [1, "departed", 2, "vanished", "fault", 3, 900]
+    assert [span.epoch for span in timeline.history()] == [1, 2, 3, 900]
+    assert [m.epoch for m in Timeline("j").listed(keys, num_history=2)] == [3, 900]
+
+
+def test_the_log_adds_to_a_live_exit_only_its_traceback() -> None:
+    timeline = Timeline("j")
+    timeline.listed({})
+    gone = Departed(replica_id="b", incarnation="1", how="raised KeyError")
+    assert timeline.changed(f"{P}departed/b", msgspec.json.encode(gone))
+    for name, error, added in (("1", "", []), ("2", "KeyError: 1", ["b on host-b: exception: KeyError: 1"])):
+        timeline.changed(*log_key(name, own(1, "exit", "b1", gone.how, error=error)).popitem())
+        assert [moment.text for moment in timeline.logged()] == added
+
+
+@pytest.mark.parametrize("how", ["left", "SIGKILL"])
+def test_only_the_events_of_a_graceful_exit_are_marked_as_harmless(how: str) -> None:
+    timeline = Timeline("j")
+    timeline.listed({f"{P}members/a": msgspec.json.encode(Record(replica_id="a", incarnation="1"))})
+    moments = [
+        *timeline.changed(
+            f"{P}departed/a", msgspec.json.encode(Departed(replica_id="a", incarnation="1", how=how))
+        ),
+        *timeline.changed(f"{P}members/a", None),
+        *timeline.changed(f"{P}abort", msgspec.json.encode(Abort(epoch=1, by="a", why=f"a: {how}"))),
+    ]
+    assert [moment.graceful for moment in moments] == [how == "left"] * 3
