@@ -121,7 +121,8 @@ class FirstKeeper:
 @cache
 def _servers(modules: tuple[str, ...]) -> Iterator[Server]:
     # Two servers have different hash seeds, so replicas order their sets differently, as real ones do.
-    return itertools.cycle([Server.start(modules), Server.start(modules)])
+    # FORK_SERVERS=1 gives that up, and halves the time for the imports.
+    return itertools.cycle([Server.start(modules) for _ in range(int(os.environ.get("FORK_SERVERS", 2)))])
 
 
 def _can_fork(call: dict) -> bool:

@@ -1,0 +1,143 @@
+"""Generate training scripts, run each through a plan of faults, and compare it with plain torch.
+
+python scripts/generate.py --seeds 200 --start 0
+python scripts/generate.py --seed 17 --show
+python scripts/generate.py --seed 17 --shrink
+python scripts/generate.py --spec "Spec(front='fabric', ema=True, faults=(Fault('kill', 3),))"
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import itertools
+import shutil
+import sys
+import tempfile
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parent.parent))
+
+from ftkit.etcd.embedded import EtcdServer
+from ftkit.launcher.guardian import die_with_parent
+from tests.generated import render
+from tests.generated.judge import Verdict, judge
+from tests.generated.known import known_fault
+from tests.generated.shrink import shrink
+from tests.generated.spec import FRONTS, Fault, Spec, draw, objection
+
+
+def read_spec(text: str) -> Spec:
+    """Read a spec as this command prints it."""
+
+    def value(node: ast.expr) -> object:
+        if isinstance(node, ast.Tuple):
+            return tuple(map(value, node.elts))
+        if isinstance(node, ast.Call):
+            kind = {"Spec": Spec, "Fault": Fault}[ast.unparse(node.func)]
+            return kind(*map(value, node.args), **{word.arg: value(word.value) for word in node.keywords})
+        return ast.literal_eval(node)
+
+    try:
+        spec = value(ast.parse(text, mode="eval").body)
+        reason = objection(spec)
+    except (SyntaxError, KeyError, TypeError, ValueError, AttributeError) as error:
+        reason = f"it cannot be read ({error})"
+    if reason:
+        raise argparse.ArgumentTypeError(f"the spec is invalid: {reason}")
+    return spec
+
+
+def main() -> int:
+    """Parse the command line and run."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--seeds", type=int, default=100, help="how many seeds to run")
+    parser.add_argument("--start", type=int, default=0, help="the first seed")
+    parser.add_argument("--seed", type=int, nargs="+", default=[], help="run these seeds only")
+    parser.add_argument("--spec", type=read_spec, nargs="+", default=[], help="run these specs only")
+    parser.add_argument("--front", choices=FRONTS, nargs="+", default=FRONTS, help="skip other front ends")
+    parser.add_argument("--show", action="store_true", help="print the scripts instead of running them")
+    parser.add_argument("--shrink", action="store_true", help="reduce each failure to a small script")
+    parser.add_argument("--workers", type=int, default=2, help="how many jobs run at once")
+    parser.add_argument("--seconds", type=float, default=float("inf"), help="start no job after this time")
+    parser.add_argument("--output", type=Path, help="the folder for the scripts and logs of the failures")
+    arguments = parser.parse_args()
+    seeds = range(arguments.start, arguments.start + arguments.seeds)
+    specs = {f"seed-{seed}": draw(seed) for seed in arguments.seed or (() if arguments.spec else seeds)}
+    specs |= {f"spec-{number}": spec for number, spec in enumerate(arguments.spec)}
+    specs = {name: spec for name, spec in specs.items() if spec.front in arguments.front}
+    if arguments.show:
+        for spec in specs.values():
+            print(f"# {spec}\n{render.port(spec)}\n{render.original(spec)}")
+        return 0
+    with (
+        tempfile.TemporaryDirectory() as data,
+        EtcdServer(data_dir=Path(data, "etcd"), before_exec=die_with_parent()) as etcd,
+    ):
+        return soak(specs, etcd.url, arguments)
+
+
+def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> int:
+    """Print the verdict on each spec and a summary. Return 1 if a failure is not a known one."""
+    output = (arguments.output or Path(tempfile.mkdtemp(prefix="ftkit-generated-"))).resolve()
+    output.mkdir(parents=True, exist_ok=True)
+    deadline = time.monotonic() + arguments.seconds
+    counts: Counter[str] = Counter()
+    tries = itertools.count()
+
+    def run(spec: Spec, name: str) -> tuple[Verdict, Path]:
+        folder = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=output))
+        verdict = judge(spec, folder, etcd)
+        if verdict.outcome != "failed":
+            shutil.rmtree(folder, ignore_errors=True)
+        return verdict, folder
+
+    def reduce(spec: Spec, name: str, first: Verdict, folder: Path) -> None:
+        smallest = [first, folder]
+
+        def fails(candidate: Spec) -> bool:
+            if time.monotonic() > deadline:
+                return False
+            verdict, found = run(candidate, f"{name}-try{next(tries)}")
+            if is_alike := verdict.outcome == "failed" and verdict.kind == first.kind:
+                smallest[:] = verdict, found
+            return is_alike
+
+        spec = shrink(spec, fails)
+        print(f"{name} shrunk: {describe(spec, *smallest)}", flush=True)
+
+    def try_spec(name: str) -> None:
+        if time.monotonic() > deadline:
+            return
+        spec, begun = specs[name], time.monotonic()
+        verdict, folder = run(spec, name)
+        known = verdict.outcome == "failed" and known_fault(spec)
+        outcome = "failed as known" if known else verdict.outcome
+        counts.update([outcome] + ["faults"] * len(verdict.struck) + ["default"] * spec.has_default_settings)
+        text = describe(spec, verdict, folder) if verdict.reason else f"{len(verdict.struck)} faults"
+        text += f"\n    known fault: {known}" if known else ""
+        print(f"{name} ({spec.front}, {time.monotonic() - begun:.0f} s) {outcome}: {text}", flush=True)
+        if outcome == "failed" and arguments.shrink:
+            reduce(spec, name, verdict, folder)
+
+    with ThreadPoolExecutor(arguments.workers) as pool:
+        list(pool.map(try_spec, specs))
+    faults, default = counts.pop("faults", 0), counts.pop("default", 0)
+    outcomes = ", ".join(f"{count} {outcome}" for outcome, count in sorted(counts.items()))
+    print(f"{counts.total()} scripts, {default} with default settings, {faults} faults: {outcomes}")
+    if not any(output.iterdir()) and not arguments.output:
+        output.rmdir()
+    return int(counts["failed"] > 0)
+
+
+def describe(spec: Spec, verdict: Verdict, folder: Path) -> str:
+    """Return what is needed to understand and repeat a failure or a refusal."""
+    lines = [verdict.reason[:400], f'--spec "{spec}"', *verdict.struck]
+    return "\n    ".join([*lines, str(folder / "ftkit" / "train.py")] if folder.exists() else lines)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,211 @@
+"""Start the processes of a generated script, carry out its faults, and restart the victims."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import threading
+import time
+import uuid
+import zlib
+from dataclasses import asdict
+from pathlib import Path
+
+from ftkit.etcd.ports import free_port
+from tests.generated.spec import JOINS, Spec
+from tests.runtime import warm
+
+PATIENCE_S = float(os.environ.get("GENERATED_PATIENCE", 100))
+"""A job hangs if none of its processes records anything for this long."""
+_OWN = ("tests.generated.host", "ftkit.preparation")
+_LIGHTNING = (*_OWN, "lightning", "ftkit.lightning.strategy", "ftkit.lightning.fabric")
+_HUGGING_FACE = (*_OWN, "transformers.trainer", "ftkit.accelerate", "ftkit.transformers")
+IMPORTS = {
+    "plain": _OWN,
+    "accelerate": _HUGGING_FACE,
+    "trainer": _HUGGING_FACE,
+    "fabric": _LIGHTNING,
+    "lightning": _LIGHTNING,
+}
+"""What the fork server of each front end imports."""
+_starting = threading.Lock()
+
+
+class Broken(Exception):
+    """A job has not done what it should. The message begins with the kind of failure and a colon."""
+
+
+class Refused(Exception):
+    """ftkit has refused a script before its first step."""
+
+
+class Process:
+    """One rank, from its start to its exit."""
+
+    def __init__(self, spec: Spec, folder: Path, env: dict[str, object], **order: object) -> None:
+        self.order, self._path = order, folder / str(order["name"])
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("FTKIT_")}
+        env = {"OMP_NUM_THREADS": 1, "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": 1} | env
+        words = [str(Path(__file__).with_name("host.py")), json.dumps(order | {"folder": str(folder)})]
+        log = self._path.with_suffix(".log")
+        with _starting:
+            self.child = warm.start(words, inherited | env, log, log, IMPORTS[spec.front])
+
+    def log(self) -> str:
+        return self._path.with_suffix(".log").read_text(errors="replace")
+
+    def notes(self, kind: str) -> list[dict]:
+        path = self._path.with_suffix(".jsonl")
+        lines = path.read_text().split("\n")[:-1] if path.exists() else []
+        return [note for note in map(json.loads, lines) if note["kind"] == kind]
+
+    def error(self) -> str:
+        """Return the exception that has ended the process, or else its exit code."""
+        found = re.findall(r"(?m)^(?:\[rank\d\]: )?(?:\w+\.)*([A-Z]\w+: .*)", self.log())
+        return found[-1] if found else f"exit code {self.child.poll()}"
+
+    def send(self, number: signal.Signals) -> None:
+        if self.child.poll() is None:
+            os.kill(self.child.pid, number)
+
+    def kill(self) -> None:
+        self.send(signal.SIGKILL)
+        self.child.wait()
+
+
+class _Processes:
+    """The processes in one folder. Leaving the `with` block kills those that still run."""
+
+    def __init__(self, spec: Spec, folder: Path, source: str) -> None:
+        self.spec, self.folder = spec, folder
+        self.processes: list[Process] = []
+        folder.mkdir(parents=True)
+        (folder / "train.py").write_text(source)
+        self._progress, self._deadline = -1, 0.0
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for process in self.processes:
+            process.kill()
+
+    def _pause(self, otherwise: str) -> None:
+        progress = sum(path.stat().st_size for path in self.folder.glob("*.jsonl"))
+        if progress != self._progress:
+            self._progress, self._deadline = progress, time.monotonic() + PATIENCE_S
+        if time.monotonic() > self._deadline:
+            raise Broken(otherwise)
+        time.sleep(0.03)
+
+
+class Torchrun(_Processes):
+    """The unported script, with as many ranks as all replicas have together."""
+
+    def run(self, seed: int, rates: list[float]) -> None:
+        """Run to the end. All ranks start from `seed`, and `rates` override the script's learning rates."""
+        size = self.spec.world
+        env = {"WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size, "GROUP_RANK": 0, "TORCHELASTIC_RUN_ID": "oracle"}
+        env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port()}
+        for rank in range(size):
+            order = {"name": f"rank{rank}", "script": "train.py", "seed": seed, "rates": rates}
+            own = env | {"RANK": rank, "LOCAL_RANK": rank}
+            self.processes.append(Process(self.spec, self.folder, own, **order))
+        while running := [process for process in self.processes if not process.notes("end")]:
+            for process in running:
+                if process.child.poll() is not None and not process.notes("end"):
+                    raise Broken(f"oracle: plain torch cannot repeat the job: {process.error()}")
+            self._pause("oracle: plain torch hangs")
+
+
+class Job(_Processes):
+    """The ported script under ftkit. This class takes the place of the launcher.
+
+    Empty files order the events of fault n. The victim writes `struck-n`, and waits for `signalled-n` unless
+    it causes the fault itself. The survivors write `due-n` after the victim's absence. This class writes
+    `back-n` when it has restarted the victim, which writes `ready-n` when it is about to join.
+    """
+
+    def run(self, etcd: str) -> None:
+        spec = self.spec
+        self._settings = {"ETCD": etcd, "JOB": uuid.uuid4().hex, "RUN_ID": "generated"}
+        self._settings |= {"EXPECTED_REPLICAS": spec.replicas, **JOINS[spec.join]}
+        if spec.waits:
+            self._settings["MIN_REPLICAS"] = spec.replicas
+        if spec.checkpoint_every:
+            self._settings |= {"CHECKPOINT_DIR": "checkpoints", "CHECKPOINT_EVERY": spec.checkpoint_every}
+        self._replicas = {index: self._start(index, after=-1) for index in range(spec.replicas)}
+        number = 0
+        while True:
+            has_ended = all(self._has_exited(index) for index in self._replicas)
+            if (self.folder / f"struck-{number}").exists():
+                self._carry_out(number)
+                number += 1
+            elif has_ended:
+                return self._check_exits(self._replicas)
+            else:
+                self._check_exits(self._replicas, unless=self.folder / f"struck-{number}")
+                self._pause("hang: the job makes no progress")
+
+    def _start(self, index: int, *, after: int) -> list[Process]:
+        spec = self.spec
+        own = self._settings | {"REPLICA_ID": f"trainer-{index}", "REPLICA_INDEX": index}
+        env = {f"FTKIT_{name}": value for name, value in own.items()}
+        if spec.ranks > 1:
+            env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port()}
+            env |= {"WORLD_SIZE": spec.ranks, "LOCAL_WORLD_SIZE": spec.ranks}
+        for rank in range(spec.ranks):
+            name = f"trainer-{index}-rank{rank}-life{after + 1}"
+            order = {"name": name, "script": "train.py", "seed": zlib.crc32(name.encode()), "after": after}
+            order |= {"replica": index, "replicas": spec.replicas, "rank": rank}
+            order |= {"is_last_rank": rank == spec.ranks - 1, "faults": [*map(asdict, spec.faults)]}
+            ranks = {"RANK": rank, "LOCAL_RANK": rank} if spec.ranks > 1 else {}
+            self.processes.append(Process(spec, self.folder, env | ranks, **order))
+        return self.processes[-spec.ranks :]
+
+    def _has_exited(self, index: int) -> bool:
+        return all(process.child.poll() is not None for process in self._replicas[index])
+
+    def _check_exits(self, indices, unless: Path | None = None) -> None:
+        """Raise if a process of these replicas has failed, unless that file announces a fault."""
+        failed = [process for index in indices for process in self._replicas[index] if process.child.poll()]
+        if not failed or (unless and unless.exists()):
+            return
+        error = failed[0].error()
+        if error.startswith("ConfigError") and not any(one.notes("commit") for one in self.processes):
+            raise Refused(error)
+        raise Broken(f"crash: {error} ({failed[0].order['name']})")
+
+    def _carry_out(self, number: int) -> None:
+        fault = self.spec.faults[number]
+        if fault.kind == "error":
+            return
+        victims = [*self._replicas] if fault.hits_all else [fault.victim]
+        others = [index for index in self._replicas if index not in victims]
+        ranks = [process for index in victims for process in self._replicas[index]]
+        how = {"freeze": signal.SIGSTOP, "sigterm": signal.SIGTERM, "preemption": signal.SIGTERM}
+        for process in ranks:
+            process.send(how.get(fault.kind, signal.SIGKILL))
+        (self.folder / f"signalled-{number}").touch()
+        while not (fault.kind == "freeze" or all(map(self._has_exited, victims))):
+            self._check_exits(others)
+            self._pause(f"hang: a replica does not exit after a {fault.kind}")
+        if fault.kind in ("sigterm", "preemption"):
+            # After the last step, a script has no handler any more, or its framework exits with 143.
+            self._check_exits(index for index in victims if not self._has_heeded_sigterm(index))
+        due = self.folder / f"due-{number}"
+        while not (self.spec.waits or due.exists() or all(map(self._has_exited, others))):
+            self._check_exits(others)
+            self._pause(f"hang: the survivors make no progress after a {fault.kind}")
+        if fault.kind == "freeze":
+            for process in ranks:
+                process.send(signal.SIGCONT)
+            (self.folder / f"ready-{number}").touch()
+        else:
+            self._replicas |= {index: self._start(index, after=number) for index in victims}
+        (self.folder / f"back-{number}").touch()
+
+    def _has_heeded_sigterm(self, index: int) -> bool:
+        return all(process.child.poll() in (0, 143, -signal.SIGTERM) for process in self._replicas[index])

@@ -1,0 +1,266 @@
+"""Run a spec under ftkit and under plain torch, and decide whether both have trained the same model.
+
+If the job had all its replicas in every step and the order of the data is fixed, the oracle is the unported
+script. Otherwise that script replays the batches that the job has committed, so that no verdict depends on
+when a replica returned. A replica's absence becomes a step in which two ranks have the same batch. The
+replayed batches are then checked by themselves: for example, an epoch must hold each sample once.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections import Counter
+from dataclasses import dataclass
+from itertools import groupby, pairwise
+from pathlib import Path
+
+from tests.generated import render
+from tests.generated.job import Broken, Job, Process, Refused, Torchrun
+from tests.generated.spec import BATCH, Spec
+
+TOLERANCE = 1e-7
+"""The scripts compute in float64. Some frameworks round a validation loss to float32."""
+
+
+@dataclass(frozen=True)
+class Verdict:
+    outcome: str
+    """One of "equal", "refused" and "failed"."""
+    reason: str = ""
+    struck: tuple[str, ...] = ()
+    """The faults that have happened. A job may end before its last planned fault."""
+
+    @property
+    def kind(self) -> str:
+        """The part of the reason that stays the same while a failure is shrunk."""
+        return self.reason.partition(":")[0]
+
+
+@dataclass(frozen=True)
+class Step:
+    """A committed step."""
+
+    epoch: int
+    batches: list[list[list[int]]]
+    """The samples of each micro-batch of each rank that has contributed."""
+    commits: dict[int, dict]
+    """What those ranks have recorded after the update, unless they died first."""
+    seed: int
+    """The seed with which the first member's process has started."""
+
+
+def judge(spec: Spec, folder: Path, etcd: str, source: str | None = None) -> Verdict:
+    """Judge a spec, and leave its scripts and logs in `folder`. `source` replaces the port."""
+    with Job(spec, folder / "ftkit", source or render.port(spec)) as job:
+        try:
+            job.run(etcd)
+            _compare(job, folder / "torch")
+        except Refused as error:
+            return Verdict("refused", str(error))
+        except Broken as error:
+            return Verdict("failed", str(error), _struck(job))
+        return Verdict("equal", "", _struck(job))
+
+
+def _struck(job: Job) -> tuple[str, ...]:
+    notes = sorted(
+        (n for process in job.processes for n in process.notes("fault")), key=lambda n: n["number"]
+    )
+    return tuple(
+        f"{job.spec.faults[n['number']].kind} after {n['step']} steps at {n['place']}" for n in notes
+    )
+
+
+def _require(condition: object, otherwise: str) -> None:
+    if not condition:
+        raise Broken(otherwise)
+
+
+def _compare(job: Job, folder: Path) -> None:
+    spec, steps = job.spec, _committed(job)
+    for process in job.processes:
+        drift = re.search(r"(held another state than|diverged from) .*", process.log())
+        _require(not drift, f"drift: a replica {drift and drift[0][:120]}")
+    is_whole = all(len(step.batches) == spec.world for step in steps)
+    _check_samples(spec, steps, is_whole=is_whole)
+    replays = not (is_whole and _has_fixed_order(spec))
+    # In a longer epoch, a schedule waits at the end of its plan. No script for torchrun does that.
+    is_longer = not is_whole and spec.scheduler == "step" and not _has_fixed_length(spec)
+    rates = [next(iter(step.commits.values()))["rate"] for step in steps] if is_longer else []
+    with Torchrun(spec, folder, render.original(spec, replays=replays)) as oracle:
+        (folder / "batches.json").write_text(json.dumps(_replay(spec, steps)))
+        oracle.run(steps[0].seed, rates)
+    updates = [process.notes("update") for process in oracle.processes]
+    _check_steps(spec, steps, updates)
+    if is_longer:
+        _check_rates(spec, rates, [update["planned_rate"] for update in updates[0]])
+    _check_ends(job, oracle.processes)
+    _check_log(job, folder)
+
+
+def _has_fixed_order(spec: Spec) -> bool:
+    if spec.front in ("fabric", "lightning", "trainer"):
+        return True
+    return spec.loader == "sampler" or (spec.front == "accelerate" and spec.loader == "sequential")
+
+
+def _has_fixed_length(spec: Spec) -> bool:
+    return spec.planned_epochs or spec.front == "trainer" or spec.loader == "none"
+
+
+def _committed(job: Job) -> list[Step]:
+    """Return the steps of the final model. After a total loss, a step's last commit counts."""
+    spec, steps = job.spec, []
+    votes = [(note, process) for process in job.processes for note in process.notes("vote")]
+    votes.sort(key=lambda pair: pair[0]["time"])
+    commits = [note for process in job.processes for note in process.notes("commit")]
+    _require(commits, "steps: the job has committed no step")
+    for number in range(max(note["step"] for note in commits) + 1):
+        last = max(
+            (note for note in commits if note["step"] == number), key=lambda n: n["time"], default=None
+        )
+        _require(last, f"steps: no replica has committed step {number}")
+        latest = {
+            (f"trainer-{process.order['replica']}", process.order["rank"]): (vote, process)
+            for vote, process in votes
+            if vote["step"] == number and vote["time"] < last["time"]
+        }
+        places = [(member, rank) for member in last["members"] for rank in range(spec.ranks)]
+        _require(latest.keys() >= set(places), f"steps: not all members have voted in step {number}")
+        ranks = [latest[place] for place in places]
+        epochs = {vote["epoch"] for vote, _ in ranks}
+        _require(len(epochs) == 1, f"epochs: the ranks of step {number} are in the epochs {epochs}")
+        own = {
+            place: note
+            for place, (vote, process) in enumerate(ranks)
+            for note in process.notes("commit")
+            if note["step"] == number and note["time"] > vote["time"]
+        }
+        epoch = {"trainer": number // spec.steps_per_epoch}.get(spec.front, epochs.pop())
+        epoch = number if spec.loader == "none" else epoch
+        steps.append(Step(epoch, [vote["batches"] for vote, _ in ranks], own, ranks[0][1].order["seed"]))
+    return steps
+
+
+def _distinct(items: list) -> list:
+    return [item for index, item in enumerate(items) if item not in items[:index]]
+
+
+def _ranks_of(spec: Spec, step: Step) -> list[list[list[int]]]:
+    """Return the batches with which all planned ranks get the step's average gradient.
+
+    A rank for which the epoch has no batch left runs a copy of another rank's batch, which has no weight.
+    """
+    real = _distinct(step.batches)
+    batches = step.batches if spec.world % len(real) else real
+    return batches * (spec.world // len(batches))
+
+
+def _replay(spec: Spec, steps: list[Step]) -> list[list[list[list[int]]]]:
+    """Return the samples by rank, epoch and batch."""
+    epochs = range(steps[-1].epoch + 1)
+    return [
+        [[rows for s in steps if s.epoch == epoch for rows in _ranks_of(spec, s)[rank]] for epoch in epochs]
+        for rank in range(spec.world)
+    ]
+
+
+def _check_samples(spec: Spec, steps: list[Step], *, is_whole: bool) -> None:
+    """Check what must hold for the batches, in whatever order the script draws them."""
+    if spec.loader == "none":
+        drawn = Counter(tuple(rows) for step in steps for rank in step.batches for rows in rank)
+        return _require(max(drawn.values()) == 1, "samples: a random batch was drawn twice")
+    _require(all(a.epoch <= b.epoch for a, b in pairwise(steps)), "epochs: the job has gone back an epoch")
+    passes = []
+    for epoch, group in groupby(steps, lambda step: step.epoch):
+        found = [*group]
+        if is_whole or _has_fixed_length(spec):
+            length = len(found)
+            _require(length == spec.steps_per_epoch, f"epochs: epoch {epoch} has {length} steps")
+        passes.append([rows for step in found for rows in _distinct([*_dealt(step)])])
+    size = spec.batches * spec.world
+    if _has_fixed_length(spec) and not is_whole:  # The next epoch continues the pass over the data.
+        batches = [rows for found in passes for rows in found]
+        passes = [batches[start : start + size] for start in range(0, len(batches), size)]
+    for number, batches in enumerate(passes):
+        samples = [sample for rows in batches for sample in rows]
+        is_last = number == len(passes) - 1 and _has_fixed_length(spec) and not is_whole
+        _require(is_last or len(batches) == size, f"samples: pass {number} has {len(batches)} batches")
+        padding = max(size * BATCH - spec.samples, spec.world - 1 if spec.samples % spec.world else 0)
+        least = len(samples) - padding if is_last or spec.drop_last else spec.samples
+        different = len(set(samples))
+        _require(different >= least, f"samples: pass {number} has {different} different samples, not {least}")
+    if spec.loader in ("sampler", "shuffle", "generator"):
+        orders = [sorted(batches) for batches in passes]
+        _require(len(_distinct(orders)) == len(orders), "samples: two passes were shuffled alike")
+    return None
+
+
+def _dealt(step: Step):
+    """Yield the batches of a step in the order in which they were dealt out."""
+    for micro in range(max(map(len, step.batches))):
+        yield from (rank[micro] for rank in step.batches if micro < len(rank))
+
+
+def _close(found: object, expected: object) -> bool:
+    if isinstance(found, list | tuple) and isinstance(expected, list | tuple):
+        return len(found) == len(expected) and all(map(_close, found, expected))
+    if isinstance(found, float) and isinstance(expected, float):
+        return math.isclose(found, expected, rel_tol=TOLERANCE, abs_tol=TOLERANCE)
+    return found == expected
+
+
+def _check_steps(spec: Spec, steps: list[Step], updates: list[list[dict]]) -> None:
+    for number, (step, *ranks) in enumerate(zip(steps, *updates, strict=False)):
+        batches = [rank["batches"] for rank in ranks]
+        _require(
+            _ranks_of(spec, step) == batches, f"batches: step {number} has {step.batches}, not {batches}"
+        )
+        for place, commit in step.commits.items():
+            expected = ranks[batches.index(step.batches[place])]
+            for name in ("rate", "weights", "usage"):
+                found = f"rank {place} has {commit[name]} in step {number}"
+                _require(_close(commit[name], expected[name]), f"{name}: {found}, not {expected[name]}")
+    _require(len(steps) == len(updates[0]), f"steps: the job has made {len(steps)}, not {len(updates[0])}")
+
+
+def _check_rates(spec: Spec, rates: list[float], planned: list[float]) -> None:
+    """Require that a schedule takes its planned values in order, and none beyond its plan."""
+    taken = [rate for rate, _ in groupby(rates)]
+    _require(_close(taken, planned[: len(taken)]) and min(taken) > 0, f"rate: the schedule is {rates}")
+    total = (spec.epochs + spec.stops_early) * spec.steps_per_epoch
+    _require(len(taken) >= min(len(rates), total) - spec.epochs, f"rate: the schedule waits early: {rates}")
+
+
+def _check_ends(job: Job, oracle: list[Process]) -> None:
+    """Compare what each process holds at the end of its script, unless it has come too late to join."""
+    expected = oracle[0].notes("end")[0]["values"]
+    ended = [process for process in job.processes if process.notes("end")]
+    _require(ended, "end: no replica has reached the end of its script")
+    for process in ended:
+        if not (process.notes("commit") or job.spec.checkpoint_every) and process.order["after"] >= 0:
+            continue
+        found, who = process.notes("end")[0]["values"], process.order["name"]
+        for name in sorted(found.keys() | expected.keys()):
+            ours, theirs = found.get(name), expected.get(name)
+            values = f"is {ours} instead of {theirs}" if len(f"{ours}{theirs}") < 200 else "differs"
+            _require(_close(ours, theirs), f"{name.partition('.')[0]}: {name} of {who} {values}")
+
+
+def _check_log(job: Job, folder: Path) -> None:
+    """Require the oracle's log. Each fault may cost one line, or repeat lines."""
+    if job.spec.logger not in ("file", "tracker"):
+        return
+    found, expected = (
+        [line.split() for line in path.read_text().splitlines()] if path.exists() else []
+        for path in (job.folder / "log.txt", folder / "log.txt")
+    )
+    faults = job.spec.faults[: len(_struck(job))]
+    last = {number: float(value) for number, value in found}
+    wrong = [number for number, value in expected if not _close(last.get(number), float(value))]
+    may_miss = sum(fault.kind != "error" for fault in faults)
+    _require(len(wrong) <= may_miss, f"log: the lines {wrong} are missing or wrong")
+    may_repeat = any(fault.hits_all for fault in faults)
+    _require(may_repeat or len(found) <= len(last) + may_miss, "log: several replicas have written a line")

@@ -1,0 +1,237 @@
+"""Describe a training script and its faults as a frozen value, and draw such a value from a seed."""
+
+from __future__ import annotations
+
+import math
+import random
+from dataclasses import dataclass, fields
+
+FRONTS = ("plain", "accelerate", "fabric", "lightning", "trainer")
+OWN_LOOP = FRONTS[:3]
+"""The front ends in which the script has the loop."""
+BATCH = 4
+VALUES = ("number", "list", "text", "nested", "keys", "tensor", "large tensor", "array", "large array")
+WORK = ("reset", "anneal", "shrink", "validate", "history", "barrier")
+"""What a script may do at the head or at the tail of an epoch."""
+JOINS = {
+    "default": {},
+    "heal": {"REHEARSE": 0, "CATCH_UP": 0, "COPY_AHEAD": 0, "DIGEST_EVERY": 2},
+    "rehearse": {"REHEARSE": 1, "DIGEST_EVERY": 2},
+    "catch up": {"CATCH_UP": 1, "DIGEST_EVERY": 2},
+}
+"""The settings of each way of joining."""
+
+
+@dataclass(frozen=True)
+class Fault:
+    """One fault. It strikes only after the job has recovered from the previous one."""
+
+    kind: str
+    """One replica gets an "error" in a step, or a "kill", "sigterm" or "freeze". All replicas are killed in
+    a "total loss", and get SIGTERM in a "preemption"."""
+    step: int
+    """How many steps are committed before the fault."""
+    delay: int = 0
+    """How many more points the victim passes: lines of the script, backward passes and votes."""
+    victim: int = 0
+    absence: int = 1
+    """How many steps the others take before the victim returns, if they may train without it."""
+
+    @property
+    def hits_all(self) -> bool:
+        return self.kind in ("total loss", "preemption")
+
+
+@dataclass(frozen=True)
+class Spec:
+    """A script, its job and its faults. The default of each field is its simplest value."""
+
+    front: str = "plain"
+    loader: str = "sampler"
+    """A `DistributedSampler`, or "sequential", "shuffle", "generator" (a shuffle with its own seed),
+    "stream", or "none" for a loop over steps that draws random batches."""
+    samples: int = 32
+    drop_last: bool = False
+    workers: int = 0
+    epochs: int = 3
+    seeding: str = "common"
+    """Also "none", or "rank" for a common seed for the model and `seed + rank` afterwards."""
+    accumulate: int = 1
+    optimizer: str = "sgd"
+    """Also "adamw", or "rounding", which draws random numbers in its update."""
+    scheduler: str = "none"
+    """Also per "step", per "epoch", on a "plateau", or a rate set by hand from the "count" or the "index"."""
+    scales_rate: bool = False
+    """Whether the learning rate grows with the world size."""
+    clips: bool = False
+    values: tuple[str, ...] = ()
+    """The kinds of values that each batch changes in a dict of the state."""
+    ema: bool = False
+    buffers: str = "none"
+    """Also "batchnorm", or a "counter" that a hook of the optimizer reads."""
+    hooks: tuple[str, ...] = ()
+    """Hooks on a "gradient", and after each "update"."""
+    head: tuple[str, ...] = ()
+    tail: tuple[str, ...] = ()
+    stops_early: bool = False
+    logger: str = "none"
+    """The writer logs to a "file" or to a "tracker" of Accelerate, or it saves the "best" model."""
+    planned_epochs: bool = False
+    augments: bool = False
+    """Whether the model adds noise to its inputs. No oracle can repeat that noise."""
+    noisy: bool = False
+    """Whether one gradient has a random relative error of 2e-7, as it would on a GPU."""
+    replicas: int = 2
+    ranks: int = 1
+    """The ranks per replica, which hold copies of the model."""
+    join: str = "default"
+    waits: bool = False
+    """Whether `min_replicas` makes the survivors wait for an absent replica."""
+    checkpoint_every: int = 0
+    faults: tuple[Fault, ...] = ()
+
+    @property
+    def world(self) -> int:
+        return self.replicas * self.ranks
+
+    @property
+    def batches(self) -> int:
+        """The planned number of batches per rank and epoch."""
+        if not self.drop_last:
+            return math.ceil(self.samples / self.world / BATCH)
+        # A `DistributedSampler` pads the samples first, whereas the other loaders are dealt out in batches.
+        is_padded = self.front in ("fabric", "lightning") or (self.front, self.loader) == ("plain", "sampler")
+        return (math.ceil(self.samples / self.world) if is_padded else self.samples // self.world) // BATCH
+
+    @property
+    def steps_per_epoch(self) -> int:
+        return math.ceil(self.batches / self.accumulate)
+
+    @property
+    def has_default_settings(self) -> bool:
+        return self.join == "default" and not self.waits
+
+    def __repr__(self) -> str:
+        changed = (field.name for field in fields(self) if getattr(self, field.name) != field.default)
+        return f"Spec({', '.join(f'{name}={getattr(self, name)!r}' for name in changed)})"
+
+
+def objection(spec: Spec) -> str:
+    """Return why a spec is no right script or has no oracle, or "" if it is fine."""
+    has_loop, work = spec.front in OWN_LOOP, {*spec.head, *spec.tail}
+    validates = "validate" in spec.tail
+    has_epochs = spec.planned_epochs or spec.scheduler in ("epoch", "index") or work or spec.workers
+    kinds = {fault.kind for fault in spec.faults}
+    reasons = {
+        "only a plain loop over steps draws its own batches": spec.loader == "none"
+        and (spec.front != "plain" or has_epochs or spec.drop_last or spec.seeding == "rank"),
+        "the framework makes the sampler": spec.loader == "sampler"
+        and spec.front in ("accelerate", "trainer"),
+        "Trainer makes the loader": spec.front == "trainer" and spec.loader in ("generator", "stream"),
+        "Lightning and Fabric do not divide a stream": spec.loader == "stream"
+        and spec.front in ("fabric", "lightning"),
+        "a stream has no length, and each worker would read all of it": spec.loader == "stream"
+        and (spec.planned_epochs or spec.workers or spec.accumulate > 1 or spec.drop_last),
+        "the batches that are dealt out must be whole": spec.front == "plain"
+        and spec.loader != "sampler"
+        and spec.samples % (spec.world * BATCH),
+        "a rate that the script computes needs planned epochs": spec.scheduler in ("count", "index")
+        and not (spec.planned_epochs or spec.loader == "none"),
+        "Trainer has one kind of schedule": spec.front == "trainer"
+        and (spec.scheduler not in ("none", "step") or spec.scales_rate or spec.planned_epochs),
+        "Lightning counts the batches": spec.front == "lightning" and spec.scheduler == "index",
+        "decisions need a validation": (spec.stops_early or spec.scheduler == "plateau") and not validates,
+        "the best model needs a validation": spec.logger == "best" and not validates,
+        "the framework orders these calls": not has_loop and ("validate" in spec.head or "barrier" in work),
+        "trackers belong to Accelerate": spec.logger == "tracker" and spec.front != "accelerate",
+        "BatchNorm needs two samples": spec.buffers == "batchnorm"
+        and spec.samples % (spec.world * BATCH)
+        and not spec.drop_last,
+        "Trainer validates with each rank's own buffers": spec.front == "trainer"
+        and spec.buffers == "batchnorm"
+        and validates,
+        "DDP's ranks would round differently": spec.optimizer == "rounding"
+        and (spec.seeding != "common" or spec.loader == "none"),
+        "DDP's ranks would shrink or average different weights": spec.seeding == "none"
+        and spec.ema
+        and not has_loop,
+        "the oracle cannot repeat a step of two out of three replicas": spec.replicas > 2 and not spec.waits,
+        "a frozen replica only delays a job that waits for it": "freeze" in kinds and spec.waits,
+        "a job needs checkpoints to survive the loss of all replicas": not spec.checkpoint_every
+        and any(fault.hits_all for fault in spec.faults),
+        "the victim does not exist": any(fault.victim >= spec.replicas for fault in spec.faults),
+        "an epoch needs two steps": spec.steps_per_epoch < 2,
+    }
+    return next((reason for reason, applies in reasons.items() if applies), "")
+
+
+def draw(seed: int) -> Spec:
+    """Return the spec of a seed. Two thirds of all seeds use ftkit's default settings."""
+    dice = random.Random(seed)
+    front = dice.choices(FRONTS, (4, 3, 2, 2, 2))[0]
+    is_default = seed % 3 > 0
+    spec = Spec(front=front, loader="sequential")
+    if not is_default:
+        waits = dice.random() < 0.6
+        join = dice.choice([*JOINS][not waits :])
+        spec = changed(spec, join=join, waits=waits, replicas=dice.choice((2, 2, 3)) if waits else 2)
+
+    def some(options: tuple[str, ...], chance: float) -> tuple[str, ...]:
+        return tuple(option for option in options if dice.random() < chance)
+
+    def chance(probability: float) -> bool:
+        return dice.random() < probability
+
+    ranks = 2 if spec.replicas == 2 and chance(0.12) else 1
+    whole = spec.replicas * ranks * BATCH
+    spec = changed(spec, ranks=ranks, samples=whole * dice.choice((4, 5, 7)))
+    # Each choice is kept only if it fits the earlier ones, so that rare front ends get all their features.
+    for name, value in {
+        "loader": dice.choice(("sampler", "sampler", "shuffle", "shuffle", "generator", "stream", "none")),
+        "seeding": dice.choice(("none", "none", "common", "rank")),
+        "samples": spec.samples + dice.choice((0, 0, 0, 1, 5)),
+        "drop_last": chance(0.25),
+        "workers": int(chance(0.08)),
+        "epochs": dice.choice((3, 4)),
+        "planned_epochs": chance(0.5),
+        "accumulate": dice.choice((1, 1, 2, 3)),
+        "optimizer": dice.choice(("sgd", "adamw", "rounding")),
+        "head": some(WORK, 0.2),
+        "tail": some(WORK[:3], 0.2) + some(WORK[3:4], 0.6) + some(WORK[4:], 0.25),
+        "scheduler": dice.choice(("none", "step", "step", "epoch", "plateau", "count", "index")),
+        "scales_rate": chance(0.2),
+        "clips": chance(0.3),
+        "values": some(VALUES, dice.choice((0, 0.3, 0.6))),
+        "ema": chance(0.35),
+        "buffers": dice.choice(("none", "none", "batchnorm", "counter")),
+        "hooks": some(("gradient", "update"), 0.2),
+        "stops_early": chance(0.3),
+        "logger": dice.choice(("none", "file", "best", "tracker", "tracker")),
+    }.items():
+        spec = changed(spec, **{name: value})
+    if spec.loader == "sequential" and chance(0.6):
+        spec = changed(spec, loader="shuffle")
+    return _with_faults(spec, dice)
+
+
+def _with_faults(spec: Spec, dice: random.Random) -> Spec:
+    per_epoch = spec.steps_per_epoch
+    step = 0
+    for _ in range(dice.choice((1, 1, 2, 3))):
+        step += dice.randint(1, per_epoch + 1)
+        if dice.random() < 0.4:  # The last step of an epoch, or the code between two epochs.
+            step = per_epoch * math.ceil(step / per_epoch) - dice.choice((0, 0, 1))
+        kind = dice.choices(
+            ("kill", "error", "sigterm", "freeze", "total loss", "preemption"), (8, 3, 2, 1, 3, 2)
+        )[0]
+        delay = dice.randrange(30 if spec.front in OWN_LOOP else 15)
+        fault = Fault(kind, max(step, 1), delay, dice.randrange(spec.replicas), dice.choice((1, 1, 2, 5)))
+        every = spec.checkpoint_every or dice.choice((1, 2, per_epoch)) * fault.hits_all
+        spec = changed(spec, faults=(*spec.faults, fault), checkpoint_every=every)
+    return spec
+
+
+def changed(spec: Spec, **changes: object) -> Spec:
+    """Return the spec with these changes, or without them if they would make it invalid."""
+    new = Spec(**vars(spec) | changes)
+    return spec if objection(new) else new
