@@ -14,6 +14,7 @@ import urllib.request
 
 import pytest
 
+from ftkit.cli.main import main
 from ftkit.core.model import Departed, Policy, Quorum
 from ftkit.dashboard.feed import Feed
 from ftkit.dashboard.server import Server
@@ -21,6 +22,7 @@ from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.keys import Stats, encode
 from ftkit.etcd.ports import free_port
 from tests.conftest import wait_until
+from tests.dashboard import logs
 from tests.dashboard.test_board import entries, running
 from tests.dashboard.test_metrics import ROOT, every_metric
 from tests.deploy.programs import TOOLS, from_conda, from_debian
@@ -172,3 +174,35 @@ def test_the_page_shows_names_as_text_and_is_not_green_when_stalled_or_out_of_da
             report(steps_per_s=2.5, inner_steps=5)
             expect(page.locator("#state")).to_have_css("background-color", green)
         expect(page.locator("#state")).to_have_text("unknown")
+
+
+def test_the_report_is_one_page_that_shows_errors_as_text_and_a_finish_without_red(tmp_path, page):
+    from playwright.sync_api import expect
+
+    message = "</script><script>document.title='x'</script><img src=x><!-- $data &amp;"
+    events = logs.many(1500)
+    end = events[-1].time - logs.START
+    events += [
+        logs.own(end + 1, "exit", "b0", message, error=message),
+        logs.own(end + 2, "skipped", "a0", message),
+        logs.own(end + 9, "finished", "a0", step=17_400),
+    ]
+    logs.store(tmp_path, events)
+    assert main(["report", str(tmp_path), "--html", str(tmp_path / "report.html")]) == 0
+    requests = []
+    page.on("request", lambda request: requests.append(request.url))
+    page.goto((tmp_path / "report.html").as_uri())
+    expect(page.locator("#state")).to_have_class("pill finished")
+    for part in ("#faults tbody tr >> nth=0", "#skipped", "#moments"):
+        expect(page.locator(part)).to_contain_text(message)
+    assert (page.title(), page.locator("img, main script").count()) == ("j: ftkit report", 0)
+    expect(page.locator("#hosts tbody tr").first).to_contain_text("host-c300")
+    expect(page.locator("#goodput")).to_contain_text("failures 5m 0s")
+    assert page.locator("#lanes rect").count() == 500
+    page.locator("#faults button").click()
+    expect(page.locator("#faults tbody tr")).to_have_count(301)
+    red = page.locator("#moments .e-departed").first.evaluate("dot => getComputedStyle(dot).backgroundColor")
+    assert red == "rgb(207, 34, 46)"
+    expect(page.locator("#moments li").first).to_contain_text("has finished the training")
+    expect(page.locator("#moments .dot").first).not_to_have_css("background-color", red)
+    assert len(requests) == 1
