@@ -99,7 +99,8 @@ def test_an_unchanged_script_resumes_from_s3(box):
 
 def test_a_server_that_hangs_shows_in_the_status_within_ten_seconds(box):
     """No checkpoint is due during the test, so only the renewals of the directory's lock can notice it."""
-    (box.folder / "slow.py").write_text(f"{SCRIPT}    __import__('time').sleep(0.2)\n")
+    verbose = "import logging, time; logging.basicConfig(level=logging.INFO)"
+    (box.folder / "slow.py").write_text(f"{verbose}\n{SCRIPT}    time.sleep(0.2)\n")
     make = "import s3fs; s3fs.S3FileSystem().mkdir('outage')"
     box.wait_until(lambda: not box.run(sys.executable, "-c", make, check=False).returncode, "the bucket")
     ftkit, etcd = (sys.executable, "-m", "ftkit.cli.main"), ("--etcd", "http://127.0.0.1:2379")

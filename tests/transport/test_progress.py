@@ -40,7 +40,7 @@ def test_progress_reports_the_bytes_and_rate_of_each_source(make_transport: Make
 
 
 def test_the_log_gets_one_line_at_the_end(make_transport: Make, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "transport.joiner.fetch")
+    caplog.set_level(logging.DEBUG, "transport.joiner.fetch")
     state = new_state(4)
     source = make_transport(chunk_bytes=256 * KB)
     source.publish("v", state)

@@ -372,13 +372,13 @@ class Fetch:
 
     def _report(self, *, whole: bool = False) -> None:
         """Report progress to the caller's callback, and log a summary when the fetch is complete."""
-        should_log = whole and self._context.settings.verifies and logger.isEnabledFor(logging.INFO)
+        should_log = whole and self._context.settings.verifies and logger.isEnabledFor(logging.DEBUG)
         if self._progress is None and not should_log:
             return
         with self._context.changed:
             report = self._meter.report(time.monotonic(), whole=whole)
         if should_log:
-            logger.info("%s", summary(report))
+            logger.debug("%s", summary(report))
         if self._progress is not None:
             self._progress(report)
 

@@ -154,8 +154,10 @@ class Resumer:
         good = None if chosen is None or chosen.problem else chosen
         is_ahead = version.step > (0 if good is None else good.step)
         checkpoint = None if self._agree(is_ahead) else self._load_newest(store)
-        if is_start and checkpoint is None and self._settings.group_rank == 0:
-            logger.warning(
+        is_first = chosen is None and not has_been_used
+        if is_start and checkpoint is None and (leads if is_first else self._settings.group_rank == 0):
+            logger.log(
+                logging.INFO if is_first else logging.WARNING,
                 "training starts from step %d%s, because %s has no %scheckpoint",
                 version.step,
                 ", which the script has loaded" if version.step > 0 else "",

@@ -388,7 +388,8 @@ class Saver:
             self.report(attempt.committed or Checkpoint(assignment.name, None), publishes=attempt.commits)
             self._quorums.record("checkpoint", saved=assignment.version.step, seconds=seconds)
             text = "wrote the checkpoint %s to %s in %.2f s (%s)"
-            logger.info(text, assignment.name, self._directory.store.url, seconds, assignment.info["reason"])
+            level, url = logging.INFO if attempt.commits else logging.DEBUG, self._directory.store.url
+            logger.log(level, text, assignment.name, url, seconds, assignment.info["reason"])
             if attempt.committed is not None and attempt.committed.non_finite:
                 logger.error(
                     "the training state is not finite: the checkpoint of step %d has %s. ftkit keeps the "

@@ -186,7 +186,7 @@ class CopyAhead(Feature):
         if downloads:
             self._record_copy(source, moved, kept, seconds)
             text = "copied %.1f MB from %s in %.3f s before joining; %.1f MB were already present"
-            logger.info(text, moved / 1e6, source.replica_id, seconds, kept / 1e6)
+            logger.debug(text, moved / 1e6, source.replica_id, seconds, kept / 1e6)
         return True
 
     def _measure(self, live: LiveState, source: msg.Source, trained_bytes: int) -> Conditions | None:

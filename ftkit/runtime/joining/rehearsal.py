@@ -80,7 +80,7 @@ class Rehearsal(Feature):
         quorums.rehearse_in(Quorum(id=copy.quorum_id, members=members))
         self._began = time.monotonic()
         quorums.progress.note_rehearsal(self._began)
-        logger.info("rehearsing step %d before joining, while the other replicas train", copy.version.step)
+        logger.debug("rehearsing step %d before joining, while the other replicas train", copy.version.step)
 
     def end(self) -> None:
         """End the rehearsal, so that this rank can ask for a quorum or leave."""

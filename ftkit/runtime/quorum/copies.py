@@ -85,7 +85,7 @@ class Copies:
             text = (
                 "the %d ranks of this replica group hold copies of the model, and each takes its own samples"
             )
-            logger.info(text, self.number)
+            logger.debug(text, self.number)
 
     def _compare(self) -> None:
         state = self._state

@@ -501,9 +501,9 @@ class Quorums:
                 self._keeper.send(ev.Entered(quorum.id))
             self.record("configured")
             names = ", ".join(self.members()[:8])
-            logger.info(
-                "quorum %d with %d members: %s (%s)", quorum.id, len(quorum.members), names, quorum.reason
-            )
+            speaks = self.members()[0] == self.settings.replica_id and not self.settings.group_rank
+            text, level = "quorum %d with %d members: %s (%s)", logging.INFO if speaks else logging.DEBUG
+            logger.log(level, text, quorum.id, len(quorum.members), names, quorum.reason)
 
     def note_contributors(self) -> None:
         """Leave the members that catch up out of `quorum`, and out of the results of small collectives."""
@@ -579,7 +579,8 @@ class Quorums:
                 text = "healed to version %s: %.1f MB in %.3f s (%.2f GB/s) from %s%s"
                 names += " over the process group" if over_group else ""
                 present = f"; {kept / 1e6:.1f} MB were already present" if kept else ""
-                logger.info(text, plan.version, num / 1e6, seconds, rate, names, present)
+                level = logging.DEBUG if self.settings.group_rank else logging.INFO
+                logger.log(level, text, plan.version, num / 1e6, seconds, rate, names, present)
 
     def warn_of_discarded_step(self) -> None:
         """Warn, once, that this replica's latest steps are discarded.
