@@ -7,6 +7,7 @@ DIR, it reads the copy in etcd, which is shorter and is lost with etcd's data. T
 from __future__ import annotations
 
 import argparse
+import gc
 from pathlib import Path
 
 import msgspec
@@ -43,7 +44,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Print or write the report."""
-    events, warnings = _read(args)
+    gc.disable()  # The collector would scan a long log again and again, which takes a third of the time.
+    try:
+        _show(*_read(args), args)
+    finally:
+        gc.enable()
+    return 0
+
+
+def _show(events: list[Event], warnings: list[str], args: argparse.Namespace) -> None:
     told = account(events, warnings)
     if args.html is not None:
         args.html.write_text(as_html(told, events), encoding="utf-8")
@@ -51,7 +60,6 @@ def run(args: argparse.Namespace) -> int:
         print(msgspec.json.encode(told).decode())
     else:
         print(as_text(told) if args.html is None else f"wrote {args.html}")
-    return 0
 
 
 def _read(args: argparse.Namespace) -> tuple[list[Event], list[str]]:

@@ -20,14 +20,18 @@ _ENDS = ("exit", "left", "ended", "finished")
 _TROUBLES = ("frozen", "hang", "keeper", "lease", "etcd", "wipe")
 _EXITS = {"raised": "exception", "hung": "hang", "gave": "gave up", "evicted": "evicted"}
 """The kinds of faults, by the first word of `Departed.how`. Any other exit is a `crash`."""
+_RANK = re.compile(r"^rank \d+: ")
 _NOT_THE_HOST = ("etcd", "lease", "wipe")
 _VANISHED = "it vanished without an exit, as when its host is lost"
 _TOGETHER_S = 3.0
 """Trouble with etcd that begins within this many seconds on several replicas is one fault."""
 _EXPLAINS_S = 60.0
 """How much later than the quorum without a replica its exit may come, and still explain its absence."""
-_RECOVERY_S = 900.0
-"""For how long lost time counts towards the last fault. Its replica usually rejoins within that time."""
+_COUNTS_FOR_S = {"failures": 900.0, "joins": 900.0, "quorum": 900.0, "repeated": 900.0, "pauses": 3.0}
+"""For how long lost time counts towards the last fault, whose replica may take minutes to rejoin.
+
+A later pause is more likely an evaluation.
+"""
 
 
 class Fault(msgspec.Struct, kw_only=True, gc=False):
@@ -183,7 +187,7 @@ class _Story:
         """Merge the reports of one exit, which come from its own keeper and from up to two others."""
         who, key = (event.replica, event.incarnation), (event.replica, event.incarnation, event.kind)
         if key not in self._exits:
-            word = re.sub(r"^rank \d+: ", "", event.text).partition(" ")[0].rstrip(":")
+            word = _RANK.sub("", event.text).partition(" ")[0].rstrip(":")
             kind = "left" if event.kind == "left" else _EXITS.get(word, "crash")
             hang = self._open.get(who)
             self._exits[key] = hang if hang and hang.kind == kind else self._add(event, kind)
@@ -273,28 +277,25 @@ class _Costs:
     def read(self, totals: Totals) -> None:
         """Take the next totals."""
         last, self._last = self._last, totals
-        spent = self._growth(last or Totals(), totals)
-        if last is not None and (self._downtime or spent["productive"] < -totals.productive_s):
+        if last is None:
+            spent = {**totals.lost_s, "productive": totals.productive_s}
+        elif self._downtime or totals.productive_s < last.productive_s / 2:
             spent = self._across_restart(last, totals)
-        elif last is not None:
+        else:
+            spent = {cause: now - last.lost_s.get(cause, 0.0) for cause, now in totals.lost_s.items()}
+            spent["productive"] = totals.productive_s - last.productive_s
             spent["productive"] += spent.pop("repeated", 0.0)  # `_across_restart` has counted these steps.
             self._work_s += spent["productive"]
             self._num_steps += _step_of(totals) - _step_of(last)
-        for cause, seconds in spent.items():
-            self._seconds[cause] += seconds
         self._blamed = [f for f in self._new if f.kind == "total loss"] or self._new or self._blamed
         age_s = 0.0 if self._new or not (last and self._blamed) else last.time - self._blamed[-1].time
-        # A later pause is rather an evaluation. A fault's time may be a little early, though.
-        causes = ("failures", "joins", "quorum", "repeated", *(["pauses"] if age_s < _TOGETHER_S else []))
-        cost_s = sum(spent.get(cause, 0.0) for cause in causes) if age_s < _RECOVERY_S else 0.0
+        cost_s = 0.0
+        for cause, seconds in spent.items():
+            self._seconds[cause] += seconds
+            cost_s += seconds if age_s < _COUNTS_FOR_S.get(cause, -math.inf) else 0.0
         for fault in self._blamed:
             fault.cost_s += cost_s / len(self._blamed)
         self._new, self._downtime = [], []
-
-    @staticmethod
-    def _growth(last: Totals, totals: Totals) -> dict[str, float]:
-        lost = {c: totals.lost_s.get(c, 0.0) - last.lost_s.get(c, 0.0) for c in last.lost_s | totals.lost_s}
-        return {**lost, "productive": totals.productive_s - last.productive_s}
 
     def _across_restart(self, last: Totals, totals: Totals) -> dict[str, float]:
         cause, gap_s = (*self._downtime, "failures")[0], totals.time - last.time

@@ -68,6 +68,11 @@ class Recorder:
             raise StorageError(f"{self._storage.url} has no owner.json")
         return self._storage
 
+    def _use_directory(self) -> None:
+        """Begin to write to `checkpoint_dir`, now that the ranks have found it to be this job's."""
+        if self._settings.checkpoint_dir is not None:
+            self._directory.start()
+
     def _add(self, kind: str, text: str = "", *, at: float = 0.0, **fields: Any) -> None:
         settings = self._settings
         text = text and scrub(text, (settings.token, (settings.etcd_user or "").partition(":")[2]))
@@ -92,7 +97,7 @@ class Recorder:
     def saved(self, report: msg.CheckpointReport) -> None:
         """Record a failed checkpoint. A report about the directory shows that it is this job's."""
         if report.directory:
-            self._directory.start()
+            self._use_directory()
         if report.error and self._leads:
             self._add("checkpoint failed", report.error, step=report.failed_step)
 
@@ -136,7 +141,7 @@ class Recorder:
                 self._asked_at = self._asked_at or time.monotonic()
             case ev.Entered(version=version) if version is not None:
                 self._asked_at = 0.0
-                self._directory.start()  # Only the ranks can tell that the directory is this job's.
+                self._use_directory()
             case ev.Leaving(asked=asked):
                 self._add_own("left" if asked else "ended")
             case ev.Frozen(on=True, how=how):

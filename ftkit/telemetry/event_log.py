@@ -236,6 +236,10 @@ class LogWriter:
             self._thread.join(timeout_s)
 
     def _run(self) -> None:
+        with suppress(
+            Exception
+        ):  # Loading a store's client takes seconds, which an exit should not wait for.
+            self._open_folder()
         is_last = False
         while not is_last:
             self._wake.wait()

@@ -128,7 +128,10 @@ def record_job(release, etcd):
             while not is_over:
                 time.sleep(0.1)
                 is_over = job.poll() is not None
-                keys |= {item.key: json.loads(item.value) for item in client.list("/ftkit/stored/")[0]}
+                found = (
+                    item for item in client.list("/ftkit/stored/")[0] if "/timeline-log/" not in item.key
+                )
+                keys |= {item.key: json.loads(item.value) for item in found}
     assert job.returncode == 0
     keys["/ftkit/stored/config"]["token"] = "example"
     (release / "etcd.json").write_text(json.dumps(keys, indent=1, sort_keys=True) + "\n")

@@ -45,6 +45,7 @@ def test_stacks_come_from_all_nodes_even_if_the_gil_is_held(world, capsys):
     assert "suspended" in texts[4]
     assert all(rank.process.poll() is None for rank in ranks)
     left = {kv.key for kv in world.etcd.list(world.keys.prefix)[0]} - before
+    left = {key for key in left if not key.startswith(world.keys.log)}  # It records the suspension.
     assert left <= {world.keys.stats_of("a")}, "neither the request nor the answer stays"
 
 
