@@ -5,7 +5,8 @@ ranks on this node, and stops all ranks on all nodes of the group if one of them
 group leaves the job at its next step boundary, and the command waits for that until the scheduler kills it.
 
 By default, restarts are left to the scheduler. With --replicas-per-node, --max-restarts or --standby, the
-command itself restarts a failed group while the node's other groups train, and exits when all have ended.
+command itself restarts a failed group while the node's other groups train, and exits when all have ended. A
+group on several nodes restarts on all of them, and waits for a host to take the place of a node that is lost.
 
 Under Slurm and in an indexed Kubernetes Job, the scheduler's variables give the group's name (trainer-0,
 trainer-1, ...), the node's rank and the first node's address. Elsewhere, set FTKIT_REPLICA_INDEX or pass
@@ -23,26 +24,23 @@ import zlib
 from collections.abc import Mapping
 from functools import partial
 
-import msgspec
-
-from ftkit.cli.connect import open_etcd
 from ftkit.cli.launch import COMMON, STANDBY_DELAY_S, add_program, add_standby, program
 from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, child_environment, is_set
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
 from ftkit.config.run import LAUNCH_TIME, RUN_TIME, run_of
 from ftkit.config.values import whole, without_secrets
-from ftkit.errors import FINAL_EXIT, LEFT_EXIT, ConfigError, FtkitError
-from ftkit.etcd.keys import JobKeys, decode, encode
-from ftkit.etcd.ports import free_port
-from ftkit.launcher.links import FirstNode, Hello, OtherNode, Rendezvous
+from ftkit.errors import ConfigError
+from ftkit.launcher.across_nodes import RestartingRunner
+from ftkit.launcher.health import HealthCheck
+from ftkit.launcher.links import Hello, Rendezvous
 from ftkit.launcher.loop import launch_context
-from ftkit.launcher.node import NodeMachine
 from ftkit.launcher.output import Console
 from ftkit.launcher.placement import Placement, find_placement
+from ftkit.launcher.places import Places
 from ftkit.launcher.replicas import NodeSupervisor
-from ftkit.launcher.runner import Runner
-from ftkit.launcher.spec import LaunchSpec, group_environment, torchrun_variables
+from ftkit.launcher.runner import Node, Runner
+from ftkit.launcher.spec import LaunchSpec, group_environment
 
 EXAMPLES = """\
 examples:
@@ -52,13 +50,16 @@ examples:
     ftkit run --replicas-per-node 8 --standby -- train.py --lr 0.1
   two nodes per group under Slurm:
     srun --ntasks-per-node=1 ftkit run --nnodes 2 --nproc-per-node 8 -- train.py
+  one group on eight nodes that restarts in place, with a ninth node as a spare:
+    srun --nodes=9 --ntasks-per-node=1 ftkit run --nnodes 8 --nproc-per-node 8 --standby -- train.py
   the second of two nodes, without a scheduler:
     ftkit run --replica-id trainer-0 --nnodes 2 --node-rank 1 --master-addr 10.0.0.5 -- train.py
 
-exit code, the same on all nodes of the group:
+exit code, the same on all nodes of a group that ends as a whole:
   0      the script has finished                              do not restart
   2      wrong setting or model, or failed final checkpoint   do not restart
   75     the group has left after SIGTERM or `ftkit drain`    restart
+  76     this node is broken                                  restart on another host
   other  a rank has crashed or hung (128 + n for signal n)    restart
 """
 
@@ -89,10 +90,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--nnodes", type=argument(whole(1)), metavar="N", help=text)
     text = "rank of this node in its group (default: from the scheduler)"
     add("--node-rank", type=argument(whole(0)), metavar="R", help=text)
+    text = (
+        "shell command that runs before each start of the ranks; if it fails or takes longer than --timeout, "
+        "this node exits with code 76 (default: no check)"
+    )
+    add("--health-check", type=argument(_command), metavar="COMMAND", help=text)
     add_settings(parser, COMMON)
     restarts = parser.add_argument_group(
         "restarts in place",
-        "Each of these flags makes the command restart failed groups. They need --nnodes 1.",
+        "Each of these flags makes the command restart failed groups.",
     )
     text = "divide the node's ranks and GPUs among R replica groups (default for --nproc-per-node: R)"
     restarts.add_argument("--replicas-per-node", type=argument(whole(1)), metavar="R", help=text)
@@ -116,13 +122,14 @@ def run(args: argparse.Namespace) -> int:
     environ = {k: v for k, v in child_environment().items() if k not in (STATUS_PIPE, LAUNCH_TIME)}
     environ |= as_variables({name: getattr(args, name) for name in _PASSED_ON})
     in_place = any(flag is not None for flag in (args.replicas_per_node, args.max_restarts, args.standby))
-    place = find_placement(cleaned(environ), args.nnodes or (1 if in_place else None))
-    me = _own_node(args, place)
+    place = find_placement(cleaned(environ), args.nnodes or (1 if in_place else None), restarts=in_place)
+    has_spares = _has_spares(args, place, in_place)
+    me = _own_node(args, place, in_place, has_spares)
     settings = _settings(args, place, me)
     name, run_id = settings.replica_id, run_of(cleaned(environ), settings.run_id).id
     spec = _spec(args, settings, place, me, environ) if in_place else None
     say = partial(Console(sys.stderr, colour=False, width=0).line, "ftkit")
-    where = f" on node {me.node} of {me.nodes}" if me.nodes > 1 else ""
+    where = f" on node {me.node} of {me.nodes}" if me.nodes > 1 and not has_spares else ""
     names = name if spec is None else ", ".join(spec.replica_ids())
     say(f"job {settings.job}: starting {me.nproc} rank(s) of {names}{where}: {without_secrets(argv)}")
     if (gpus := len(environ.get("CUDA_VISIBLE_DEVICES", "").split(","))) > me.nproc and place.shares_host:
@@ -145,55 +152,51 @@ def run(args: argparse.Namespace) -> int:
             shared.setdefault("OMP_NUM_THREADS", "1")
         if me.node == 0 and not settings.alone:
             context.pipe.probe_etcd(settings)
-        if spec is not None:
+        health = HealthCheck(args.health_check, shared, settings.timeout) if args.health_check else None
+        if spec is not None and me.nodes == 1:
             console = Console(sys.stdout, colour=False, width=spec.label_width)
-            return NodeSupervisor(context, spec, shared, console).run()
-        links, host, port = None, "127.0.0.1", settings.master_port or free_port()
-        if me.nodes > 1:
-            rendezvous = _rendezvous(settings, run_id)
-            links = OtherNode(rendezvous, me) if me.node else FirstNode(rendezvous)
-            stack.callback(links.close)
-            host, port = rendezvous.host, free_port([rendezvous.port])
-
-        def environment(local_rank: int, port: int) -> dict[str, str]:
-            if args.nproc_per_node is None and me.nodes == 1:
-                return shared
-            return shared | torchrun_variables(local_rank, me.nproc, host, port, node=me.node, nodes=me.nodes)
-
-        machine = NodeMachine(name, me, port=port, give_up_at=time.monotonic() + settings.quorum_timeout)
-        code = Runner(context, argv, environment, machine, links).run()
-        is_late_failure = machine.outcome.finished and code not in (0, LEFT_EXIT, FINAL_EXIT)
-        if is_late_failure and me.node == 0 and not settings.alone:
-            try:
-                _record_late_failure(settings, code)
-            except FtkitError as error:
-                say(f"could not record this failure, so a restart may report success: {error}")
-        return code
+            return NodeSupervisor(context, spec, shared, console, health).run()
+        rendezvous = _rendezvous(settings, run_id, me, has_spares) if me.nodes > 1 else None
+        numbers = args.nproc_per_node is not None or me.nodes > 1
+        node = Node(argv=argv, env=shared, me=me, rendezvous=rendezvous, numbers_ranks=numbers, health=health)
+        if spec is None:
+            return Runner(context, settings, node).run()
+        if settings.progress_timeout is None and (settings.expected_replicas or 1) == 1:
+            say("a job with one replica group has no peer that notices a hang; set --progress-timeout")
+        places = stack.enter_context(Places(settings, run_id, me.nodes, place.node)) if has_spares else None
+        console = Console(sys.stdout, colour=False, width=0)
+        return RestartingRunner(context, settings, node, spec, console, places).run()
 
 
-def _record_late_failure(settings: Settings, code: int) -> None:
-    """Correct the record of a group that has failed after `shutdown()`, when its keeper was gone.
-
-    The restart then raises `FailedAfterTraining`, instead of exiting with 0.
-    """
-    from ftkit.etcd.client import Put, Unchanged  # This import loads grpc, so it is deferred.
-
-    key = JobKeys(settings.job).departed_of(settings.replica_id)
-    with open_etcd(settings) as etcd:
-        if (entry := etcd.get(key)) and (departed := decode("departed", key, entry.value)):
-            failed = msgspec.structs.replace(departed, how=f"gave up: exit {code} after shutdown")
-            etcd.txn([Unchanged(key, entry.mod_revision)], [Put(key, encode(failed), entry.lease)])
+def _command(text: str) -> str:
+    if not text.strip():
+        raise ValueError("the command is empty")
+    return text
 
 
-def _own_node(args: argparse.Namespace, place: Placement) -> Hello:
-    """Return this node's rank, the number of nodes and the ranks per node, or raise ConfigError."""
+def _has_spares(args: argparse.Namespace, place: Placement, in_place: bool) -> bool:
+    """Return whether the hosts of the group take their node ranks from etcd, or raise ConfigError."""
+    is_unnumbered = in_place and (args.nnodes or 1) > 1 and place.node is None and args.node_rank is None
+    if (place.has_spares or is_unnumbered) and (args.node_rank is not None or args.master_addr):
+        raise ConfigError(
+            "give both --node-rank and --master-addr to a group without spare hosts, and neither to a group "
+            "with them, whose hosts find their ranks and the first node through etcd"
+        )
+    return place.has_spares or is_unnumbered
+
+
+def _own_node(args: argparse.Namespace, place: Placement, in_place: bool, has_spares: bool) -> Hello:
+    """Return this node's rank and the flags that all nodes share, or raise ConfigError."""
     nodes = args.nnodes or 1
-    node = place.node if args.node_rank is None else args.node_rank
+    node = 0 if has_spares else place.node if args.node_rank is None else args.node_rank
     if node is None and nodes > 1:
         raise ConfigError(f"--nnodes {nodes} needs --node-rank outside of Slurm and indexed Kubernetes Jobs")
     if node is not None and node >= nodes:
         raise ConfigError(f"--node-rank {node} must be less than --nnodes {nodes}")
-    return Hello(node or 0, nodes, args.nproc_per_node or args.replicas_per_node or 1)
+    most = LaunchSpec.max_restarts if args.max_restarts is None else args.max_restarts
+    return Hello(
+        node or 0, nodes, args.nproc_per_node or args.replicas_per_node or 1, most if in_place else None
+    )
 
 
 def _settings(args: argparse.Namespace, place: Placement, me: Hello) -> Settings:
@@ -224,9 +227,10 @@ def _spec(
 ) -> LaunchSpec:
     """Describe the replica groups that this command restarts in place, or raise ConfigError."""
     count, name = args.replicas_per_node or 1, settings.replica_id
+    if me.nodes > 1 and args.replicas_per_node:
+        raise ConfigError(f"--nnodes {me.nodes} cannot be combined with --replicas-per-node")
     for is_given, what in (
-        (me.nodes > 1, f"--nnodes {me.nodes}"),
-        (args.master_port, "--master-port"),
+        (args.master_port and me.nodes == 1, "--master-port"),
         (settings.alone, "standalone mode"),
     ):
         if is_given:
@@ -248,7 +252,7 @@ def _spec(
         first_index=place.index and place.index * count,
         is_scheduled=True,
         devices_per_group=me.nproc // count if divides_gpus else 0,
-        max_restarts=LaunchSpec.max_restarts if args.max_restarts is None else args.max_restarts,
+        max_restarts=me.max_restarts or 0,
         restart_delay_s=LaunchSpec.restart_delay_s if args.standby is None else STANDBY_DELAY_S,
         restarts_healthy_at_once=True,
         grace_s=math.inf,  # The scheduler enforces its own deadline.
@@ -256,9 +260,9 @@ def _spec(
     )
 
 
-def _rendezvous(settings: Settings, run_id: str) -> Rendezvous:
+def _rendezvous(settings: Settings, run_id: str, me: Hello, has_spares: bool) -> Rendezvous:
     """Return the address and key with which the group's nodes connect to node 0, or raise ConfigError."""
-    if settings.master_addr is None:
+    if settings.master_addr is None and not has_spares:
         raise ConfigError(
             "the address of the group's first node is unknown: pass --master-addr. Under Slurm, you can "
             "start one task per node instead, and in Kubernetes you can give the pods a subdomain"
@@ -266,4 +270,5 @@ def _rendezvous(settings: Settings, run_id: str) -> Rendezvous:
     # Groups whose first nodes share a host need different ports, and must never join each other.
     group = f"{settings.job}\n{run_id}\n{settings.replica_id}\n".encode()
     port = settings.master_port or _PORTS[zlib.crc32(group) % len(_PORTS)]
-    return Rendezvous(settings.master_addr, port, group + (settings.token or "").encode())
+    silence_s = math.inf if me.max_restarts is None else settings.lease_ttl
+    return Rendezvous(settings.master_addr or "", port, group + (settings.token or "").encode(), silence_s)

@@ -6,6 +6,7 @@ A restart helps only after a fault. The records are in etcd, so the answers hold
 from __future__ import annotations
 
 from ftkit.core.model import Departed, Finished
+from ftkit.core.quorum import View, exit_reason
 from ftkit.core.seen import Seen
 
 MOST_REPEATS = 3
@@ -30,6 +31,19 @@ def count_repeats(before: Departed | None, how: str, step: int) -> int:
     if before is None or before.how.split(":")[:2] != how.split(":")[:2] or not is_script_failure(how):
         return 0
     return before.repeats + 1 if 0 <= step <= before.version.step else 0
+
+
+def missing_proof(view: View, replica_id: str, incarnation: str) -> Departed | None:
+    """Return the proof of death that a surviving node of a group may write, or None if nobody needs it.
+
+    The node has reaped its ranks of `incarnation`. No step commits without them, even if the group's other
+    ranks and its keeper are only frozen or cut off (I3). The node knows nothing about any other incarnation:
+    the group may have replaced it, and may be training without contact with etcd.
+    """
+    entry = None if view.quorum is None else view.quorum.entry(replica_id)
+    if entry is None or entry.incarnation != incarnation or exit_reason(view, entry) is not None:
+        return None
+    return Departed(replica_id=replica_id, incarnation=incarnation, how="lost the node of its keeper")
 
 
 def _exit_of_writer(seen: Seen) -> Departed | None:

@@ -272,7 +272,8 @@ class Keeper:
             if self._totals() is None:
                 self._goodput.read(lambda totals: self._soon(self._tell_stored, totals))
             self._is_first = effect.quorum.members[0].replica_id == self._name
-            self._launcher.quorum_formed(effect.quorum.id, tuple(s.replica_id for s in effect.quorum.members))
+            members = tuple(s.replica_id for s in effect.quorum.members)
+            self._launcher.quorum_formed(effect.quorum.id, members, self._incarnation)
             self._checkpoints.offered(effect.quorum)
         elif isinstance(effect, ev.Waiting):
             self._waiting = effect.reason
@@ -618,15 +619,16 @@ class Keeper:
         """
         if self._is_ending:
             return
+        failed_rank = None if how.startswith("hung") else rank
         if rank is not None and self._group.size > 1:
             how = f"rank {rank}: {how}"
         logger.warning("%s is dead: %s", self._name, how)
         message = f"the replica group {self._name} has stopped: {how}"
         self._tell_all(msg.Refused(error=GroupOver.__name__, message=message))
         progress = self._read_progress(rank or 0)
-        self._end(ev.Died(how=how, version=FRESH if progress is None else progress.version))
+        self._end(ev.Died(how=how, version=FRESH if progress is None else progress.version), failed_rank)
 
-    def _end(self, event: ev.Died | ev.Goodbye) -> None:
+    def _end(self, event: ev.Died | ev.Goodbye, failed_rank: int | None = None) -> None:
         """Record the group's exit in etcd, or just stop the keeper if the group never joined the job."""
         self._is_ending = True
         if self._admitted is None and not self._takeover:
@@ -642,6 +644,9 @@ class Keeper:
             asked=asked,
             totals=self._totals(),
             repeats=self._core.repeats(event),
+            failed_rank=next(
+                (r for r, said in self._group.goodbyes.items() if said.how != "left"), failed_rank
+            ),
         )
         self._loop.call_later(self._settings.takeover_after, self._give_up)
         self._core.feed_now(event)

@@ -38,6 +38,8 @@ class QuorumFormed(msgspec.Struct, frozen=True, tag="formed"):
     num_members: int
     members: tuple[str, ...]
     """The names of the first few members."""
+    incarnation: str = ""
+    """The id of the group's current start."""
 
 
 class Training(msgspec.Struct, frozen=True, tag="trains"):
@@ -65,6 +67,8 @@ class Exiting(msgspec.Struct, frozen=True, tag="ends"):
     """The job's counters of productive and lost time at the exit, or None if they are unknown."""
     repeats: int = 0
     """How many restarts in a row have failed with the same exception, without getting further."""
+    failed_rank: int | None = None
+    """The rank that has failed first, if one has. A rank that hangs may only be waiting for another."""
 
 
 class Saved(msgspec.Struct, frozen=True, tag="saved"):
@@ -106,19 +110,26 @@ class StatusWriter:
         """Report what the group is waiting for."""
         self.send(Waiting(self._group, why[:_LONGEST]))
 
-    def quorum_formed(self, quorum_id: int, members: tuple[str, ...]) -> None:
+    def quorum_formed(self, quorum_id: int, members: tuple[str, ...], incarnation: str) -> None:
         """Report a new quorum and its members."""
-        self.send(QuorumFormed(self._group, quorum_id, len(members), members[:_MOST_NAMES]))
+        self.send(QuorumFormed(self._group, quorum_id, len(members), members[:_MOST_NAMES], incarnation))
 
     def training(self, step: int) -> None:
         """Report that the group has committed a step in a new quorum."""
         self.send(Training(self._group, step, self.unit))
 
     def exiting(
-        self, step: int, *, finished: bool, asked: bool, totals: Totals | None, repeats: int = 0
+        self,
+        step: int,
+        *,
+        finished: bool,
+        asked: bool,
+        totals: Totals | None,
+        repeats: int = 0,
+        failed_rank: int | None = None,
     ) -> None:
         """Report that the group is exiting, and its last step."""
-        self.send(Exiting(self._group, max(0, step), finished, asked, totals, repeats))
+        self.send(Exiting(self._group, max(0, step), finished, asked, totals, repeats, failed_rank))
 
     def saved(self, step: int | None, error: str, failed_step: int | None = None) -> None:
         """Report the step of the newest checkpoint, or why a checkpoint has failed."""

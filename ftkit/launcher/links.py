@@ -4,13 +4,15 @@ Node 0 listens (`FirstNode`), and every other node connects to it (`OtherNode`).
 until the group exits. This keeps a restarted node from joining nodes that are left over from the previous
 attempt.
 
-Both classes are used from a single thread. Their `poll` methods return the received messages as (node,
-message) pairs.
+With restarts in place, the nodes also send heartbeats, because the kernel of a frozen node keeps its
+connections open. Both classes are used from a single thread. Their `poll` methods return the received
+messages as (node, message) pairs.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import socket
 import time
 from dataclasses import dataclass
@@ -32,13 +34,20 @@ _LOST_S = 30
 class Hello(msgspec.Struct, frozen=True, tag="hello"):
     """The first message that a node sends to node 0.
 
-    `node` is the sender's node rank. `nodes` and `nproc` are its values of `--nnodes` and `--nproc-per-node`.
-    Node 0 checks that they match its own values.
+    `node` is the sender's node rank. The other fields come from its flags, which must match those of node 0.
     """
 
     node: int
     nodes: int
     nproc: int
+    max_restarts: int | None = None
+    """The limit on restarts in place, or None if the node leaves restarts to the scheduler."""
+
+    @property
+    def flags(self) -> str:
+        """The flags on which all nodes of a group must agree."""
+        restarts = "" if self.max_restarts is None else f" --max-restarts {self.max_restarts}"
+        return f"--nnodes {self.nodes} --nproc-per-node {self.nproc}{restarts}"
 
 
 class Start(msgspec.Struct, frozen=True, tag="start"):
@@ -70,7 +79,15 @@ class Lost(msgspec.Struct, frozen=True, tag="lost"):
     why: str
 
 
-Message: TypeAlias = Hello | Start | Report | Lost
+class Beat(msgspec.Struct, frozen=True, tag="beat"):
+    """The heartbeat of a node that restarts in place. Only node 0 has the keeper, and fills in the fields."""
+
+    incarnation: str = ""
+    """The id under which the running ranks have entered a quorum."""
+    trains: bool = False
+
+
+Message: TypeAlias = Hello | Start | Report | Lost | Beat
 _DECODER: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message)
 
 
@@ -84,6 +101,22 @@ class Rendezvous:
     host: str
     port: int
     key: bytes
+    silence_s: float = math.inf
+    """The seconds after which a node that has sent nothing counts as lost."""
+
+
+class _Silence:
+    """The time for which a node has sent nothing. A suspension of this process adds at most a second."""
+
+    def __init__(self, limit_s: float) -> None:
+        self._left_s = limit_s
+        self._asked_at = time.monotonic()
+        self.why = f"it has sent nothing for {limit_s:g} s, the setting lease_ttl"
+
+    def is_too_long(self) -> bool:
+        before, self._asked_at = self._asked_at, time.monotonic()
+        self._left_s -= min(self._asked_at - before, 1.0)
+        return self._left_s < 0
 
 
 class FirstNode:
@@ -94,6 +127,8 @@ class FirstNode:
     def __init__(self, rendezvous: Rendezvous) -> None:
         """Start listening, or raise FtkitError."""
         self._nodes: dict[net.Peer, int] = {}
+        self._silences: dict[net.Peer, _Silence] = {}
+        self._silence_s = rendezvous.silence_s
         self._received: list[tuple[int, Message]] = []
         self.is_open = True
         """Whether node 0 still accepts new nodes.
@@ -122,6 +157,9 @@ class FirstNode:
     def poll(self, timeout_s: float) -> list[tuple[int, Message]]:
         """Wait up to `timeout_s` seconds, and return the messages that have arrived."""
         self._server.turn(timeout_s)
+        for peer in [peer for peer, silence in self._silences.items() if silence.is_too_long()]:
+            self._left(peer, self._silences[peer].why)
+            peer.close()
         received, self._received = self._received, []
         return received
 
@@ -138,14 +176,15 @@ class FirstNode:
         hello = msgspec.json.decode(body, type=Hello)
         if not self.is_open or hello.node in self._nodes.values():
             raise net.Refused(f"the group already has a node {hello.node}")
-        self._nodes[peer] = hello.node
+        self._nodes[peer], self._silences[peer] = hello.node, _Silence(self._silence_s)
         self._received.append((hello.node, hello))
 
     def _heard(self, peer: net.Peer, body: bytes) -> None:
         self._received.append((self._nodes[peer], _DECODER.decode(body)))
+        self._silences[peer] = _Silence(self._silence_s)
 
     def _left(self, peer: net.Peer, why: str) -> None:
-        if peer in self._nodes:
+        if self._silences.pop(peer, None):
             self._received.append((self._nodes.pop(peer), Lost(why)))
 
 
@@ -156,6 +195,7 @@ class OtherNode:
         self._rendezvous = rendezvous
         self._hello = msgspec.json.encode(hello)
         self._connection: net.Connection | None = None
+        self._silence = _Silence(rendezvous.silence_s)
         self.is_open = True
         """Whether this node should try to connect to node 0 when it has no connection."""
         self.last_error = ""
@@ -172,8 +212,12 @@ class OtherNode:
                 self._connection = net.connect(
                     at.host, at.port, at.key, deadline=deadline, hello=self._hello, lost_s=_LOST_S
                 )
-                self.last_error = ""
-            return [(0, _DECODER.decode(self._connection.recv(time.monotonic() + timeout_s)))]
+                self.last_error, self._silence = "", _Silence(at.silence_s)
+            if self._silence.is_too_long():
+                raise ConnectionError(self._silence.why)
+            message = _DECODER.decode(self._connection.recv(time.monotonic() + timeout_s))
+            self._silence = _Silence(self._rendezvous.silence_s)
+            return [(0, message)]
         except (OSError, msgspec.DecodeError) as error:
             if self._connection is not None and isinstance(error, TimeoutError) and error.errno is None:
                 return []  # No message has arrived. A timeout of the connection itself has an errno.

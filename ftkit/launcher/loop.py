@@ -2,7 +2,7 @@
 
 The loop decides nothing. Each replica group has a state machine that receives events and returns actions, and
 a subclass of `ProcessLoop` connects those machines to the loop. `Supervisor` restarts the groups that fail.
-`Runner` runs one group once, together with the group's other nodes.
+`Runner` runs one group together with the group's other nodes.
 """
 
 from __future__ import annotations
@@ -53,11 +53,12 @@ def launch_context(job: str, env: Mapping[str, str], say: Callable[[str], None])
 class ProcessLoop(ABC, Generic[Group]):
     """The loop that runs the ranks of some replica groups, until the groups' state machines have ended."""
 
-    def __init__(self, context: LaunchContext, program: str, groups: Sequence[Group]) -> None:
+    def __init__(self, context: LaunchContext, program: str, names: Sequence[str]) -> None:
         self._context = context
         self._program = program
-        self._groups: Sequence[Group] = groups
-        self._status = StatusTracker(context.job, [group.name for group in groups], time.monotonic())
+        self._groups: Sequence[Group] = ()
+        """The state machines of the groups in `names`, which the subclass creates."""
+        self._status = StatusTracker(context.job, names, time.monotonic())
         self._signals: list[signal.Signals] = []
         """The stop signals received so far. `_num_handled` counts the ones that have been handled."""
         self._num_handled = 0
@@ -91,14 +92,17 @@ class ProcessLoop(ABC, Generic[Group]):
         """
         with stop_signals(self._signals):
             try:
-                while any(group.phase is not Phase.OVER for group in self._groups):
-                    self._wait()
-                    self._poll(time.monotonic())
+                self._run_groups()
             finally:
                 self._clean_up()
             self._read_status()
             self._say(*self._status.goodput())
             return self._conclude()
+
+    def _run_groups(self) -> None:
+        while any(group.phase is not Phase.OVER for group in self._groups):
+            self._wait()
+            self._poll(time.monotonic())
 
     def _wait(self) -> None:
         time.sleep(POLL_S)

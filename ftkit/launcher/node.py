@@ -15,8 +15,9 @@ import math
 from typing import TypeAlias
 
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT
+from ftkit.launcher.blame import NOBODY, Evidence
 from ftkit.launcher.group import RANKS_GRACE_S, Action, Phase, describe, shell_code
-from ftkit.launcher.links import Hello, Lost, Message, Report, Start
+from ftkit.launcher.links import Hello, Lost, Report, Start
 from ftkit.launcher.outcome import Outcome
 
 Effect: TypeAlias = "Action | Start | Report | str"
@@ -49,6 +50,11 @@ class NodeMachine:
         self.port = port
         self.phase = Phase.WAITING
         self.outcome = Outcome()
+        self.grace_s = RANKS_GRACE_S
+        """The seconds from a failure until the remaining ranks are killed."""
+        self.lets_ranks_fail = False
+        """Whether those ranks get no SIGTERM, so that they can show whether they fail in the same way."""
+        self.has_killed = False
         self._due = give_up_at
         """The next deadline.
 
@@ -81,7 +87,7 @@ class NodeMachine:
         if self.phase is Phase.WAITING:
             cause = "not all nodes of the group have started within quorum_timeout"
             return self._propagate(Outcome(code=1, cause=cause), now)
-        ranks = ", ".join(map(str, sorted(self._alive)))
+        ranks, self.has_killed = ", ".join(map(str, sorted(self._alive))), True
         return [f"grace period over, killing rank {ranks}", Action.KILL] if ranks else []
 
     def stop(self, now: float) -> list[Effect]:
@@ -92,9 +98,13 @@ class NodeMachine:
         """
         if self.phase is not Phase.WAITING:
             return self._propagate(Outcome(asked=True), now)
-        self.note(Outcome(asked=True))
-        self.phase = Phase.OVER  # The other nodes keep waiting, for the replacement of this node.
+        self.withdraw(Outcome(asked=True))
         return []
+
+    def withdraw(self, outcome: Outcome) -> None:
+        """End this node before its ranks have started. The other nodes keep waiting, for its replacement."""
+        self.note(outcome)
+        self.phase = Phase.OVER
 
     def note(self, outcome: Outcome) -> None:
         """Add information about the group's exit to `self.outcome`, without taking any action."""
@@ -108,16 +118,15 @@ class NodeMachine:
         cause = f"rank {rank} failed ({describe(code)})"
         return self._propagate(Outcome(code=shell_code(code), cause=cause), now)
 
-    def receive(self, node: int, message: Message, now: float) -> list[Effect]:
+    def receive(self, node: int, message: Hello | Start | Report | Lost, now: float) -> list[Effect]:
         """Handle a message from another node."""
         if self.phase is Phase.OVER:
             return []
         if isinstance(message, Hello):
             self._others.add(node)
-            if (message.nodes, message.nproc) == (self.me.nodes, self.me.nproc):
+            if message.flags == self.me.flags:
                 return []
-            shapes = [f"--nnodes {one.nodes} --nproc-per-node {one.nproc}" for one in (message, self.me)]
-            cause = f"node {node} has {shapes[0]}, but node 0 has {shapes[1]}"
+            cause = f"node {node} has {message.flags}, but node 0 has {self.me.flags}"
             return self._propagate(Outcome(code=FINAL_EXIT, cause=cause), now)
         if isinstance(message, Start):
             if self.me.node == 0 or self.phase is not Phase.WAITING:
@@ -128,7 +137,8 @@ class NodeMachine:
             was_needed = node in self._others and self.phase is not Phase.WAITING
             self._others.discard(node)
             cause = f"the connection to node {node} was lost ({message.why})"
-            return self._propagate(Outcome(code=1, cause=cause), now) if was_needed else []
+            lost = Outcome(code=1, cause=cause, evidence=Evidence(first=NOBODY))
+            return self._propagate(lost, now) if was_needed else []
         if message.is_last:
             self._others.discard(node)
             if node == 0:  # Node 0's outcome includes this node's, and is the same for all nodes.
@@ -152,15 +162,17 @@ class NodeMachine:
             return [Report(self.outcome, is_last=True)] if self.me.node == 0 else []
         # After exit code 75 the whole group is leaving, and another rank may be writing a checkpoint.
         if outcome.code not in (0, LEFT_EXIT):
-            self._due = min(self._due, now + RANKS_GRACE_S)
+            self._due = min(self._due, now + self.grace_s)
             self._waits_until = min(self._waits_until, now + LAST_REPORT_S)
-        if self.outcome == before:
+        if self.outcome == before or not (outcome.code or outcome.asked):  # A node may just have finished.
             return []
         effects: list[Effect] = [Report(self.outcome)]
         if self._alive and self.phase is Phase.RUNNING:  # A second SIGTERM would end a rank in mid-step.
             self.phase = Phase.ENDING
             failed = outcome.cause and f"{outcome.cause}, stopping the other ranks"
-            effects += [failed or "asking the ranks to leave at their next step boundary", Action.TERMINATE]
+            effects.append(failed or "asking the ranks to leave at their next step boundary")
+            if not self.lets_ranks_fail or outcome.code in (0, LEFT_EXIT):
+                effects.append(Action.TERMINATE)
         return effects
 
     def _finish(self) -> list[Effect]:

@@ -12,6 +12,7 @@ import msgspec
 
 from ftkit.core.failures import MOST_REPEATS
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
+from ftkit.launcher.blame import Evidence
 
 NO_RESTART = {
     FINAL_EXIT: "an error that a restart cannot fix",
@@ -43,6 +44,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the group's final checkpoint could not be saved."""
     repeats: int = 0
     """How many restarts in a row have failed with the same exception, without getting further."""
+    restarts: int = 0
+    """The number that a restart in place would have among the restarts in a row."""
+    evidence: Evidence = msgspec.field(default_factory=Evidence)
 
     def merge(self, later: Outcome) -> Outcome:
         """Return the combination of this outcome and a later one.
@@ -63,6 +67,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             finished=self.finished or later.finished,
             unsaved=self.unsaved or later.unsaved,
             repeats=max(self.repeats, later.repeats),
+            restarts=max(self.restarts, later.restarts),
+            evidence=self.evidence.merge(later.evidence),
         )
 
     def verdict(self) -> tuple[int, str]:

@@ -34,16 +34,19 @@ class Placement:
     """The host name of the group's node 0."""
     shares_host: bool = False
     """Whether the scheduler has started an earlier task of the same command on this host."""
+    has_spares: bool = False
+    """Whether the group has more tasks than nodes. `node` is then the number of the task."""
 
 
-def find_placement(environ: Mapping[str, str], nodes: int | None) -> Placement:
+def find_placement(environ: Mapping[str, str], nodes: int | None, *, restarts: bool = False) -> Placement:
     """Return this process's replica group and node rank, based on the Slurm or Kubernetes variables.
 
     `nodes` is the number of nodes per replica group. It is None if the user has not passed `--nnodes`.
+    Only a group that `restarts` in place can use spare tasks.
     """
     # A Slurm cluster may itself run in Kubernetes, so Slurm comes first.
     if environ.get("SLURM_JOB_ID"):
-        found = _in_slurm(environ, nodes)
+        found = _in_slurm(environ, nodes, restarts)
     elif (task := _number(environ, "JOB_COMPLETION_INDEX")) is not None:
         found = _in_indexed_job(task, nodes or 1)
     else:
@@ -53,7 +56,7 @@ def find_placement(environ: Mapping[str, str], nodes: int | None) -> Placement:
     return found if found.index is None else replace(found, replica_id=f"trainer-{found.index}")
 
 
-def _in_slurm(environ: Mapping[str, str], nodes: int | None) -> Placement:
+def _in_slurm(environ: Mapping[str, str], nodes: int | None, restarts: bool) -> Placement:
     # Only srun sets the variables of a step. A batch script that does not call srun is a single task.
     tasks = _number(environ, "SLURM_STEP_NUM_TASKS") or 1
     if nodes is None and tasks > 1:
@@ -62,10 +65,14 @@ def _in_slurm(environ: Mapping[str, str], nodes: int | None) -> Placement:
             "--nnodes 1 if each task is a replica group"
         )
     nodes = nodes or 1
-    if tasks % nodes:
+    has_spares = restarts and nodes < tasks < 2 * nodes
+    if has_spares:
+        nodes = tasks
+    elif tasks % nodes:
         raise ConfigError(
             f"Slurm has started {tasks} task(s), which is not a multiple of --nnodes {nodes}: "
-            "start the command once on each node, with `srun --ntasks-per-node=1 ftkit run ...`"
+            "start the command once on each node, with `srun --ntasks-per-node=1 ftkit run ...`. Spare "
+            "tasks need --max-restarts or --standby, and a step with one replica group"
         )
     groups = tasks // nodes
     group, node = divmod((_number(environ, "SLURM_PROCID") or 0) % tasks, nodes)
@@ -73,7 +80,7 @@ def _in_slurm(environ: Mapping[str, str], nodes: int | None) -> Placement:
     hosts = hosts * tasks if len(hosts) == 1 else hosts
     # With several tasks on each of several hosts, the host of a task depends on srun's --distribution.
     found = Placement(node=node, first_host=hosts[group * nodes] if len(hosts) == tasks else None)
-    found = replace(found, shares_host=bool(_number(environ, "SLURM_LOCALID")))
+    found = replace(found, shares_host=bool(_number(environ, "SLURM_LOCALID")), has_spares=has_spares)
     if (element := _number(environ, "SLURM_ARRAY_TASK_ID")) is not None:
         elements = _number(environ, "SLURM_ARRAY_TASK_COUNT")
         return replace(found, index=element * groups + group, num_groups=elements and elements * groups)

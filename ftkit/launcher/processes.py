@@ -52,7 +52,7 @@ def terminate(process: subprocess.Popen[str]) -> None:
     os.kill(process.pid, signal.SIGCONT)  # A suspended process would not handle SIGTERM.
 
 
-def kill(process: subprocess.Popen[str]) -> None:
+def kill(process: subprocess.Popen[str] | subprocess.Popen[bytes]) -> None:
     """Send SIGKILL to the rank and to the other processes in its POSIX process group.
 
     Call this function before `process.wait()`. The id of the process group is the rank's process id. After
@@ -60,6 +60,11 @@ def kill(process: subprocess.Popen[str]) -> None:
     """
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
+
+
+def has_exited(process: subprocess.Popen[bytes]) -> bool:
+    """Return whether a process has exited, without reaping it, so that `kill` can still be called."""
+    return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
 
 
 def exited(ranks: Container[int]) -> Iterator[int]:

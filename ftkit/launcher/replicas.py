@@ -7,14 +7,41 @@ those of `ftkit launch`. The stop signals and the exit code follow the scheduler
 from __future__ import annotations
 
 import signal
+from collections.abc import Mapping
 
-from ftkit.launcher.group import describe, shell_code
+from ftkit.launcher.group import Phase, describe, shell_code
+from ftkit.launcher.health import HealthCheck
+from ftkit.launcher.loop import LaunchContext
 from ftkit.launcher.outcome import Outcome, combine
+from ftkit.launcher.output import Console
+from ftkit.launcher.restarts import Exit
+from ftkit.launcher.spec import LaunchSpec
 from ftkit.launcher.supervisor import Supervisor
 
 
 class NodeSupervisor(Supervisor):
     """The loop that keeps one node's replica groups running, and returns one exit code for all of them."""
+
+    def __init__(
+        self,
+        context: LaunchContext,
+        spec: LaunchSpec,
+        env: Mapping[str, str],
+        console: Console,
+        health: HealthCheck | None,
+    ) -> None:
+        super().__init__(context, spec, env, console)
+        self._health = health
+        self._exit: Exit | None = None
+        """The result of a failed health check, after which all groups leave."""
+
+    def _tick(self, now: float) -> None:
+        waits = [group.due for group in self._groups if group.phase is Phase.WAITING]
+        if self._health is not None and any(due is not None and due <= now for due in waits):
+            self._exit = self._health.run(self._say, lambda: self._signals)
+            for group in self._groups if self._exit or self._signals else ():
+                self._apply(group, group.stop(now))
+        super()._tick(now)
 
     def _stop(self, number: signal.Signals, now: float) -> None:
         # Schedulers repeat SIGTERM and then send SIGKILL themselves, so only Ctrl-C kills the ranks.
@@ -35,7 +62,7 @@ class NodeSupervisor(Supervisor):
         if self._failed_after and not self._trained_well:
             name, code = self._failed_after
             verdicts[name] = code, "training has finished, but the rest of the script has failed"
-        code, why = combine(verdicts)
+        code, why, _ = self._exit or Exit(*combine(verdicts))
         self._say(*self._status.saved(is_complete=not code))
         self._show_traceback()
         self._say(f"{why}; exiting with code {code}")

@@ -17,6 +17,8 @@ from ftkit.launcher.processes import kill, start_rank
 from ftkit.launcher.spec import LaunchSpec
 
 _CODE = "from ftkit.launcher.standby_rank import main; main()"
+_CHANGING = ("MASTER_ADDR", "MASTER_PORT")
+"""The variables that may differ from one start of a group to the next."""
 
 
 class Standbys:
@@ -79,9 +81,7 @@ class Standbys:
             assert pipe is not None, "it reads from a pipe"
             with contextlib.suppress(BrokenPipeError):
                 with pipe:
-                    pipe.write(
-                        json.dumps({k: v for k, v in environments[rank].items() if k == "MASTER_PORT"})
-                    )
+                    pipe.write(json.dumps({k: v for k, v in environments[rank].items() if k in _CHANGING}))
                 released[rank] = self._waiting.pop(rank)
         self.stop()
         return released

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from ftkit.core.goodput import Totals, describe
 from ftkit.keeper.status_pipe import EtcdProbe, Exiting, QuorumFormed, Saved, StatusMessage, Training
+from ftkit.launcher.blame import NOBODY
 from ftkit.launcher.outcome import Outcome
 from ftkit.launcher.saving import Saving
 
@@ -66,6 +67,8 @@ class _Group:
     """
     was_in_quorum: bool = False
     """Whether the group has been in a quorum since its last start."""
+    incarnation: str = ""
+    """The id under which the group has been in that quorum."""
     is_writer: bool = False
     """Whether the group is the first member of its latest quorum, whose script saves the result."""
     overdue_at: float = math.inf
@@ -103,6 +106,7 @@ class StatusTracker:
         group = self._groups[name]
         group.runs, group.joined, group.why, group.why_since = True, False, "", now
         group.end, group.was_in_quorum, group.overdue_at = None, False, math.inf
+        group.incarnation = ""
 
     def ended(self, name: str, now: float) -> None:
         """Record that a process of the group has exited, which means that the whole group will exit."""
@@ -115,6 +119,15 @@ class StatusTracker:
     def was_in_quorum(self, name: str) -> bool:
         """Return True if the group has been in a quorum since its last start."""
         return self._groups[name].was_in_quorum
+
+    def incarnation(self, name: str) -> str:
+        """Return the id under which the group has entered a quorum since its last start, or ""."""
+        return self._groups[name].incarnation
+
+    def failed_rank(self, name: str) -> int | None:
+        """Return the rank that has failed first, `NOBODY`, or None if the keeper has not reported an exit."""
+        end = self._groups[name].end
+        return None if end is None else NOBODY if end.failed_rank is None else end.failed_rank
 
     def is_writer(self, name: str) -> bool:
         """Return True if the group is the first member of its latest quorum."""
@@ -149,7 +162,7 @@ class StatusTracker:
             self._saving.receive(message)
             return []
         if isinstance(message, QuorumFormed):
-            group.why, group.was_in_quorum = "", True
+            group.why, group.was_in_quorum, group.incarnation = "", True, message.incarnation
             group.is_writer = message.members[:1] == (message.group,)
             return self._formed(group, message)
         if isinstance(message, Training):

@@ -25,7 +25,7 @@ from ftkit.launcher.spec import LaunchSpec, rank_environment
 from ftkit.launcher.standby import Standbys
 from ftkit.launcher.tracebacks import LastTraceback
 
-_LAST_OUTPUT_S = 0.05
+LAST_OUTPUT_S = 0.05
 """How many seconds to wait for the last output of a rank before reporting its exit.
 
 The launcher cannot simply wait until the output pipe closes. The rank's helper process (keeper) may hold the
@@ -44,7 +44,8 @@ class Supervisor(ProcessLoop[GroupMachine]):
     ) -> None:
         now = time.monotonic()
         groups = [GroupMachine(spec, i, uniform=random.random, now=now) for i in range(spec.num_groups)]
-        super().__init__(context, spec.argv[0], groups)
+        super().__init__(context, spec.argv[0], spec.replica_ids())
+        self._groups = groups
         self._spec = spec
         self._env = env
         self._console = console
@@ -128,7 +129,7 @@ class Supervisor(ProcessLoop[GroupMachine]):
 
     def _rank_exited(self, group: GroupMachine, rank: int, code: int, now: float) -> None:
         if output := self._outputs.get((group.name, rank)):
-            output.join(_LAST_OUTPUT_S)
+            output.join(LAST_OUTPUT_S)
         self._read_status()
         reported, was_in_quorum = self._status.outcome(group.name), self._status.was_in_quorum(group.name)
         group.joined |= reported.joined

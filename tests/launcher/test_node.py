@@ -106,6 +106,16 @@ def test_a_node_that_has_finished_waits_for_the_result_of_the_others():
     assert group.codes() == [1, 1]
 
 
+def test_the_report_of_a_node_that_has_finished_stops_no_rank():
+    """Rank 0 may still be saving the result."""
+    group = Group(3)
+    group.nodes[1].note(Outcome(restarts=1))
+    for rank in (2, 3):
+        group.exit(rank, 0)
+    group.settle()
+    assert group.acts == [[Action.SPAWN]] * 3
+
+
 def test_a_suspended_node_does_not_keep_a_failed_group_from_exiting():
     group = Group(2)
     group.exit(0, 1)

@@ -45,7 +45,7 @@ def strike(job: Job, fault: Fault) -> None:
     replicas = [job.replicas[name] for name in sorted(job.replicas)]
     job.world.say("fault", "%s", fault)
     job.checks.mark_fault()
-    (KINDS | REFUSALS | LIVES | HANGS | LOSSES | RETURNS)[fault.what](
+    (KINDS | REFUSALS | LIVES | HANGS | LOSSES | RETURNS | NODES)[fault.what](
         job, replicas[fault.who % len(replicas)], fault.seconds
     )
 
@@ -233,6 +233,11 @@ def _lose_for_good(job: Job, replica: Replica, seconds: float) -> None:
     replica.crash() if job.world.chance(0.5) else replica.lose()
 
 
+def _lose_first_node_for_good(job: Job, replica: Replica, seconds: float) -> None:
+    replica.wanted = False
+    replica.lose_first_node(seconds)
+
+
 def _flap(job: Job, replica: Replica, seconds: float) -> None:
     """Kill a replica that restarts at once. For a while, kill it again during or soon after each heal."""
     world, until = job.world, job.world.now + seconds
@@ -366,6 +371,13 @@ LOSSES: dict[str, Callable[[Job, Replica, float], None]] = {
     "lose peers": _lose_peers,
 }
 """The faults after which a replica is not restarted, or only without its state."""
+
+NODES: dict[str, Callable[[Job, Replica, float], None]] = {
+    "lose first node": lambda job, replica, seconds: replica.lose_first_node(seconds),
+    "lose first node for good": _lose_first_node_for_good,
+    "replace other node": lambda job, replica, seconds: replica.replace_other_node(seconds),
+}
+"""The faults of a group that spans several nodes, and restarts in place."""
 
 RETURNS: dict[str, Callable[[Job, Replica, float], None]] = {"flap": _flap}
 """The faults after which a replica restarts as fast as a standby does."""

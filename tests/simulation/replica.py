@@ -12,6 +12,7 @@ from tests.simulation.checks import Checks
 from tests.simulation.fake_etcd import FakeEtcd
 from tests.simulation.group import Group, Luck
 from tests.simulation.keeper import Keeper
+from tests.simulation.survivor import Survivor
 from tests.simulation.trainer import START_STATE, Process, Trainer
 from tests.simulation.world import World
 
@@ -162,6 +163,32 @@ class Replica:
         if self.keeper is not None:
             self.keeper.stop()
         self._restart_later()
+
+    def lose_first_node(self, away_s: float) -> None:
+        """Lose the keeper's node of a group that spans several. The launcher of another node survives.
+
+        The keeper may be dead, or it may only be frozen or cut off from the other node for `away_s` seconds.
+        """
+        trainer, keeper = self.trainer, self.keeper
+        if trainer is None or not trainer.alive or keeper is None:
+            return
+        way = self.world.rng.choice(("dead", "frozen", "apart"))
+        self.world.say(self.name, "loses its first node, which is %s", way)
+        if way == "frozen":
+            self.freeze_machine(away_s)
+        trainer.die(sockets_close=False)
+        if way == "dead":
+            keeper.stop()
+        else:
+            self.world.after(away_s, keeper.hear, ev.Died("connection lost", trainer.version))
+        Survivor(self, trainer.incarnation)
+        self._restart_later()
+
+    def replace_other_node(self, away_s: float) -> None:
+        """Restart the group without a frozen node, whose launcher reaps its ranks only after `away_s`."""
+        if self.trainer is not None and self.trainer.alive:
+            self.world.after(away_s, Survivor, self, self.trainer.incarnation)
+            self.lose(sockets_close=True)
 
     def end(self, trainer: Trainer) -> None:
         """Make the processes exit on their own, and schedule a restart."""

@@ -1,0 +1,358 @@
+"""`ftkit run` restarts a group on several nodes in place. Commands on this machine play the nodes."""
+
+import contextlib
+import os
+import re
+import signal
+
+import pytest
+
+from ftkit.cli.main import main
+from ftkit.etcd.client import Etcd
+from ftkit.etcd.keys import JobKeys, decode
+from ftkit.etcd.ports import free_port
+from ftkit.etcd.settings import EtcdSettings
+from ftkit.launcher.guardian import processes
+from tests.cli.conftest import alive, eventually
+
+pytestmark = [pytest.mark.usefixtures("fork_server"), pytest.mark.slow]
+
+WAITS = """
+import os, time
+print("rank", os.environ["RANK"], "pid", os.getpid(), "meets at", os.environ["MASTER_ADDR"])
+while not os.path.exists("enough"):
+    time.sleep(0.05)
+"""
+SHARDED = """
+import os, sys, time, torch, torch.distributed as dist, ftkit
+from torch.distributed.device_mesh import init_device_mesh
+
+dist.init_process_group("gloo")
+rank, mesh = dist.get_rank(), init_device_mesh("cpu", (dist.get_world_size(),))
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.GELU(), torch.nn.Linear(8, 2))
+optimizer = lambda: torch.optim.AdamW(model.parameters(), lr=0.01)
+batch = lambda step: torch.randn(4, 4, generator=torch.Generator().manual_seed(100 * step + rank))
+
+if sys.argv[1:]:  # plain torch
+    for unit in (model[0], model[2], model):
+        torch.distributed.fsdp.fully_shard(unit, mesh=mesh)
+    steps = optimizer()
+    for step in range(int(sys.argv[1])):
+        steps.zero_grad()
+        model(batch(step)).square().mean().backward()
+        steps.step()
+else:
+    with ftkit.Manager(checkpoint_dir="saved", checkpoint_interval=0.3) as manager:
+        ftkit.fully_shard(manager, model, units=[model[0], model[2]], mesh=mesh)
+        manager.register_state({"model": model, "optimizer": (steps := optimizer())})
+        steps = ftkit.Optimizer(manager, steps)
+        while not (os.path.exists("last") and manager.current_step() >= int(open("last").read())):
+            steps.zero_grad()
+            model(batch(manager.current_step())).square().mean().backward()
+            if os.path.exists(f"fault-{rank}"):
+                exec(open(f"fault-{rank}").read())
+            steps.step()
+            is_standby = "ftkit.launcher.standby_rank" in sys.modules
+            if steps.committed:
+                print("pid", os.getpid(), "step", manager.current_step(), "standby" * is_standby)
+            time.sleep(0.1)
+print("weights", [weight.to_local().tolist() for weight in model.parameters()])
+"""
+
+
+@pytest.fixture
+def node(start, tmp_path, etcd_url, job):
+    """Return a function that starts one node of a group of two. A host without a rank takes one from etcd."""
+    port = free_port()
+
+    def begin(script, rank, *flags, words=(), **env):
+        if not (path := tmp_path / "train.py").exists():
+            path.write_text(script)
+        flags += ("--nnodes", 2, "--master-port", port)
+        flags += () if rank is None else ("--node-rank", rank, "--master-addr", "127.0.0.1")
+        env = {"FTKIT_ETCD": etcd_url, "FTKIT_JOB": job, "FTKIT_REPLICA_INDEX": "0", **env}
+        return start("run", *flags, "--", path, *words, env=env)
+
+    return begin
+
+
+def lives(running):
+    """Return the pids of the processes that have run as this node's rank."""
+    return [
+        int(pid) for pid in dict.fromkeys(re.findall(r"\] (?:rank \d )?pid (\d+)", "\n".join(running.out)))
+    ]
+
+
+def reaches(running, life):
+    """Wait until a node's rank runs for the given time, and return its pid."""
+    with contextlib.suppress(AssertionError):
+        eventually(lambda: len(lives(running)) >= life, "a restart", 90)
+    assert len(lives(running)) >= life, running.text
+    return lives(running)[life - 1]
+
+
+def host_of(running):
+    """Return the launcher and all processes that it has started, including the keeper."""
+    with open(f"/proc/{lives(running)[-1]}/environ") as file:
+        (folder,) = set(re.findall(r"ftkit-launch-\w+", file.read()))
+    return [running.process.pid, *processes("environ", folder)]
+
+
+def send(pids, *numbers):
+    for number in numbers:
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+
+def finish(tmp_path, *nodes):
+    (tmp_path / "enough").touch()
+    assert [one.wait() for one in nodes] == [0] * len(nodes)
+
+
+@pytest.mark.parametrize("lost", [pytest.param(0, marks=pytest.mark.extended), 1])
+def test_a_crash_restarts_all_ranks_and_only_a_lost_or_stopped_node_is_replaced(node, tmp_path, lost):
+    nodes = [node(WAITS, rank, "--max-restarts", 5) for rank in (0, 1)]
+    first = [reaches(one, 1) for one in nodes]
+    os.kill(first[lost], signal.SIGKILL)
+    reaches(nodes[lost], 2)
+    survivor = nodes[1 - lost]
+    for life, number in ((2, signal.SIGKILL), (3, signal.SIGTERM)):
+        rank = reaches(survivor, life)
+        nodes[lost].signal(number)
+        assert nodes[lost].wait() == (75 if number == signal.SIGTERM else -9)
+        eventually(lambda rank=rank: not alive(rank), "the survivor ends its rank")
+        nodes[lost] = node(WAITS, lost, "--max-restarts", 5)
+        reaches(nodes[lost], 1)
+    finish(tmp_path, *nodes)
+    assert len(lives(survivor)) == 4
+
+
+@pytest.mark.parametrize("frozen", [0, 1])
+@pytest.mark.extended
+def test_a_frozen_node_is_noticed_although_its_kernel_answers(node, tmp_path, frozen):
+    nodes = [node(WAITS, rank, "--max-restarts", 5, "--lease-ttl", 3) for rank in (0, 1)]
+    ranks = [reaches(one, 1) for one in nodes]
+    host = host_of(nodes[frozen])
+    send(host, signal.SIGSTOP)
+    try:
+        nodes[1 - frozen].says("it has sent nothing for 3 s")
+        eventually(lambda: not alive(ranks[1 - frozen]), "the other node ends its rank")
+    finally:
+        send(host, signal.SIGCONT)
+    for one in nodes:
+        reaches(one, 2)
+    finish(tmp_path, *nodes)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("fault", ["os.kill(os.getpid(), 11)", "raise RuntimeError('CUDA error')"])
+def test_a_node_that_keeps_failing_exits_with_76_and_the_other_waits(node, tmp_path, fault):
+    script = f"import os\nif 'BROKEN' in os.environ: {fault}\n{WAITS}"
+    first, broken = node(script, 0, "--max-restarts", 5), node(script, 1, "--max-restarts", 5, BROKEN="1")
+    assert broken.wait(60) == 76
+    assert "node 1 has caused 3 failures in a row" in broken.err[-1]
+    reaches(second := node(script, 1, "--max-restarts", 5), 1)
+    finish(tmp_path, first, second)
+
+
+@pytest.mark.extended
+def test_a_bug_that_one_node_reaches_first_takes_no_node_out(node):
+    script = "import os, time\ntime.sleep(1.5 * (os.environ['RANK'] == '0'))\nraise KeyError('loss')"
+    nodes = [node(script, rank, "--max-restarts", 5) for rank in (0, 1)]
+    assert [one.wait(60) for one in nodes] == [1, 1]
+    assert all("failed 3 times before it joined the job" in one.err[-1] for one in nodes)
+
+
+def test_nodes_that_disagree_about_restarts_exit_with_code_2(node):
+    nodes = [node(WAITS, 0), node(WAITS, 1, "--max-restarts", 5)]
+    assert [one.wait() for one in nodes] == [2, 2]
+
+
+def trains(running, life, steps=3):
+    """Wait until a node's rank has committed some steps in the given life, and return its pid."""
+    pid = reaches(running, life)
+    eventually(lambda: running.text.count(f"pid {pid} step") >= steps, "training", 60)
+    return pid
+
+
+def last_step(running):
+    return int(re.findall(r" step (\d+)", "\n".join(line for line in running.out if "] pid" in line))[-1])
+
+
+def check_weights(node, tmp_path, nodes):
+    """End the training, and compare each rank's shards with those of plain torch without any fault."""
+    last = last_step(nodes[0]) + 20
+    (tmp_path / "next").write_text(str(last))
+    (tmp_path / "next").rename(tmp_path / "last")
+    assert [one.wait(90) for one in nodes] == [0, 0]
+    plain = [node(SHARDED, rank, words=[last]) for rank in (0, 1)]
+    assert [one.wait(90) for one in plain] == [0, 0]
+    for ours, theirs in zip(nodes, plain, strict=True):
+        assert re.findall("weights .*", ours.text) == re.findall("weights .*", theirs.text) != []
+
+
+@pytest.mark.timeout(400)
+def test_a_sharded_group_survives_a_crash_and_the_loss_of_its_first_node(node, tmp_path, etcd_url, job):
+    """A wait for `takeover_after` would outlast this test. The weights equal plain torch's, bit for bit."""
+    flags = ("--standby", "--takeover-after", 3000)
+    nodes = [node(SHARDED, rank, *flags) for rank in (0, 1)]
+    trains(nodes[0], 1, steps=10)
+    os.kill(trains(nodes[1], 1), signal.SIGKILL)
+    for one in nodes:
+        assert re.search(rf"pid {trains(one, 2)} step \d+ standby", one.text)
+
+    send(host_of(nodes[0]), signal.SIGSTOP, signal.SIGKILL)
+    key = JobKeys(job).departed_of("trainer-0")
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
+        eventually(lambda: "lost the node" in decode("departed", key, etcd.get(key).value).how, "the proof")
+    nodes[0] = node(SHARDED, 0, *flags)
+    trains(nodes[0], 1)
+    assert " step 1 " not in "\n".join(nodes[0].out), "it has resumed from a checkpoint"
+    check_weights(node, tmp_path, nodes)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize("fault", ["time.sleep(3000)", "os.kill(os.getpid(), 19)"])
+def test_a_hang_in_a_lone_group_restarts_it(node, tmp_path, rank, fault):
+    nodes = [node(SHARDED, n, "--max-restarts", 5, "--progress-timeout", 8) for n in (0, 1)]
+    trains(nodes[0], 1)
+    (tmp_path / "next").write_text(f"os.remove('fault-{rank}'); {fault}")
+    (tmp_path / "next").rename(tmp_path / f"fault-{rank}")
+    trains(nodes[0], 2)
+    assert "(progress_timeout)" in nodes[0].text + nodes[1].text
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(("ranks", "codes"), [((1,), [None, 76]), ((0, 1), [2, 2]), ((0,), [2, 2])])
+def test_an_exception_in_training_blames_a_node_only_if_it_alone_raises(node, tmp_path, ranks, codes):
+    for rank in ranks:
+        (tmp_path / f"fault-{rank}").write_text("if manager.current_step() == 1: raise KeyError('loss')")
+    nodes = [node(SHARDED, rank, "--max-restarts", 5) for rank in (0, 1)]
+    assert nodes[1].wait(200) == codes[1]
+    assert (nodes[0].process.poll() if codes[0] is None else nodes[0].wait()) == codes[0]
+
+
+def slurm(task):
+    """Return the variables of one of three tasks. Each has an address of its own."""
+    step = {"SLURM_JOB_ID": "7", "SLURM_STEP_NUM_TASKS": "3", "SLURM_STEP_NODELIST": "n[0-2]"}
+    return step | {
+        "SLURM_PROCID": str(task),
+        "FTKIT_ADVERTISE": f"127.0.0.{task + 1}",
+        "FTKIT_LEASE_TTL": "3",
+    }
+
+
+@pytest.mark.parametrize("lost", [0, pytest.param(1, marks=pytest.mark.extended)])
+def test_a_spare_takes_the_place_of_a_lost_node(node, tmp_path, lost):
+    hosts = [node(WAITS, None, "--max-restarts", 5, **slurm(task)) for task in (0, 1)]
+    for task in (0, 1):
+        hosts[task].says(f"rank {task} pid")
+    spare = node(WAITS, None, "--max-restarts", 5, **slurm(2))
+    spare.says("waits as a spare")
+    hosts[lost].signal(signal.SIGKILL)
+    spare.says(f"rank {lost} pid", 60)
+    reaches(hosts[1 - lost], 2)
+    assert re.search(
+        rf"rank {1 - lost} pid \d+ meets at 127.0.0.{1 if lost else 3}$", hosts[1 - lost].out[-1]
+    )
+
+    late = node(WAITS, None, "--max-restarts", 5, **slurm(lost))
+    late.says("waits as a spare")
+    finish(tmp_path, hosts[1 - lost], spare, late)
+    assert not late.out, "a spare that is not needed only waits, and exits with the group"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("lost", [0, 1])
+def test_without_a_spare_the_wait_for_a_node_ends_after_quorum_timeout(node, lost):
+    hosts = [node(WAITS, None, "--max-restarts", 5, "--quorum-timeout", 8, **slurm(task)) for task in (0, 1)]
+    reaches(hosts[lost], 1)
+    hosts[lost].signal(signal.SIGKILL)
+    assert hosts[1 - lost].wait(60) == 1
+    assert "quorum_timeout" in hosts[1 - lost].err[-1]
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(400)
+def test_a_spare_replaces_a_frozen_first_node_of_a_sharded_group(node, tmp_path):
+    """The frozen node's rank and keeper wake up while the new group trains, and must not disturb it."""
+    nodes = [node(SHARDED, None, "--standby", **slurm(task) | {"FTKIT_LEASE_TTL": "5"}) for task in (0, 1)]
+    trains(nodes[0], 1, steps=10)
+    spare = node(SHARDED, None, "--standby", **slurm(2) | {"FTKIT_LEASE_TTL": "5"})
+    spare.says("waits as a spare")
+    host = host_of(nodes[0])
+    send(host, signal.SIGSTOP)
+    try:
+        trains(spare, 1)
+    finally:
+        send(host, signal.SIGCONT)
+    nodes[0].says("waits as a spare")
+    check_weights(node, tmp_path, [spare, nodes[1]])
+    assert (nodes[0].wait(), len(lives(spare))) == (0, 1)
+
+
+@pytest.mark.parametrize("flags", [(), pytest.param(("--max-restarts", 1), marks=pytest.mark.extended)])
+@pytest.mark.parametrize(
+    ("command", "code", "text"),
+    [
+        ("echo GPU 3 is lost; exit 15", 76, "health check: GPU 3 is lost"),
+        ("sleep 600", 76, "no result within 1 s"),
+        ("nvidia-smii", 2, "cannot run the command"),
+    ],
+)
+def test_a_failed_health_check_starts_no_rank(start, tmp_path, etcd_url, flags, command, code, text):
+    words = ("--etcd", etcd_url, "--timeout", 1, "--health-check", command, *flags)
+    run = start("run", *words, "--", "touch", "ran")
+    assert (run.wait(), (tmp_path / "ran").exists()) == (code, False)
+    assert text in run.text
+
+
+def test_sigterm_ends_a_health_check_without_a_verdict(start, tmp_path, etcd_url):
+    run = start("run", "--etcd", etcd_url, "--health-check", "echo $$ >a; mv a pid; sleep 600", "--", "true")
+    eventually((tmp_path / "pid").exists, "the check runs")
+    run.signal(signal.SIGTERM)
+    assert run.wait() == 75
+    eventually(lambda: not alive(int((tmp_path / "pid").read_text())), "the check is killed")
+
+
+def test_the_health_check_runs_before_each_restart_and_takes_out_only_its_node(node, tmp_path):
+    def begin(rank, name):
+        return node(WAITS, rank, "--max-restarts", 5, "--health-check", f"test ! -e {name}")
+
+    first, broken = begin(0, "a"), begin(1, "b")
+    rank = reaches(first, 1)
+    (tmp_path / "b").touch()
+    os.kill(rank, signal.SIGKILL)
+    assert broken.wait() == 76
+    second = begin(1, "c")
+    reaches(first, 2)
+    finish(tmp_path, first, second)
+
+
+def test_a_failed_health_check_before_a_restart_ends_all_replicas_of_the_node(start, tmp_path, etcd_url):
+    (tmp_path / "train.py").write_text(WAITS)
+    words = ("--etcd", etcd_url, "--replicas-per-node", 2, "--health-check", "test ! -e broken")
+    run = start("run", *words, "--", "train.py")
+    ranks = [reaches(run, 1), reaches(run, 2)]
+    (tmp_path / "broken").touch()
+    os.kill(ranks[0], signal.SIGKILL)
+    assert (run.wait(), lives(run)) == (76, ranks)
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--nnodes 2 --max-restarts 1 --replica-id a --master-addr 127.0.0.1", "give both --node-rank and"),
+        ("--nnodes 2 --max-restarts 1", "needs --replica-id"),
+    ],
+)
+def test_an_unclear_layout_gives_code_2(flags, message, capsys, monkeypatch):
+    for name in ("SLURM_JOB_ID", "JOB_COMPLETION_INDEX"):
+        monkeypatch.delenv(name, raising=False)
+    assert main(["run", *flags.split(), "--", "true"]) == 2
+    assert message in capsys.readouterr().err
