@@ -185,6 +185,7 @@ class Keeper:
             mutex=lambda rank: None if self._progress is None else self._progress.mutex(rank),
             on_progress=self._on_progress,
             log_stacks=self._stacks.log,
+            awaits_own_rank=self._awaits_own_rank,
         )
         self._server = listen_for_ranks(
             "127.0.0.1" if settings.is_on_one_host else settings.bind,
@@ -590,6 +591,16 @@ class Keeper:
         elif verdict is Verdict.STAYS_HUNG:
             self._die(f"hung: {self._hangs.describe()}")
             self._liveness.kill()
+
+    def _awaits_own_rank(self, progress: RankProgress) -> bool:
+        """Return whether a rank's wait can only be for a rank of this group on another host.
+
+        The keeper cannot see that rank, so the wait counts towards `progress_timeout` in its place.
+        """
+        if self._settings.is_on_one_host or not progress.committed or self._group.all_ask:
+            return False
+        is_in_step = progress.phase in (StepPhase.COMPUTE, StepPhase.VOTING)
+        return self._core.num_members == 1 and (is_in_step or progress.phase is StepPhase.WAITING)
 
     def _on_end(self, rank: int, how: str) -> None:
         self._stopped.discard(rank)

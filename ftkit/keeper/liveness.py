@@ -79,6 +79,7 @@ class LivenessMonitor:
         mutex: Callable[[int], RobustMutex | None] = lambda _: None,
         on_progress: Callable[[dict[int, RankProgress], float], None] = lambda ranks, passed_s: None,
         log_stacks: Callable[[], threading.Thread | None] = lambda: None,
+        awaits_own_rank: Callable[[RankProgress], bool] = lambda progress: False,
     ) -> None:
         self._loop = loop
         self._on_end = on_end
@@ -87,6 +88,7 @@ class LivenessMonitor:
         self._progress_timeout = progress_timeout
         self._read = read
         self._mutex = mutex
+        self._awaits_own_rank = awaits_own_rank
         self._log_stacks = log_stacks
         """A callback that starts logging the ranks' stacks, and returns the thread that does so."""
         self._logging: threading.Thread | None = None
@@ -202,11 +204,14 @@ class LivenessMonitor:
         """Kill the group if a rank has worked for too long without making progress.
 
         The limit is `progress_timeout`. Inside a `Manager.section` block, the limit of that block applies
-        instead. Time spent waiting for a collective does not count.
+        instead. Time spent waiting for other replicas does not count.
         """
         # Voting also counts as work: if no collective is pending, the training thread itself is stuck.
         works = progress is not None and progress.phase in (StepPhase.COMPUTE, StepPhase.VOTING)
-        if progress is None or not works or progress.pending or progress.since != process.since:
+        is_busy = progress is not None and (
+            (works and not progress.pending) or self._awaits_own_rank(progress)
+        )
+        if progress is None or not is_busy or progress.since != process.since:
             process.busy_s = 0.0
             process.since = 0.0 if progress is None else progress.since
             return

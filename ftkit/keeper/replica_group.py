@@ -153,13 +153,18 @@ class ReplicaGroup:
         """Whether any rank is waiting for a quorum."""
         return bool(self._wants)
 
+    @property
+    def all_ask(self) -> bool:
+        """Whether all ranks are waiting for a quorum."""
+        return len(self._wants) == self.size
+
     def offered(self) -> None:
         """Record that the ranks have been told about a new quorum.
 
         If every rank had asked for a quorum, those requests are now answered and are deleted. Otherwise they
         are kept.
         """
-        if len(self._wants) == self.size:
+        if self.all_ask:
             self._wants.clear()
 
     def goodbye(self) -> ev.Goodbye | None:

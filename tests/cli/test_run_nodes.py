@@ -228,6 +228,23 @@ def test_a_hang_in_a_lone_group_restarts_it(node, tmp_path, rank, fault):
 
 @pytest.mark.extended
 @pytest.mark.timeout(400)
+@pytest.mark.parametrize("line", ["steps.zero_grad()", "steps.step()"])
+def test_a_hang_is_noticed_while_the_first_node_waits_in_a_collective_of_ftkit(node, tmp_path, line):
+    """Ranks with copies of the model average through ftkit, where a wait is usually one for other replicas."""
+    script = SHARDED.replace(
+        "ftkit.fully_shard(", "model = ftkit.DistributedDataParallel(manager, model)  # "
+    )
+    hang = "(os.path.exists('hang') and rank) and (os.remove('hang'), time.sleep(3000))"
+    script = script.replace(f"\n            {line}", f"\n            {hang}; {line}")
+    nodes = [node(script, n, "--max-restarts", 5, "--timeout", 8, "--progress-timeout", 12) for n in (0, 1)]
+    trains(nodes[0], 1)
+    (tmp_path / "hang").touch()
+    trains(nodes[0], 2)
+    assert "(progress_timeout)" in nodes[0].text
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize(("ranks", "codes"), [((1,), [None, 76]), ((0, 1), [2, 2]), ((0,), [2, 2])])
 def test_an_exception_in_training_blames_a_node_only_if_it_alone_raises(node, tmp_path, ranks, codes):
     for rank in ranks:
