@@ -40,6 +40,7 @@ docs/nvidia-resiliency
 :hidden:
 docs/operations
 docs/schedulers
+docs/one-group
 docs/preemptible
 docs/compose
 docs/network

@@ -316,7 +316,8 @@ def test_the_script_for_sharded_models_trains(tmp_path):
 
 @pytest.mark.parametrize("path", RECIPES, ids=lambda p: p.name)
 def test_each_recipe_is_shown_in_the_docs(path):
-    page = (ROOT / "docs/schedulers.md").read_text(encoding="utf-8")
+    name = "one-group" if "one-group" in path.name else "schedulers"
+    page = (ROOT / f"docs/{name}.md").read_text(encoding="utf-8")
     assert f"\n[{path.name}](../examples/deploy/{path.name})\n" in page
 
 

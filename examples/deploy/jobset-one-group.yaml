@@ -1,0 +1,63 @@
+# One replica group of eight pods, for Kubernetes 1.29 or newer with JobSet installed.
+# It needs etcd.yaml, a ReadWriteMany volume claim named `checkpoints`, and a secret:
+#     kubectl create secret generic llm-7 --from-literal=token="$(openssl rand -hex 32)"
+apiVersion: jobset.x-k8s.io/v1alpha2
+kind: JobSet
+metadata: {name: llm-7}
+spec:
+  network: {enableDNSHostnames: true, publishNotReadyAddresses: true}  # The pods find the first pod by name.
+  replicatedJobs:
+    - name: trainer
+      replicas: 1
+      template:
+        spec:
+          completionMode: Indexed
+          completions: 8
+          parallelism: 8
+          backoffLimitPerIndex: 100  # exits of one pod; a restart in place is no exit
+          maxFailedIndexes: 0  # The group cannot train without one of its pods.
+          podReplacementPolicy: Failed  # A new pod waits until the old one, which has the same name in ftkit, has exited.
+          podFailurePolicy:
+            rules:
+              - action: Ignore  # The pod was preempted or evicted.
+                onPodConditions: [{type: DisruptionTarget, status: "True"}]
+              - action: Ignore  # The pod has left on request.
+                onExitCodes: {containerName: trainer, operator: In, values: [75]}
+              - action: FailJob  # A restart would not help.
+                onExitCodes: {containerName: trainer, operator: In, values: [2]}
+              # After code 76 the pod is replaced. Cordon its node, or the new pod may land there again.
+          template:
+            metadata: {labels: {ftkit-job: llm-7, ftkit-etcd: client}}  # for network-policy.yaml
+            spec:
+              restartPolicy: Never
+              terminationGracePeriodSeconds: 120  # longer than a step plus a checkpoint
+              containers:
+                - name: trainer
+                  image: registry.example.com/llm:7  # your image, with ftkit and /app/train.py
+                  workingDir: /app
+                  command: [ftkit, run, --nnodes, "8", --nproc-per-node, "8", --standby, --health-check, nvidia-smi, --, train.py]
+                  resources:
+                    requests: {cpu: "64", memory: 400Gi}
+                    limits: {nvidia.com/gpu: 8, memory: 400Gi}
+                  # Without an RDMA device, NCCL uses TCP between pods. Add your cluster's resource to the limits, such as
+                  # `rdma/hca: 1` or `vpc.amazonaws.com/efa: 4`, and let NCCL pin memory:
+                  # securityContext: {capabilities: {add: [IPC_LOCK]}}
+                  env:
+                    - name: FTKIT_ETCD
+                      value: http://etcd-0.etcd:2379,http://etcd-1.etcd:2379,http://etcd-2.etcd:2379
+                    - {name: FTKIT_JOB, value: llm-7}
+                    - {name: FTKIT_CHECKPOINT_DIR, value: /checkpoints/llm-7}
+                    - {name: FTKIT_CHECKPOINT_INTERVAL, value: 2m}
+                    - {name: FTKIT_PROGRESS_TIMEOUT, value: 10m}  # longer than any pause between two steps
+                    - name: FTKIT_RUN_ID  # the same in all pods; it changes when you create the JobSet again
+                      valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
+                    - name: FTKIT_TOKEN
+                      valueFrom: {secretKeyRef: {name: llm-7, key: token}}
+                  volumeMounts:
+                    - {name: shm, mountPath: /dev/shm}
+                    - {name: checkpoints, mountPath: /checkpoints}
+              volumes:
+                - name: shm  # NCCL and data loader workers need more than the default of 64 MB.
+                  emptyDir: {medium: Memory, sizeLimit: 32Gi}
+                - name: checkpoints
+                  persistentVolumeClaim: {claimName: checkpoints}

@@ -1,0 +1,25 @@
+#!/bin/bash
+# One replica group on eight nodes, and one spare host. Submit with: sbatch slurm-one-group.sbatch train.py [arguments]
+#SBATCH --nodes=9 --ntasks-per-node=1 --gpus-per-node=8 --cpus-per-task=64 --mem=400G --no-kill
+#SBATCH --time=24:00:00 --signal=TERM@120 --requeue --open-mode=append
+
+export FTKIT_ETCD=http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
+export FTKIT_JOB=llm-7  # Submit again with the same name to resume from the newest checkpoint.
+export FTKIT_RUN_ID=slurm-$SLURM_JOB_ID  # A job that is requeued after its end then exits at once.
+export FTKIT_CHECKPOINT_DIR=$PWD/checkpoints/$FTKIT_JOB  # All nodes must share this folder.
+export FTKIT_CHECKPOINT_INTERVAL=2m
+export FTKIT_PROGRESS_TIMEOUT=10m  # longer than any pause between two steps
+export FTKIT_QUORUM_TIMEOUT=10m  # If no spare is left, the job is requeued after this long.
+# On a shared cluster, export a random FTKIT_TOKEN before you submit (SECURITY.md).
+
+# The three options after --cpus-per-task keep the other tasks alive when one exits or loses its node.
+srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --no-kill --kill-on-bad-exit=0 --wait=0 \
+    ftkit run --nnodes $((SLURM_JOB_NUM_NODES - 1)) --nproc-per-node "$SLURM_GPUS_ON_NODE" \
+    --standby --health-check nvidia-smi -- "$@"
+code=$?
+
+# srun returns the highest code of its tasks, which may come from a node that was replaced long ago.
+if ((code == 75 || (code != 0 && code != 2 && ${SLURM_RESTART_COUNT:-0} < 100))); then
+    scontrol requeue "$SLURM_JOB_ID"
+fi
+exit $code
