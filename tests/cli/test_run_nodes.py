@@ -230,7 +230,7 @@ def test_a_hang_in_a_lone_group_restarts_it(node, tmp_path, rank, fault):
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("line", ["steps.zero_grad()", "steps.step()"])
 def test_a_hang_is_noticed_while_the_first_node_waits_in_a_collective_of_ftkit(node, tmp_path, line):
-    """Ranks with copies of the model average through ftkit, where a wait is usually one for other replicas."""
+    """Ranks with copies of the model average through ftkit, where most waits are for other replicas."""
     script = SHARDED.replace(
         "ftkit.fully_shard(", "model = ftkit.DistributedDataParallel(manager, model)  # "
     )
