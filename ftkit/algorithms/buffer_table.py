@@ -61,7 +61,12 @@ class Mark(NamedTuple):
 def marks_of(tensors: Sequence[torch.Tensor]) -> list[Mark]:
     """Return a fingerprint of each buffer, for detecting later changes."""
     found = zip(tensors, checksums(tensors), strict=True)
-    return [Mark(tensor, tensor.shape, _stamp(tensor), checksum) for tensor, checksum in found]
+    return [quick_mark(tensor, checksum) for tensor, checksum in found]
+
+
+def quick_mark(tensor: torch.Tensor, checksum: int = 0) -> Mark:
+    """Return a fingerprint of a buffer that suffices for `Mark.matches`."""
+    return Mark(tensor, tensor.shape, _stamp(tensor), checksum)
 
 
 class BufferTable:

@@ -4,6 +4,10 @@ DDP broadcasts all buffers before a forward pass. This module sends only the buf
 them at the end of every training step, so that an evaluation needs no collective. Buffers that a training
 forward pass may read are also sent before that forward pass.
 
+As under DDP, a replica keeps its own values after the step, so that the script can read or sum them. It
+adopts the received ones at its next forward pass or validation, or when the state is saved. It adopts
+BatchNorm's statistics right after the update, so that moving averages of the model stay equal on all replicas.
+
 All replicas must agree on which buffers change. They find out by comparing checksums of all buffers, which is
 called a *review*. A review takes place in the first steps, periodically, and whenever a replica requests one.
 Such requests are exchanged before each broadcast. If no buffer is known to change, there is no broadcast, so
@@ -14,9 +18,10 @@ the last review with the rest of the state.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -24,12 +29,22 @@ import torch
 import xxhash
 from torch import nn
 
-from ftkit.algorithms.buffer_table import Backup, BufferTable, ExtraStates, Mark, Slot, marks_of, overwrite
+from ftkit.algorithms.buffer_table import (
+    Backup,
+    BufferTable,
+    ExtraStates,
+    Mark,
+    Slot,
+    marks_of,
+    overwrite,
+    quick_mark,
+)
 from ftkit.algorithms.gradients import Flag
 from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.ballots import BallotBox
 from ftkit.manager import Manager, passes_of, wrapper_interface
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.state.divergence import highest_of_many
 
 logger = logging.getLogger(__name__)
@@ -124,6 +139,11 @@ class Buffers(Feature):
         """Whether the buffers are broadcast before the next training forward pass."""
         self._message: _Message | None = None
         self._mismatched: set[str] = set()
+        self._deferred: dict[str, Mark] = {}
+        """The buffers whose received values wait in `_message`, each with a fingerprint from the vote."""
+        self._is_updating = False
+        """Whether the step in which those values have arrived is still running."""
+        self._hooked: set[nn.Module] = set()
 
     def follow(self, modules: Mapping[str, nn.Module], ignored: Set[str], device: torch.device) -> None:
         """Manage the buffers of `modules`, except the `ignored` ones, and broadcast them on `device`."""
@@ -148,6 +168,16 @@ class Buffers(Feature):
 
     # -- events of a step ----------------------------------------------------------------------------
 
+    def adopt(self, *, only_statistics: bool = False) -> None:
+        """Take the first replica's values from the last vote, except where the script has written since."""
+        if not self._deferred or self._message is None:
+            return
+        slots, layouts = self._table.slots(), self._message.layouts
+        due = {n: m for n, m in self._deferred.items() if layouts[n].is_statistic or not only_statistics}
+        self._deferred = {name: mark for name, mark in self._deferred.items() if name not in due}
+        if buffers := {n: m.tensor for n, m in due.items() if n in slots and m.matches(slots[n].tensor)}:
+            self._message.merge(buffers)
+
     def before_forward(self, *, accumulates: bool) -> None:
         """Prepare for a forward pass: broadcast the buffers if that is due, and back the buffers up.
 
@@ -159,6 +189,7 @@ class Buffers(Feature):
 
     def back_up(self, *, broadcasts: bool = False) -> None:
         """Back up the buffers in case the step fails. With `broadcasts`, broadcast them first."""
+        self.adopt()
         self._extra_states.save(self._passes.step)
         if not self._known.is_active:
             return
@@ -207,7 +238,7 @@ class Buffers(Feature):
         self._flags.append(is_flagged)
 
     def on_vote(self) -> None:
-        """Copy the first replica's buffers to all other replicas, just before the step is committed."""
+        """Send the first replica's buffers to all other replicas, just before the step is committed."""
         self.is_due = True
         if not (self._known.is_active or self._table.has_any()):
             return
@@ -221,16 +252,31 @@ class Buffers(Feature):
         is_periodic = known.age < FIRST_STEPS or known.age % REVIEW_EVERY == 0
         is_requested = any(is_flagged() for is_flagged in reversed(self._flags))
         if is_periodic or is_requested or (not self.broadcasts and self.wants_review()):
-            self._review(forgets=is_periodic)
+            self._review(forgets=is_periodic, defers=True)
         elif self._communicates() and not self.uses_bucket_flag:
-            self._broadcast()
+            self._broadcast(defers=True)
         elif not self._runtime.has_peers and self.wants_review():
             self._review(forgets=False)
         self._known = replace(self._known, age=known.age + 1)
 
+    def on_commit(self) -> None:
+        """Adopt the received statistics, and let `state_dict` adopt the other buffers."""
+        self._is_updating = False
+        self.adopt(only_statistics=True)
+
+    def on_validation_batch(self) -> None:
+        """Adopt the received buffers, because a framework's validation may bypass `forward`."""
+        self.adopt()
+
+    def before_exit(self, *, ended: bool) -> None:
+        """Leave all replicas with the same model."""
+        self.adopt()
+
     def on_abort(self) -> None:
         """After a failed step, restore the buffers and the record of which buffers change."""
-        self.is_due, self._message = True, None  # an aborted collective may still write to the message
+        if self._is_updating or not self._deferred:  # an aborted collective may still write to the message
+            self._message, self._deferred = None, {}
+        self.is_due, self._is_updating = True, False
         self._extra_states.restore(self._passes.step)
         if self._step != self._passes.step:
             return
@@ -248,6 +294,7 @@ class Buffers(Feature):
         The record has the names, shapes and dtypes of these buffers, but not their values. It is None if
         buffers are not broadcast.
         """
+        self.adopt()  # Buffers that are not persistent have no other occasion before a heal.
         if not self.broadcasts:
             return None
         changing = {name: tuple(layout) for name, layout in self._known.changing.items()}
@@ -329,7 +376,7 @@ class Buffers(Feature):
                 unknown.add(slot.module)
         return Backup(kept, unknown=unknown)
 
-    def _review(self, *, forgets: bool) -> None:
+    def _review(self, *, forgets: bool, defers: bool = False) -> None:
         """Compare buffer checksums with the other replicas, and broadcast the buffers that change.
 
         Normally, a buffer that has changed once keeps being broadcast. With `forgets`, a buffer is dropped
@@ -357,9 +404,9 @@ class Buffers(Feature):
         changing = {name: _layout(slots[name]) for name in names}
         self._known, self._flags = _Knowledge(True, known.age, changing, marks), []
         if changing and self._communicates():
-            self._send()
+            self._send(defers=defers)
 
-    def _broadcast(self) -> None:
+    def _broadcast(self, *, defers: bool = False) -> None:
         """Broadcast the buffers that are known to change.
 
         First, a small collective asks whether any replica wants to compare all buffers. If so, the comparison
@@ -372,13 +419,13 @@ class Buffers(Feature):
         own = [int(self.wants_review())]
         found = self._runtime.ask(lambda votes: votes.highest(own), binds=bool(self._known.changing))
         if found == [1]:
-            self._review(forgets=False)
+            self._review(forgets=False, defers=defers)
         elif found is not None and self._known.changing:
-            self._send()
+            self._send(defers=defers)
 
-    def _send(self) -> None:
-        """Copy the changing buffers from the first replica to all other replicas."""
-        slots, changing = self._table.slots(), self._known.changing
+    def _send(self, *, defers: bool) -> None:
+        """Send the first replica's changing buffers to the others. With `defers`, they wait for `adopt`."""
+        slots, changing, self._deferred = self._table.slots(), self._known.changing, {}
         if self._message is None or self._message.layouts is not changing:
             self._message = _Message(changing, self._device)
         message, tensors = self._message, [slots[name].tensor for name in changing]
@@ -388,8 +435,24 @@ class Buffers(Feature):
                 copy_all(message.views, tensors)
         else:
             message.integers.zero_()
-        if self._manager.allreduce(message.integers, average=False).wait() and not is_first:
+        if not self._manager.allreduce(message.integers, average=False).wait() or is_first:
+            return
+        if not defers:
             overwrite(tensors, message.views)
+            return
+        with torch.no_grad():
+            copy_all(message.own.views, tensors)
+        self._deferred, self._is_updating = dict(zip(changing, map(quick_mark, tensors), strict=True)), True
+        for module in {slots[name].module for name in changing if not changing[name].is_statistic}:
+            self._adopt_before_saving(module)
+
+    def _adopt_before_saving(self, module: nn.Module) -> None:
+        """Make the script save the same model on every replica, as rank 0 would under DDP."""
+        if module not in self._hooked:
+            self._hooked.add(module)
+            before_save: Callable[..., object] = module.register_state_dict_pre_hook
+            with suppress(RuntimeError):  # TorchScript modules do not accept hooks.
+                before_save(UncopiedHook(lambda _: None if self._is_updating else self.adopt()))
 
 
 class _Message:
@@ -404,12 +467,38 @@ class _Message:
         padded = [-(-size // _ALIGN) * _ALIGN for size in sizes]
         memory = torch.zeros(max(sum(padded), _ALIGN), dtype=torch.uint8, device=device)
         self.integers = memory.view(torch.int32)
+        self._num_rows = [size // _ALIGN for size in padded]
         self.views = [
             memory[start : start + size].view(layout.dtype).view(layout.shape)
             for start, size, layout in zip(
                 accumulate(padded, initial=0), sizes, layouts.values(), strict=False
             )
         ]
+
+    @cached_property
+    def own(self) -> _Message:
+        """This replica's own values from the moment when it received the message."""
+        return _Message(self.layouts, self.integers.device)
+
+    @cached_property
+    def _scratch(self) -> tuple[_Message, torch.Tensor]:
+        """Room for the present values, and for each row of `_ALIGN` bytes the number of its buffer."""
+        owners = torch.repeat_interleave(torch.tensor(self._num_rows, device="cpu"))
+        return _Message(self.layouts, self.integers.device), owners.to(self.integers.device)
+
+    @torch.inference_mode()
+    def merge(self, buffers: Mapping[str, torch.Tensor]) -> None:
+        """Copy the message into those of the named buffers that still have the values of `own`.
+
+        Only a comparison reveals a write through `.data`. The CPU does not wait for its result.
+        """
+        now, owners = self._scratch
+        views = [view for name, view in zip(self.layouts, now.views, strict=True) if name in buffers]
+        copy_all(views, [*buffers.values()])
+        first, own, rows = (m.integers.view(-1, _ALIGN // 4)[: len(owners)] for m in (self, self.own, now))
+        changes = owners.new_zeros(len(self.layouts)).index_add_(0, owners, rows.ne(own).sum(1))
+        torch.where(changes[owners, None] > 0, rows, first, out=rows)
+        overwrite([*buffers.values()], views)
 
 
 def _agree(

@@ -272,6 +272,7 @@ class Replica:
                 self._begin(number)
 
         def start(module: nn.Module, _: object) -> None:
+            self.buffers.adopt()
             if module.training and torch.is_grad_enabled() and not self._in_schedule:
                 self._runtime.start_step()
                 accumulates = not (self.syncs_gradients and self._fsdp_averages())

@@ -374,3 +374,78 @@ def test_a_download_during_the_forward_pass_is_not_a_write_of_the_model(monkeypa
             patch.setattr(type(runtime), "role", Role.CATCHING_UP if catches_up else Role.MEMBER)
             net(torch.ones(1, 2))
         assert len(state_of(manager).divergence.exempt) == (not catches_up)
+
+
+class Counting(nn.Module):
+    """Counts its tokens for a bias that balances the load, as a mixture of experts does."""
+
+    def __init__(self):
+        super().__init__()
+        self.norm, self.weight = nn.BatchNorm1d(4).double(), nn.Parameter(torch.ones(4, dtype=torch.double))
+        self.register_buffer("tokens", torch.zeros(2000))
+        self.register_buffer("last", torch.zeros(4, dtype=torch.double), persistent=False)
+
+    def forward(self, x):
+        loss = (self.norm(x) * self.weight - self.last).square().mean()
+        if self.training:
+            self.tokens[-1] += len(x)
+            self.last = x[0]
+        return loss
+
+
+@pytest.mark.parametrize("place", ["pre_hook", "post_hook", "after the step"])
+@pytest.mark.parametrize("through_data", [False, True])
+def test_a_replica_keeps_its_own_buffers_until_its_next_forward_pass(replicas, place, through_data):
+    """The script reads and resets its count. An evaluation then has that reset, and the first one's `last`."""
+
+    def train(manager, rank):
+        model, counts, means, losses = Counting(), [], [], []
+        ddp, optimizer = prepare(manager, model)
+
+        def read(*_):
+            counts.append(model.tokens[-1].item())
+            assert torch.equal(model.last, data(rank, step)[0])
+            (model.tokens.data if through_data else model.tokens).zero_()
+
+        optimizer.register_step_post_hook(lambda *_: means.append(model.norm.running_mean.clone()))
+        if place != "after the step":
+            getattr(optimizer, f"register_step_{place}")(read)
+        fails = rank == 1
+        while (step := manager.current_step()) < 5:
+            optimizer.zero_grad()
+            ddp(data(rank, step)[: 3 + rank]).backward()
+            if fails and step == 3:
+                fails = False
+                manager.report_error(RuntimeError("the step fails"))
+            optimizer.step()
+            if optimizer.committed:
+                if place == "after the step":
+                    read()
+                means.append(model.norm.running_mean.clone())
+                with torch.no_grad():
+                    losses.append(ddp.eval()(data(0, 0)).item())
+                assert not model.tokens.any()
+                ddp.train()
+        return counts, means, losses
+
+    first, second = replicas(2, train, **PATIENT)
+    assert (first[0], second[0]) == ([3] * 5, [4] * 5)
+    assert [*map(torch.equal, first[1], second[1])] == [False, True] * 5
+    assert first[2] == second[2]
+
+
+def test_every_replica_saves_the_first_ones_buffers(replicas):
+    def train(manager, rank):
+        model, in_update = Counting(), []
+        ddp, optimizer = prepare(manager, model)
+        optimizer.register_step_pre_hook(lambda *_: in_update.append(model.state_dict()["tokens"][-1].item()))
+        for step in range(3):
+            optimizer.zero_grad()
+            ddp(data(rank, step, rows=3 + rank)).backward()
+            optimizer.step()
+        file = io.BytesIO()
+        torch.save([*model._state_dict_pre_hooks.values()], file)
+        assert b"ftkit" not in file.getvalue()
+        return in_update, model.tokens[-1].item(), model.state_dict()["tokens"][-1].item()
+
+    assert replicas(2, train, **PATIENT) == [([3, 6, 9], 9, 9), ([4, 7, 10], 10, 9)]
