@@ -5,8 +5,8 @@ them at the end of every training step, so that an evaluation needs no collectiv
 forward pass may read are also sent before that forward pass.
 
 As under DDP, a replica keeps its own values after the step, so that the script can read or sum them. It
-adopts the received ones at its next forward pass or validation, or when the state is saved. It adopts
-BatchNorm's statistics right after the update, so that moving averages of the model stay equal on all replicas.
+adopts the received ones at its next forward pass or validation, or when the state is saved. BatchNorm's
+statistics are adopted right after the update, so that moving averages of a model stay equal on all replicas.
 
 All replicas must agree on which buffers change. They find out by comparing checksums of all buffers, which is
 called a *review*. A review takes place in the first steps, periodically, and whenever a replica requests one.

@@ -292,11 +292,19 @@ class Optimizer(torch.optim.Optimizer):
         replica.
         """
 
+        def share_draws() -> None:
+            if type(self.optimizer) is not torch.optim.LBFGS:
+                self._updates.draws.compare()
+                self._updates.draws.begin()
+
         def evaluate() -> Any:
+            self._updates.draws.end()  # Dropout uses this replica's own numbers.
             self._averages = None
             loss = closure()
             self._passes.end()
-            return self._average_loss(loss)
+            loss = self._average_loss(loss)
+            share_draws()
+            return loss
 
         self.committed = False
         if not needs_closure(self.optimizer):  # SAM begins with the gradients of an earlier backward pass.
@@ -306,11 +314,13 @@ class Optimizer(torch.optim.Optimizer):
         before = Savepoint().add([(part.state, part.param_groups) for part in parts])
         committed = False
         try:
+            share_draws()
             result = run(evaluate)
             self.mark_averaged()
             committed = self._vote()
         finally:
             if not committed:
+                self._updates.draws.end()
                 before.restore()
         if committed:
             with self._applying():

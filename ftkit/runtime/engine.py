@@ -61,6 +61,7 @@ from ftkit.runtime.features.random_streams import RandomStreams
 from ftkit.runtime.features.rank_check import RankCheck
 from ftkit.runtime.features.restore_check import RestoreCheck
 from ftkit.runtime.features.unused_gradients import UnusedGradients
+from ftkit.runtime.features.update_draws import UpdateDraws
 from ftkit.runtime.gpu_claim import claim_gpu
 from ftkit.runtime.interfaces.adapters import AdapterInterface
 from ftkit.runtime.interfaces.loaders import LoaderInterface
@@ -265,7 +266,7 @@ class Engine:
                 FinalCheck(step.quorums, self.state),
             )
         streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
-        features.add(streams)
+        features.add(streams, UpdateDraws(self.state, step))
         source: CopySource | None = None
         self.catch_up = CatchUp(step, self.state, self.copy_ahead, lambda: source.step_s() if source else 0.0)
         if (live := self._healer.live) is not None:

@@ -396,7 +396,7 @@ class Counting(nn.Module):
 @pytest.mark.parametrize("place", ["pre_hook", "post_hook", "after the step"])
 @pytest.mark.parametrize("through_data", [False, True])
 def test_a_replica_keeps_its_own_buffers_until_its_next_forward_pass(replicas, place, through_data):
-    """The script reads and resets its count. An evaluation then has that reset, and the first one's `last`."""
+    """The script reads and resets its count. An evaluation has that reset, and the first one's `last`."""
 
     def train(manager, rank):
         model, counts, means, losses = Counting(), [], [], []

@@ -36,3 +36,24 @@ def test_the_job_equals_plain_torch(cluster, etcd_url, tmp_path, loop, kind):
     last = start("last", 0, 1)
     assert max(row["error"] for row in c.wait_end(last, timeout=120)) < 1e-5
     assert "resumed at step 5" in last[0].stderr()
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    "loop",
+    [
+        pytest.param("prepare", marks=pytest.mark.slow),
+        *(pytest.param(loop, marks=pytest.mark.extended) for loop in ("accelerate", "lightning", "trainer")),
+    ],
+)
+def test_a_replica_returns_although_the_optimizer_rounds_at_random(cluster, etcd_url, loop):
+    """A replica whose weights differed in two comparisons would exit for good."""
+    c = cluster(etcd_url, min_replicas=2, lease_ttl=30, digest_every=1)
+    c.trainer = Path(__file__).with_name("rounding_script.py")
+    survivor, victim = (c.start(f"trainer-{number}", loop) for number in range(2))
+    c.wait(lambda: not victim.alive, "the kill", timeout=180)
+    assert victim.process.returncode == -9, victim.stderr()
+    first, second = c.wait_end([survivor, c.start("trainer-1", loop)], timeout=180)
+    assert first["steps"] == second["steps"] == 8
+    assert first["weights"] == second["weights"]
+    assert "tensors that differ" not in survivor.stderr()

@@ -9,11 +9,15 @@ import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, TypeAlias
+from zlib import crc32
 
+import msgspec
 import numpy as np
 import torch
 
 AnyGenerator: TypeAlias = torch.Generator | random.Random | np.random.RandomState | np.random.Generator
+
+_ENCODER = msgspec.json.Encoder(enc_hook=np.ndarray.tobytes)
 
 
 class RandomGenerator:
@@ -22,29 +26,44 @@ class RandomGenerator:
     def __init__(self, generator: Any) -> None:
         self.generator = generator
 
-    def state_dict(self) -> str:
+    def get(self) -> Any:
         """Return the generator's state. For a GPU's generator, this does not wait for the device."""
         generator = self.generator
         if isinstance(generator, torch.Generator):
-            return base64.b64encode(generator.get_state().numpy().tobytes()).decode()
+            return generator.get_state()
         if isinstance(generator, random.Random):
-            return json.dumps(generator.getstate())
+            return generator.getstate()
         is_legacy = isinstance(generator, np.random.RandomState)
-        state = generator.get_state(legacy=False) if is_legacy else generator.bit_generator.state
+        return generator.get_state(legacy=False) if is_legacy else generator.bit_generator.state
+
+    def set(self, state: Any) -> None:
+        """Load a result of `get`."""
+        generator = self.generator
+        if isinstance(generator, random.Random):
+            generator.setstate((state[0], tuple(state[1]), state[2]))
+        elif isinstance(generator, np.random.Generator):
+            generator.bit_generator.state = state
+        else:
+            generator.set_state(state)
+
+    def hash(self, start: int) -> int:
+        """Continue a CRC-32 with the generator's state. This is several times faster than `state_dict`."""
+        state = self.get()
+        data = state.numpy() if torch.is_tensor(state) else _ENCODER.encode(state)
+        return crc32(data, start)
+
+    def state_dict(self) -> str:
+        """Return the generator's state as text."""
+        if torch.is_tensor(state := self.get()):
+            return base64.b64encode(state.numpy().tobytes()).decode()
         return json.dumps(state, default=np.ndarray.tolist)
 
     def load_state_dict(self, state: str) -> None:
         """Load a result of `state_dict`."""
-        generator = self.generator
-        if isinstance(generator, torch.Generator):
-            generator.set_state(torch.frombuffer(bytearray(base64.b64decode(state)), dtype=torch.uint8))
-        elif isinstance(generator, random.Random):
-            version, words, gauss = json.loads(state)
-            generator.setstate((version, tuple(words), gauss))
-        elif isinstance(generator, np.random.RandomState):
-            generator.set_state(json.loads(state))
+        if isinstance(self.generator, torch.Generator):
+            self.set(torch.frombuffer(bytearray(base64.b64decode(state)), dtype=torch.uint8))
         else:
-            generator.bit_generator.state = json.loads(state)
+            self.set(json.loads(state))
 
     def seed(self, seed: int) -> None:
         """Begin a new stream. `seed` must fit into 32 bits."""

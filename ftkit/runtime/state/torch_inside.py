@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import torch
 from torch import nn
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 OUTSIDE = -1
 """The id that `backward_id` returns outside of autograd, for example in a pipeline schedule."""
@@ -71,3 +73,19 @@ def has_torch_ddp(roots: Iterable[nn.Module]) -> bool:
 def ignored_by_ddp(module: nn.Module) -> Collection[str]:
     """Return the names of the parameters and buffers that the script has told DDP to ignore."""
     return getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+
+
+def step_hooks(optimizers: Iterable[Any]) -> list[Callable[..., object]]:
+    """Return the hooks that run in the `step` of one of these optimizers of torch."""
+    found = [*_global_optimizer_pre_hooks.values(), *_global_optimizer_post_hooks.values()]
+    for one in optimizers:
+        found += *one._optimizer_step_pre_hooks.values(), *one._optimizer_step_post_hooks.values()
+    return found
+
+
+def surround_step(optimizer: Any, before: Callable[..., None], after: Callable[..., None]) -> None:
+    """Make `before` the first of an optimizer's step hooks, and `after` the last. Calls may be repeated."""
+    for name, hook in (("_optimizer_step_pre_hooks", before), ("_optimizer_step_post_hooks", after)):
+        hooks = getattr(optimizer, name, OrderedDict())  # A wrapper may not have called torch's constructor.
+        hooks[-1] = hook  # torch's handles count from 0.
+        hooks.move_to_end(-1, last=hook is after)

@@ -45,6 +45,19 @@ class Voter(Protocol):
         """Record that the optimizer update was applied, or that it failed with `error`."""
 
 
+class Draws:
+    """Gives an update the same random numbers on all replicas. `UpdateDraws` overrides these methods."""
+
+    def compare(self) -> None:
+        """Compare the generators before an update that precedes the vote."""
+
+    def begin(self) -> None:
+        """Act before an update."""
+
+    def end(self) -> None:
+        """Act after an update, even if it has failed."""
+
+
 class StepRecord(Protocol):
     """The part of `Passes` that this module uses."""
 
@@ -81,6 +94,11 @@ class Updates:
         self._stepped: list[torch.optim.Optimizer] = []
         self._expected: list[Wrapper] = []
         """The optimizers that are still expected to apply an update in the last training step."""
+        self.draws = Draws()
+
+    def draw_with(self, draws: Draws) -> None:
+        """Let `draws` surround each update."""
+        self.draws = draws
 
     def add(self, wrapper: Wrapper) -> None:
         """Register an optimizer. Only a weak reference is kept."""
@@ -119,8 +137,14 @@ class Updates:
         """Return whether `optimizer` may update its parameters.
 
         The replicas vote on committing the step. If another optimizer has already run that vote for the same
-        backward pass, its result is reused.
+        backward pass, its result is reused. If the result is True, `finish` must follow the update.
         """
+        self.draws.end()
+        if committed := self._decide(optimizer, voter):
+            self.draws.begin()
+        return committed
+
+    def _decide(self, optimizer: torch.optim.Optimizer, voter: Voter) -> bool:
         if len(self._wrappers) == 1:  # Most scripts have one optimizer, which needs no bookkeeping.
             self._is_open = False
             self._run_vote(voter)
@@ -164,6 +188,7 @@ class Updates:
         Finish the training step unless another optimizer is expected to step. If the expected optimizer never
         steps, the training step is finished when the next training step begins.
         """
+        self.draws.end()
         for reference in self._wrappers:
             if (wrapper := reference()) is not None and wrapper.optimizer is optimizer:
                 wrapper.mark_averaged()  # An update may overwrite the gradients.
