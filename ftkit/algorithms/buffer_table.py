@@ -108,6 +108,7 @@ class Backup:
         `unknown` lists the modules whose behavior has not been observed yet. Such a module may change its
         buffers in every step, or may only initialize them once.
         """
+        self.names = slots.keys()
         self._copies = [(slot, slot.tensor.detach().clone()) for slot in slots.values()]
         self._scalars = {
             slot.module: _scalars(slot.module) for slot in slots.values() if not slot.is_statistic

@@ -18,6 +18,7 @@ the last review with the rest of the state.
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -74,6 +75,13 @@ to compare buffers. If the peers do not take part, the step fails.
 """
 
 _ALIGN = 16
+
+_MISMATCHED = "these buffers do not have the same shape on all replicas, so they are not broadcast: %s"
+_NOT_UNDONE = "these buffers had no backup, so their first change counts twice if the failed step made it: %s"
+_UNNOTICED = (
+    f"these buffers have been changing through `.data` for up to {REVIEW_EVERY} steps without being "
+    "broadcast, as they are from now on. Write to them under torch.no_grad() instead: %s"
+)
 
 
 class _Layout(NamedTuple):
@@ -138,7 +146,7 @@ class Buffers(Feature):
         self.is_due = True
         """Whether the buffers are broadcast before the next training forward pass."""
         self._message: _Message | None = None
-        self._mismatched: set[str] = set()
+        self._warned: defaultdict[str, set[str]] = defaultdict(set)
         self._deferred: dict[str, Mark] = {}
         """The buffers whose received values wait in `_message`, each with a fingerprint from the vote."""
         self._is_updating = False
@@ -285,6 +293,9 @@ class Buffers(Feature):
         backup, self._backup = self._backup, None
         if backup is not None:
             backup.restore()
+            marks, slots = self._known.marks or {}, self._table.slots()
+            unsaved = (marks.keys() & slots.keys()) - backup.names
+            self._warn(_NOT_UNDONE, {name for name in unsaved if not marks[name].matches(slots[name].tensor)})
 
     # -- healing -------------------------------------------------------------------------------------
 
@@ -318,6 +329,12 @@ class Buffers(Feature):
         self._known = self._before = known
 
     # -- internals -----------------------------------------------------------------------------------
+
+    def _warn(self, text: str, names: Set[str]) -> None:
+        """Log a warning once for each of the named buffers."""
+        if new := names - self._warned[text]:
+            self._warned[text] |= new
+            logger.warning(text, ", ".join(sorted(new)))
 
     def _enter_step(self) -> None:
         if self._step != self._passes.step:
@@ -397,10 +414,10 @@ class Buffers(Feature):
             names = self._runtime.ask(question, binds=True)  # so the first member stays the same
         if names is None:
             return
-        if mismatched := changed.difference(names, self._mismatched):
-            self._mismatched |= mismatched
-            text = "these buffers do not have the same shape on all replicas, so they are not broadcast: %s"
-            logger.warning(text, ", ".join(sorted(mismatched)))
+        self._warn(_MISMATCHED, changed.difference(names))
+        if known.age >= FIRST_STEPS and self._communicates():
+            new = (changed & before.keys()) - known.changing.keys()
+            self._warn(_UNNOTICED, {name for name in new if before[name].matches(slots[name].tensor)})
         changing = {name: _layout(slots[name]) for name in names}
         self._known, self._flags = _Knowledge(True, known.age, changing, marks), []
         if changing and self._communicates():

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import ftkit
-from ftkit.algorithms import buffer_table
+from ftkit.algorithms import buffer_table, buffers
 from ftkit.core.role import Role
 from ftkit.errors import StateDiffers
 from ftkit.manager import passes_of, state_of, wrapper_interface
@@ -449,3 +449,34 @@ def test_every_replica_saves_the_first_ones_buffers(replicas):
         return in_update, model.tokens[-1].item(), model.state_dict()["tokens"][-1].item()
 
     assert replicas(2, train, **PATIENT) == [([3, 6, 9], 9, 9), ([4, 7, 10], 10, 9)]
+
+
+@pytest.mark.parametrize("size", [4, 5000])
+def test_a_late_change_of_a_buffer_is_undone_or_reported(size, caplog):
+    model, fails = nn.Linear(1, 1), True
+    model.register_buffer("count", torch.zeros(size))
+    with ftkit.Manager(alone=True) as manager:
+        ddp, optimizer = prepare(manager, model)
+        for step in manager.steps(4):
+            ddp(torch.ones(1)).backward()
+            if step == 3:
+                model.count += 1
+                if fails:
+                    fails = False
+                    manager.report_error(RuntimeError("the step fails"))
+            optimizer.step()
+    assert (model.count[0] == 2) == ("made it: count" in caplog.text) == (size == 5000)
+
+
+def test_a_write_that_only_the_periodic_check_finds_is_reported(replicas, caplog, monkeypatch):
+    monkeypatch.setattr(buffers, "REVIEW_EVERY", 4)
+
+    def train(manager, rank):
+        ddp, optimizer = prepare(manager, Centered())
+        for step in manager.steps(5):
+            ddp(data(rank, step)).backward()
+            ddp.module.table.data[-1] += (step == 3) * rank
+            optimizer.step()
+
+    replicas(2, train, **PATIENT)
+    assert caplog.text.count("instead: ") == caplog.text.count("instead: table") == 1
