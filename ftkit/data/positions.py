@@ -17,16 +17,20 @@ from functools import cache, partial
 from itertools import islice
 from typing import Any
 
+import numpy as np
+import torch
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from ftkit.data.proxy import patched
 from ftkit.data.randomness import Randomness
+from ftkit.runtime.state.tree import map_leaves
 
 logger = logging.getLogger(__name__)
 
 PENDING_STATE = "next_iter_state"
 """The attribute in which torchdata's loader keeps a loaded state. `stateful.py` handles that loader."""
 
+_READERS = (DataLoader, IterableDataset, Sampler)
 _SMALL = 1000
 """A state of up to this many characters is compared in every draw. It may only count files."""
 _EARLY = 256
@@ -40,27 +44,41 @@ _NOT_LOADED = (
     "the saved state of %s is not loaded, because ftkit restores the position of the stream or sampler in "
     "the loader %r itself. Remove that object from the state, and keep any other values of it in a dict"
 )
+_MAY_BE_POSITION = (
+    "the state of %s has changed within the epoch, but not in its first %d batches, so it is loaded. If it "
+    "is a position in the loader %r, DATA IS SKIPPED; remove that object from the state, and resume again"
+)
 
 
 def parts_of(loader: Any) -> list[Any]:
     """Return a loader, and the loaders, streams and samplers that it reads in this process."""
-    found = [loader]
+    found, seen = [loader], {id(loader)}
     for part in found:
         for name, value in getattr(part, "__dict__", {}).items():
             if name == "dataset" and isinstance(part, DataLoader) and part.num_workers:
                 continue  # The workers read their own copies.
-            for inner in value[:256] if isinstance(value, list | tuple) else [value]:
-                if isinstance(inner, DataLoader | IterableDataset | Sampler) and id(inner) not in map(
-                    id, found
-                ):
+            values = value if isinstance(value, list | tuple) else [value]
+            has_readers = any(isinstance(inner, _READERS) for inner in values[:256])  # Others hold samples.
+            for inner in values if has_readers else ():
+                if isinstance(inner, _READERS) and id(inner) not in seen:
+                    seen.add(id(inner))
                     found.append(inner)
     return found
 
 
 def _text_of(part: Any) -> str:
     with suppress(Exception):  # The method may need arguments or a running epoch.
-        return ascii(part.state_dict())
+        return ascii(map_leaves(part.state_dict(), _unabridged))
     return ""
+
+
+def _unabridged(value: Any) -> Any:
+    """Replace a tensor or an array by a hash, because its text omits digits and elements."""
+    if isinstance(value, torch.Tensor):
+        value = value.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy()
+    if not isinstance(value, np.ndarray):
+        return value
+    return zlib.crc32(value.tobytes()), " " * min(value.nbytes, _SMALL)  # The length tells a large state.
 
 
 def _state_of(part: Any) -> int:
@@ -139,6 +157,8 @@ class OwnPositions:
                 _warn_once(type(part).__name__, self._name)
             else:
                 part.load_state_dict(state)
+                if len(_text_of(part)) > _SMALL and _state_of(part) in self._saved:
+                    logger.warning(_MAY_BE_POSITION, type(part).__name__, _EARLY, self._name)
 
 
 @cache

@@ -1,6 +1,8 @@
 """A loader whose parts keep their own position resumes at the job's position."""
 
+import numpy as np
 import pytest
+import torch
 from torch.utils.data import ChainDataset, DataLoader, IterableDataset, Sampler
 
 from ftkit.data.positions import OwnPositions
@@ -88,3 +90,39 @@ def test_a_position_that_changes_late_in_the_epoch_is_found():
     with positions.watching(10**6):
         next(iter(stream))
     assert positions.found == [0]
+
+
+class Counting(Seeking):
+    """Keeps its position in the middle of a large array, where the array's text does not show it."""
+
+    def __init__(self, zeros=np.zeros):
+        self.counts = zeros(5000)
+
+    def state_dict(self):
+        return {"counts": self.counts}
+
+    def load_state_dict(self, state):
+        self.counts = state["counts"]
+
+
+@pytest.mark.parametrize("zeros", [np.zeros, torch.zeros])
+def test_a_position_is_found_in_a_large_array_of_the_last_of_many_streams(zeros):
+    streams = [*(Seeking() for _ in range(300)), Counting(zeros)]
+    positions = OwnPositions(DataLoader(ChainDataset(streams)), "data")
+    with positions.watching(0):
+        streams[-1].counts[2500] += 1
+    assert positions.found == [300]
+
+
+@pytest.mark.parametrize("moves", [False, True])
+def test_a_large_state_that_changes_only_late_in_the_epoch_gets_a_warning(caplog, moves):
+    stream = Counting()
+    positions = OwnPositions(DataLoader(stream), "data")
+    with positions.opening():
+        pass
+    with positions.watching(10**6):
+        stream.counts[0] += moves
+    with positions.not_loading():
+        positions.load(positions.state_dict())
+        stream.load_state_dict(stream.state_dict())
+    assert ("DATA IS SKIPPED" in caplog.text) == moves
