@@ -16,7 +16,6 @@ from torch.utils.data import Dataset
 from ftkit.lightning.lightning_inside import OWN_ATTRIBUTES, combined_loader
 
 _SCALARS = (bool, int, float, str, type(None))
-_LONGEST_TUPLE = 16
 _LAYER = "layer "
 _MISSING = object()
 
@@ -66,8 +65,12 @@ class ChangedAttributes:
             owners |= {f"{name}.{key}": value for key, value in held.items() if isinstance(value, Dataset)}
         combined = combined_loader(trainer)
         for number, source in enumerate(() if combined is None else combined.flattened):
-            for depth in range(1, 4):  # a Subset holds another dataset
-                owners[f"loader{number}" + ".dataset" * depth] = source = getattr(source, "dataset", None)
+            name, seen = f"loader{number}", {id(None)}
+            while (
+                id(source := getattr(source, "dataset", None)) not in seen
+            ):  # a Subset holds another dataset
+                seen.add(id(source))
+                owners[name := f"{name}.dataset"] = source
         for number, callback in enumerate(trainer.callbacks):
             if not _is_from_lightning(callback):  # Lightning's callbacks hold clocks and progress bars
                 owners[f"callback{number} {type(callback).__name__}"] = callback
@@ -88,15 +91,13 @@ def _is_from_lightning(callback: Any) -> bool:
 
 
 def _is_plain(value: Any) -> bool:
-    if type(value) is tuple:
-        return len(value) <= _LONGEST_TUPLE and all(type(item) in _SCALARS for item in value)
-    return type(value) in _SCALARS
+    return all(map(_is_plain, value)) if type(value) is tuple else type(value) in _SCALARS
 
 
 def _summary(owner: Any) -> dict[str, Any]:
     """Return an object's attributes in a form that is cheap to compare.
 
-    Scalars and short tuples of scalars are kept. Any other value is replaced by `[id(value)]`.
+    Scalars and tuples of them are kept. Any other value is replaced by `[id(value)]`.
     """
     attributes = ((key, value) for key, value in vars(owner).items() if key not in OWN_ATTRIBUTES)
     return {key: value if _is_plain(value) else [id(value)] for key, value in attributes}

@@ -26,6 +26,10 @@ _MOST_BYTES = 100_000
 
 Each replica stores these results in etcd for the others to read. Larger results are not stored.
 """
+_NO_RESULTS = (
+    "the peers have not published the results of that fit, for example because they exceed %d bytes. On this "
+    "replica, the Trainer's metrics, step count and best checkpoint are those from before the fit"
+)
 
 
 def ended() -> dict[str, str]:
@@ -65,6 +69,8 @@ class Launcher:
             text = error.user_data.get(_NAME)
             theirs = [] if text is None else deserialize(b85decode(text))
             fits.append(theirs[len(fits)] if len(fits) < len(theirs) else None)
+            if fits[-1] is None:
+                logger.warning(_NO_RESULTS, _MOST_BYTES)
             self._load(fits[-1])
             raise self._stop from error
 

@@ -234,3 +234,5 @@ def test_only_changed_attributes_that_describe_no_cache_are_sent():
     module.weight, module.last_output, module.net[1].momentum = 0.5, torch.ones(1), 0.2
     module.net[0].cached_length, module.net[0].cache = 8, torch.ones(8)
     assert attributes.save() == {"module": {"weight": 0.5}, "layer net.1": {"momentum": 0.2}}
+    module.weight = ((0.5,) * 100, 1)
+    assert attributes.save()["module"] == {"weight": module.weight}

@@ -154,7 +154,8 @@ class Contents:
         A checkpoint can copy these tensors in the background during the forward and backward passes. The list
         is empty with LocalSGD and DiLoCo.
         """
-        return [] if self.local is not None else self._registry.trained()
+        written = self._registry.divergence.exempt  # A sample would miss a write to a few of their rows.
+        return [] if self.local is not None else [t for t in self._registry.trained() if t not in written]
 
     def learned(self) -> list[torch.Tensor]:
         """Return the tensors of `trained` without the frozen parameters."""

@@ -30,6 +30,10 @@ _EVERY = 256
 _SLOTS = 16
 """How many generators the vote tells apart. Any further ones share the last slot."""
 _DIFFERS = -1
+_TOO_MANY = (
+    "the state has so many random generators that these are compared together: %s. If one of them differs "
+    "between the replicas, a replica that joins gets new seeds for all of them"
+)
 
 States = dict[str, str]
 
@@ -94,6 +98,8 @@ class RandomStreams(Feature):
         if not self._initial:
             self._initial = {name: crc32(state.encode()) for name, state in self._get().items()}
             self.marks = dict(self._initial)
+            if len(self._initial) > _SLOTS:
+                logger.warning(_TOO_MANY, ", ".join([*self._initial][_SLOTS - 1 :]))
 
     def _branch(self, name: str, state: str, salt: str = "") -> str:
         """Return the beginning of a new stream for this replica, derived from another replica's `state`.
@@ -170,7 +176,8 @@ class RandomStreams(Feature):
             return None
         hashes = [0] * _SLOTS
         for index, state in enumerate(self._get().values()):
-            hashes[min(index, _SLOTS - 1)] ^= crc32(state.encode())
+            slot = min(index, _SLOTS - 1)
+            hashes[slot] = crc32(state.encode(), hashes[slot])
         return Numbers(plane=[*hashes, *(-number for number in hashes)])
 
     def read_ballot(self, reduced: Numbers) -> None:

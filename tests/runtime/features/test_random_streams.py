@@ -118,3 +118,11 @@ def test_every_kind_of_generator_is_saved_and_seeded(make: Callable[[], Any]) ->
     assert other.state_dict() != one.state_dict()
     other.load_state_dict(one.state_dict())
     assert other.state_dict() == one.state_dict()
+
+
+@pytest.mark.parametrize("number", [2, 20])
+def test_more_generators_than_the_vote_tells_apart_get_a_warning(number: int, caplog: Any) -> None:
+    generators = {f"stream{index}": random.Random(0) for index in range(number)}
+    with ftkit.Manager(state=generators, alone=True) as manager:
+        manager.start_step()
+    assert ("compared together" in caplog.text) == (number == 20)
