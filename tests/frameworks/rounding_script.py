@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import sys
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import torch
@@ -94,5 +95,6 @@ def with_trainer():
     ).train()
 
 
-globals()[f"with_{sys.argv[-1]}"]()
+with redirect_stdout(sys.stderr):  # The Trainer prints dicts that are no JSON.
+    globals()[f"with_{sys.argv[-1]}"]()
 print(json.dumps({"done": True, "steps": step(), "weights": net.weight.tolist()}))
