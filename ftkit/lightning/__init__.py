@@ -93,7 +93,7 @@ def _strategy_of(package: Any, shard: bool | None) -> Any:
     from ftkit.lightning.sharded import GroupStrategy, ShardedStrategy
     from ftkit.lightning.strategy import ReplicaStrategy
 
-    members = {"_stop": early_end(package)}
+    members = {"_stop": early_end(package), "_reset_seed": staticmethod(package.strategies.ddp.reset_seed)}
     if shard is None:
         bases = (GroupStrategy, TrainerWithinGroup, package.strategies.ModelParallelStrategy)
         return type("ModelParallelStrategy", bases, members)

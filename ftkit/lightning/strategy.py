@@ -36,6 +36,8 @@ class ReplicaStrategy(Steps, Collectives):
 
     _stop: type[Exception]
     """Lightning's exception that ends a fit as if it had finished."""
+    _reset_seed: Callable[[], None]
+    """Lightning's function that repeats the script's `seed_everything`."""
     _shared: SharedState
     model: Any
 
@@ -100,6 +102,7 @@ class ReplicaStrategy(Steps, Collectives):
 
     def setup_environment(self) -> None:
         """Check the Trainer's options and create the manager, which the data loaders need."""
+        self._reset_seed()  # DDP does this too, so that `setup` draws the same numbers on all ranks.
         trainer = self._trainer
         # Lightning would split the evaluation data too. `TrainingLoaders` splits only the training data.
         self._splits_data |= inside.turn_off_distributed_sampler(trainer)

@@ -177,7 +177,7 @@ def private_uses(source: str) -> set[str]:
 NOT_OF_A_FRAMEWORK = {
     "data/allocator.py": {"_replace"},
     "data/prefetch.py": {"_exit"},
-    "lightning/__init__.py": {"_stop"},
+    "lightning/__init__.py": {"_reset_seed", "_stop"},
     "transformers/state.py": {"_dataset"},
     "transformers/trainer_inside.py": {"_getframe"},
 }

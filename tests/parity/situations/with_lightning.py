@@ -119,6 +119,23 @@ def shuffled_epochs_hold_each_sample_once(run):
     return fit(run, Counting(), loader_of(run, shuffle=True))
 
 
+@situation(kind="loaders", extended=True)
+def setup_splits_the_data_with_the_seed_of_seed_everything(run):
+    """DDP repeats the seeding when the fit begins, whatever each rank has drawn until then."""
+
+    class Splitting(Module):
+        def setup(self, stage):
+            self.rows = torch.randperm(len(X))[:32]
+
+        def train_dataloader(self):
+            return loader_of(run, self.rows, shuffle=True)
+
+    L.seed_everything(5)
+    module = Splitting()
+    torch.rand(run.index)
+    return fit(run, module, False)
+
+
 @situation(kind="loaders")
 def drop_last_with_a_remainder(run):
     return fit(run, Module(), loader_of(run, range(36), drop_last=True))
