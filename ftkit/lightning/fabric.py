@@ -19,13 +19,14 @@ from functools import cached_property, lru_cache, partialmethod
 from typing import Any
 
 import torch
+from torch.utils.data import DataLoader
 
 from ftkit.algorithms.clip import clip_grad_norm_
 from ftkit.algorithms.gather import all_gather
 from ftkit.algorithms.hsdp import shard
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.frameworks.numbers import gather, reduce
-from ftkit.frameworks.prepared import Prepared, is_sharded, place_to_save
+from ftkit.frameworks.prepared import Prepared, PreparedLoader, is_sharded, place_to_save
 from ftkit.lightning import create_parallel, first_of
 from ftkit.lightning.checkpoints import is_confirmed, make_atomic
 from ftkit.lightning.common import CommonStrategy
@@ -121,6 +122,11 @@ def _rank_zero_first(fabric: Any, original: Any, local: bool = False) -> Iterato
     if is_first:
         strategy.barrier()
     strategy.barrier()
+
+
+def _saved(loader: PreparedLoader) -> object:
+    """Return what a checkpoint holds for a loader. Without a `state_dict`, Fabric would pickle it whole."""
+    return loader if hasattr(loader, "state_dict") else None
 
 
 class _ReplicaStrategy(CommonStrategy):
@@ -343,8 +349,10 @@ class _ReplicaStrategy(CommonStrategy):
 
         ftkit adds the step number and the read position of the loaders to the checkpoint.
         """
+        from lightning_utilities import apply_to_collection  # all Lightning packages use this
+
         self.global_rank = place_to_save(self.manager)
-        state = {**state, "ftkit": self._prepared.state_dict()}
+        state = {**apply_to_collection(state, PreparedLoader, _saved), "ftkit": self._prepared.state_dict()}
         super().save_checkpoint(path, state, storage_options, filter)
         if not is_confirmed(self.manager, wrote=self.is_global_zero):
             self.global_rank = self.manager.settings.group_rank  # the writer may have died during the save
@@ -356,8 +364,9 @@ class _ReplicaStrategy(CommonStrategy):
         The job's step and data position are restored too if `state` holds an optimizer and this replica has
         not joined the job yet.
         """
-        parts = state.values() if isinstance(state, dict) else ()
-        resumes = any(isinstance(p, torch.optim.Optimizer) for p in parts) and not self.manager.quorum_id
+        parts = dict(state) if isinstance(state, dict) else {}
+        has_optimizer = any(isinstance(part, torch.optim.Optimizer) for part in parts.values())
+        resumes = has_optimizer and not self.manager.quorum_id
         try:
             found: dict[str, Any] = super().load_checkpoint(path, state, *args, **kwargs)
         except Exception as error:  # a damaged file raises errors of many types
@@ -365,6 +374,9 @@ class _ReplicaStrategy(CommonStrategy):
                 raise
             self._unreadable.defer(self.manager, path, error)
             return {}
+        for name, part in parts.items():
+            if isinstance(part, DataLoader) and state[name] is None:  # See `_saved`.
+                state[name] = part
         place = found.pop("ftkit", None)
         if place is not None and resumes:
             self._prepared.load_state_dict(place)
