@@ -20,6 +20,7 @@ from accelerate.utils import DistributedType, InitProcessGroupKwargs, send_to_de
 from ftkit.accelerate import options
 from ftkit.accelerate.processes import Processes
 from ftkit.accelerate.saving import Checkpoints
+from ftkit.accelerate.trackers import Trackers
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.data.accelerated import LoaderState, is_prepared, without_models, without_wrappers
 from ftkit.data.proxy import patched
@@ -67,8 +68,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         scaler: Any = getattr(self, "scaler", None)
         if scaler is not None:
             self.scaler = self._prepared.scaler(scaler)
-        self._trackers_wanted: tuple[Any, Any] | None = None
         self._processes = Processes(self.manager, self.state, distributed=True)
+        self._trackers = Trackers(self, self._processes, super().init_trackers)
         self._companions: list[Any] = []
         """Extra objects whose state is copied to a replica that joins.
 
@@ -340,20 +341,26 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
 
     # -- logging and shutdown ----------------------------------------------------------------------------
 
-    def init_trackers(self, *arguments: Any, **settings: Any) -> None:
-        """Remember the arguments, but do not create the experiment trackers yet.
+    @property
+    def trackers(self) -> list[Any]:
+        """The experiment trackers, which only the main process has. It opens them on first use."""
+        return self._trackers.current()
 
-        Any replica may become the main process later. A replica creates the trackers when it first calls
-        `log` as the main process.
+    @trackers.setter
+    def trackers(self, trackers: list[Any]) -> None:
+        if hasattr(self, "log_with"):  # Accelerate begins its constructor with an empty list.
+            self._trackers.opened = trackers
+
+    def init_trackers(self, project_name: str, config: Any = None, init_kwargs: Any = None) -> None:
+        """Create the experiment trackers on the main process, and on each replica that later takes its place.
+
+        Call this method before the loop, on the main process or on all processes.
         """
-        self._trackers_wanted = arguments, settings
+        self._trackers.want(project_name=project_name, config=config, init_kwargs=init_kwargs)
 
     def log(self, values: dict[str, Any], step: int | None = None, log_kwargs: Any = None) -> None:
         """Log on the main process. If that replica is lost, another one takes over."""
         if self.is_main_process:
-            if self._trackers_wanted is not None:
-                (arguments, settings), self._trackers_wanted = self._trackers_wanted, None
-                super().init_trackers(*arguments, **settings)
             super().log(values, step, log_kwargs)
 
     def end_training(self) -> None:

@@ -107,6 +107,19 @@ def intercepted(
         yield
 
 
+def unversioned(loggers: Iterable[Any]) -> list[Any]:
+    """Return the loggers whose version the script has left open, and each `CSVLogger`."""
+    return [one for one in loggers if vars(one).get("_version") is None or type(one).__name__ == "CSVLogger"]
+
+
+def close_runs(loggers: Iterable[Any]) -> None:
+    """Finish each wandb run with a fixed id, which another replica continues. Its logger can reopen it."""
+    for known in map(vars, loggers):
+        if known.get("_wandb_init", {}).get("id") and known.get("_experiment") is not None:
+            known["_experiment"].finish()
+            known["_experiment"] = None
+
+
 def begin_versions(loggers: Iterable[Any]) -> None:
     """Clear the version number of each unused logger, so that it picks a new one at its first write.
 

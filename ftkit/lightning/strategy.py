@@ -117,6 +117,7 @@ class ReplicaStrategy(Steps, Collectives):
         trainer, given = self._trainer, settings_of_training(self._options.manager, self._num_fits)
         before = None if self.manager is None else self.manager.state_dict()
         self.joined, self._shared = False, SharedState(self)
+        self._unversioned = inside.unversioned(trainer.loggers)
         self._reset_steps()
         found = signal.getsignal(signal.SIGTERM)
         settings = {**given, "user_data": past.ended() | given.get("user_data", {})}
@@ -188,7 +189,9 @@ class ReplicaStrategy(Steps, Collectives):
             self.global_rank = max(1, self.global_rank)  # it would write results of a past epoch
         tell_rank(self.global_rank)
         if self.is_global_zero and not wrote:
-            inside.begin_versions(self._trainer.loggers)
+            inside.begin_versions(self._unversioned)
+        elif wrote and not self.is_global_zero:
+            inside.close_runs(self._trainer.loggers)
 
     def setup(self, trainer: Any) -> None:
         """Set up the model, the optimizers, and gradient averaging across the replicas."""

@@ -92,6 +92,7 @@ USED = {
             "_param_requires_grad_state _trainer"
         ),
         "lightning/pytorch/core/optimizer.py": "_optimizer",
+        "lightning/pytorch/loggers/wandb.py": "_experiment _wandb_init",
         "lightning/pytorch/utilities/combined_loader.py": "_mode",
         "lightning/pytorch/utilities/exceptions.py": "_TunerExitException",
     },
