@@ -20,6 +20,7 @@ EARLY_S, LATE_S = 15.0, 150.0
 """How much a reported time may differ. A total loss has the last report's time, and a hang takes a while."""
 NOTICED_S = 1.6
 """The shortest suspension that a keeper must notice."""
+AT_ONCE_S = 0.05
 NAMED = {
     "raise": ("exception",),
     "hang": ("hang",),
@@ -65,7 +66,9 @@ def injected(history: History) -> list[Injected]:
         if line.kind == "SIGCONT" or line is not together[0]:
             continue
         hit = {f.pid in trainers for f in together}
-        if line.kind == "SIGKILL":
+        if line.kind == "SIGKILL" and len(hit) == 2 and together[-1].monotonic - line.monotonic > AT_ONCE_S:
+            found.append(Injected(line, ("lost", "crash"), ("keeper",)))  # A new keeper may have started.
+        elif line.kind == "SIGKILL":
             found.append(Injected(line, ("lost" if len(hit) == 2 else "crash" if True in hit else "keeper",)))
         elif line.kind == "SIGSTOP":
             ends = (f.monotonic for f in history.faults[at:] if (f.kind, f.pid) == ("SIGCONT", line.pid))
@@ -76,7 +79,17 @@ def injected(history: History) -> list[Injected]:
         else:
             word = "etcd" if line.kind == "lose-all-and-etcd" else line.kind.partition("-")[0]
             found.append(Injected(line, NAMED.get(line.kind, ()), SYMPTOMS.get(word, ())))
-    return found
+    kills = [f for f in history.faults if f.kind == "SIGKILL" and f.pid in trainers]
+    return [_unless_overtaken(fault, kills) for fault in found]
+
+
+def _unless_overtaken(fault: Injected, kills: list[Line]) -> Injected:
+    """Excuse the report if the replica was killed before it could write about this fault."""
+    line = fault.line
+    soon = [kill for kill in kills if 0 < kill.monotonic - line.monotonic < NOTICED_S]
+    if line.kind in TOTAL or not any(line.replica in ("", kill.replica) for kill in soon):
+        return fault
+    return fault if {"lost", "crash"} & set(fault.must) else Injected(line, (), fault.must + fault.may)
 
 
 def compare(faults: list[Injected], reported: list[dict[str, Any]], offset_s: float) -> list[str]:
@@ -119,8 +132,8 @@ def audit(directory: Path, history: History) -> tuple[bool, list[str]]:
     report, faults = json.loads(done.stdout), injected(history)
     offset_s = time.time() - time.monotonic()
     # The run ends with a request to all replicas.
-    last = [life.until + offset_s for life in map(history.newest_life, history.replicas) if life is not None]
-    drained = [entry for entry in report["departures"] if entry["time"] < min(last) - EARLY_S / 3]
+    last_start = {life.replica: life.since + offset_s for life in history.lives}
+    drained = [entry for entry in report["departures"] if entry["time"] < last_start[entry["replica"]]]
     wrong = compare(faults, [*report["faults"], *drained], offset_s)
     ours, theirs = sum(report["goodput"]["lost_s"].values()) if report["goodput"] else 0.0, lost_s(history)
     if abs(ours - theirs) > TOLERANCE * theirs:

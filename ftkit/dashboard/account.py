@@ -162,7 +162,7 @@ class _Story:
         elif kind == "back":
             self._open.pop(who, None)
         elif kind == "sick":
-            self._add(event, kind)
+            self._open[who] = self._add(event, kind)
         elif kind == "finished":
             self.has_finished, self.step = True, event.step
         elif kind not in ("ended", "trimmed"):
@@ -175,7 +175,7 @@ class _Story:
             kind=kind,
             replica=event.replica,
             incarnation=event.incarnation,
-            host=event.host,
+            host=event.host or self._hosts.get(event.replica, ""),
             step=event.step,
             cause=event.text,
         )
@@ -189,8 +189,9 @@ class _Story:
         if key not in self._exits:
             word = _RANK.sub("", event.text).partition(" ")[0].rstrip(":")
             kind = "left" if event.kind == "left" else _EXITS.get(word, "crash")
-            hang = self._open.get(who)
-            self._exits[key] = hang if hang and hang.kind == kind else self._add(event, kind)
+            trouble = self._open.get(who)
+            is_its_end = trouble and (trouble.kind, kind) in (("hang", "hang"), ("sick", "gave up"))
+            self._exits[key] = trouble if trouble and is_its_end else self._add(event, kind)
         fault = self._exits[key]
         fault.cause = "it was asked to leave" if event.kind == "left" else event.text
         fault.exited, fault.error = True, fault.error or event.error
@@ -233,8 +234,9 @@ class _Story:
             return
         kind, text = ("excluded", "its peers went on without it") if is_alive else ("lost", _VANISHED)
         step = self.step if quorum.step is None else quorum.step
-        fault = self._add(Event(time=noticed_at, kind=kind, step=step, text=text), kind)
-        (fault.replica, fault.incarnation), fault.host = who, self._hosts.get(who[0], "")
+        self._add(
+            Event(time=noticed_at, kind=kind, replica=who[0], incarnation=who[1], step=step, text=text), kind
+        )
 
     def _start(self, quorum: Event, before: Event) -> None:
         """Handle a quorum without a state, which follows a finish, a graceful stop or a total loss."""

@@ -205,7 +205,7 @@ class Keeper:
         self._heartbeat()
         if self._takeover:  # A rank that died together with the previous keeper never reconnects.
             self._loop.call_later(self._settings.timeout, self._give_up_missing)
-            self._recorder.trouble("keeper", "its keeper died or stood still, and was replaced")
+            self._recorder.take_over()
         self._loop.run_forever()
         if self._crash is not None:
             raise self._crash
@@ -240,7 +240,7 @@ class Keeper:
             time.sleep(_RECOVERY_S)
         self._core.close()
         self._goodput.close(self._last_totals())
-        self._recorder.progress(self._last_totals())
+        self._recorder.progress(self._last_totals(), is_due=True)
         self._recorder.close()
         self._etcd.close()
         if self._progress is not None:
@@ -511,6 +511,7 @@ class Keeper:
         transfer = transfer_of(ranks)
         problems = bool(hang), bool(self._checkpoints.error)
         last = self._stats.due(first, (*urgent, transfer_stage(*transfer), *problems), routine, now)
+        self._recorder.progress(totals, is_due=last is not None)
         if last is not None:
             behind = describe_behind(ranks, self._stopped, now)
             stats = self._times.add_to(derive(self._name, self._incarnation, *last, first, behind), now)
@@ -526,7 +527,6 @@ class Keeper:
             )
             if totals is not None:
                 self._goodput.write(totals)
-                self._recorder.progress(totals)
 
     def _totals(self) -> Totals | None:
         totals = None if self._times.latest is None else self._times.latest.totals

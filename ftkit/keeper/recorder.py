@@ -35,6 +35,7 @@ _STOOD_STILL_S = 1.5
 """The gap between two calls of `look` from which the keeper counts as suspended. The usual gap is 0.5 s."""
 _CALM_S = 1.0
 """How long no symptom must appear before a trouble is over. One fault often has several symptoms."""
+_DISRUPTIONS, _NOTABLE_S = ("failures", "joins", "quorum"), 0.1
 _LAST_WRITE_S = 3.0
 
 
@@ -48,7 +49,8 @@ class Recorder:
         self._etcd.start()
         self._quorum: Quorum | None = None
         """The last quorum that the ranks were offered."""
-        self._quorum_at = self._asked_at = self._totals_at = 0.0
+        self._quorum_at = self._asked_at = 0.0
+        self._totals = Totals()
         self._leads = self._is_registered = False
         self._error = self._trouble = ""
         self._lasting: dict[type, bool] = {}
@@ -85,6 +87,11 @@ class Recorder:
         who = {"replica": self._settings.replica_id, "incarnation": self._incarnation[-ID_LENGTH:]}
         self._add(kind, text, **{**who, "host": socket.gethostname(), "step": self._step, **fields})
 
+    def take_over(self) -> None:
+        """Record that this keeper replaces another one."""
+        self._use_directory()
+        self.trouble("keeper", "its keeper died or stood still, and was replaced")
+
     def hear(self, note: msg.Note) -> None:
         """Record a rank's event. The last line of a traceback waits for the exit that follows it."""
         if note.kind == "error":
@@ -101,10 +108,14 @@ class Recorder:
         if report.error and self._leads:
             self._add("checkpoint failed", report.error, step=report.failed_step)
 
-    def progress(self, totals: Totals | None) -> None:
-        """Record the job's goodput if it has changed."""
-        if totals is not None and (totals.time > self._totals_at or totals.end):
-            self._totals_at = totals.time
+    def progress(self, totals: Totals | None, *, is_due: bool) -> None:
+        """Record the job's goodput when it is due, and after a disruption, to tell that one's cost."""
+        last = self._totals
+        if totals is None or not (totals.time > last.time or totals.end):
+            return
+        lost_s = sum(totals.lost_s.get(cause, 0.0) - last.lost_s.get(cause, 0.0) for cause in _DISRUPTIONS)
+        if is_due or lost_s > _NOTABLE_S:
+            self._totals = totals
             self._add("progress", at=totals.time, totals=totals)
 
     def offered(self, offer: ev.Offer) -> None:

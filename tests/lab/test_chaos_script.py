@@ -16,6 +16,7 @@ import pytest
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.config import Settings
 from ftkit.etcd.embedded import find_etcd
+from ftkit.lab.journal import Line
 from tests.conftest import wait_until
 
 SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "chaos.py"
@@ -128,3 +129,29 @@ def test_a_run_fails_if_a_healthy_replica_exits_without_an_error(tmp_path: Path)
         done = running.result()
     assert done.returncode == 1, done.stdout + done.stderr
     assert "left the job although no fault had hit it" in json.loads(done.stdout)["trouble"]
+
+
+def test_the_audit_notices_a_missed_a_misplaced_and_an_invented_fault() -> None:
+    audit = runpy.run_path(str(SCRIPT.with_name("chaos_audit.py")))
+    kill = audit["Injected"](Line(type="fault", kind="SIGKILL", replica="a", monotonic=50.0), ("crash",))
+    right = {"time": 1050.1, "replica": "a", "others": [], "kind": "crash", "cause": ""}
+
+    def verdicts(*entries: dict) -> list[str]:
+        return [text.split()[0] for text in audit["compare"]([kill], list(entries), 1000.0)]
+
+    assert verdicts(right) == []
+    assert verdicts() == ["missed"]
+    assert verdicts(right, right | {"time": 1051.0}) == ["invented"]
+    for wrong in ({"replica": "b"}, {"kind": "lost"}, {"time": 1500.0}):
+        assert verdicts(right | wrong) == ["missed", "invented"]
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("fork_server")
+def test_the_report_names_the_injected_faults_after_total_losses(tmp_path: Path) -> None:
+    faults = ["--faults=kill,lose-all,lose-all-and-etcd", "--count=3", "--every=2", "--turmoil=0", "--calm=3"]
+    command = [sys.executable, SCRIPT, "--audit", "--groups=2", "--lease-ttl=5", *faults, "--out", tmp_path]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "entries for 7 faults to name" in done.stdout
