@@ -39,8 +39,8 @@ NAMED = {
 SYMPTOMS = {
     "etcd": ("etcd", "lease"),
     "net": ("etcd", "lease"),
-    "part": ("etcd", "lease", "excluded"),
-    "hold": ("hang", "excluded"),
+    "part": ("etcd", "lease", "excluded", "failed step"),
+    "hold": ("hang", "excluded", "failed step"),
     "nan": ("sick", "gave up"),
     "huge": ("sick", "gave up"),
 }

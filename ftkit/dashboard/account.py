@@ -41,7 +41,7 @@ class Fault(msgspec.Struct, kw_only=True, gc=False):
     """The Unix time at which the fault was noticed. For a total loss, it is the last sign of life."""
     kind: str
     """One of `crash`, `exception`, `hang`, `gave up`, `evicted`, `sick`, `lost`, `excluded`, `frozen`,
-    `keeper`, `lease`, `etcd`, `wipe` and `total loss`, or `left` for a departure.
+    `keeper`, `lease`, `etcd`, `wipe`, `failed step` and `total loss`, or `left` for a departure.
     """
     replica: str = ""
     incarnation: str = ""
@@ -193,7 +193,9 @@ class _Story:
             is_its_end = trouble and (trouble.kind, kind) in (("hang", "hang"), ("sick", "gave up"))
             self._exits[key] = trouble if trouble and is_its_end else self._add(event, kind)
         fault = self._exits[key]
-        fault.cause = "it was asked to leave" if event.kind == "left" else event.text
+        fault.cause = (
+            "it was asked to leave" if event.kind == "left" else event.text.removeprefix("gave up: ")
+        )
         fault.exited, fault.error = True, fault.error or event.error
         self._alive_at = event.time
 
@@ -217,6 +219,8 @@ class _Story:
             self._miss(who, quorum, noticed_at)
         if is_start:
             self._start(quorum, before)
+        elif quorum.error and quorum.members == before.members and before.step is not None:
+            self._retry(quorum, noticed_at)
         self._hosts |= quorum.hosts
         self._joining = (self._joining | (members - before.members.items())) if quorum.planned else set()
         self.quorum, self._alive_at = quorum, quorum.time
@@ -237,6 +241,12 @@ class _Story:
         self._add(
             Event(time=noticed_at, kind=kind, replica=who[0], incarnation=who[1], step=step, text=text), kind
         )
+
+    def _retry(self, quorum: Event, noticed_at: float) -> None:
+        """Record a failure after which the same members go on, unless another fault explains it."""
+        is_recent = self.faults and self.faults[-1].time > noticed_at - _TOGETHER_S
+        if not (is_recent or any(who in self._open for who in quorum.members.items())):
+            self._add(Event(time=noticed_at, kind="", step=quorum.step, text=quorum.error), "failed step")
 
     def _start(self, quorum: Event, before: Event) -> None:
         """Handle a quorum without a state, which follows a finish, a graceful stop or a total loss."""

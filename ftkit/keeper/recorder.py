@@ -52,7 +52,7 @@ class Recorder:
         self._quorum_at = self._asked_at = 0.0
         self._totals = Totals()
         self._leads = self._is_registered = False
-        self._error = self._trouble = ""
+        self._error = self._trouble = self._failure = ""
         self._lasting: dict[type, bool] = {}
         """Whether the last `Frozen` and the last `Silence` were on."""
         self._looked_at = self._troubled_at = time.monotonic()
@@ -75,12 +75,15 @@ class Recorder:
         if self._settings.checkpoint_dir is not None:
             self._directory.start()
 
+    def _scrub(self, text: str) -> str:
+        return text and scrub(
+            text, (self._settings.token, (self._settings.etcd_user or "").partition(":")[2])
+        )
+
     def _add(self, kind: str, text: str = "", *, at: float = 0.0, **fields: Any) -> None:
-        settings = self._settings
-        text = text and scrub(text, (settings.token, (settings.etcd_user or "").partition(":")[2]))
-        event = Event(time=round(at or time.time(), 3), kind=kind, text=text, **fields)
+        event = Event(time=round(at or time.time(), 3), kind=kind, text=self._scrub(text), **fields)
         self._etcd.add(event)
-        if settings.checkpoint_dir is not None:
+        if self._settings.checkpoint_dir is not None:
             self._directory.add(event)
 
     def _add_own(self, kind: str, text: str = "", **fields: Any) -> None:
@@ -124,6 +127,7 @@ class Recorder:
         # The proposers' clocks may differ, but readers order the quorums by their times.
         self._quorum, self._quorum_at = quorum, max(quorum.time, self._quorum_at + 0.001)
         self._leads = any(member.replica_id == self._settings.replica_id for member in quorum.members[:2])
+        failure, self._failure = self._failure, ""
         if not self._leads:
             return
         if not led:
@@ -138,6 +142,7 @@ class Recorder:
             step=quorum.newest().step if quorum.newest() > FRESH else None,
             members={member.replica_id: member.incarnation[-ID_LENGTH:] for member in quorum.members},
             hosts={name: offer.records[name].host for name in new},
+            error=self._scrub(failure),
             planned=bool(quorum.after),
             waited_s=round(time.monotonic() - self._asked_at, 3) if before and self._asked_at else 0.0,
         )
@@ -148,7 +153,8 @@ class Recorder:
         """Record what an event of the state machine tells about this group, its peers or etcd."""
         seen = self._seen
         match event:
-            case ev.Want():
+            case ev.Want(failed=failed):
+                self._failure = self._failure or failed
                 self._asked_at = self._asked_at or time.monotonic()
             case ev.Entered(version=version) if version is not None:
                 self._asked_at = 0.0

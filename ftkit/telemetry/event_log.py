@@ -69,7 +69,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     step: int | None = None
     text: str = ""
     error: str = ""
-    """The last line of the traceback."""
+    """The last line of the traceback, or why the previous quorum has failed."""
     job: str = ""
     quorum: int = 0
     members: dict[str, str] = {}

@@ -55,7 +55,12 @@ def test_three_reports_of_an_exit_are_one_fault_with_its_cost_and_that_of_the_re
         progress(3000, 4, 2000, 2000, failures=2, joins=9),
     ).faults
     assert (fault.time, fault.replica, fault.host, fault.step) == (START + 11, "b", "host-b", 10)
-    assert (fault.kind, fault.cause, fault.error, fault.cost_s) == (kind, how, "KeyError: 'x'", 3)
+    assert (fault.kind, fault.cause, fault.error, fault.cost_s) == (
+        kind,
+        how.removeprefix("gave up: "),
+        "KeyError: 'x'",
+        3,
+    )
 
 
 def test_a_member_that_vanishes_is_lost_and_one_that_returns_was_excluded() -> None:
@@ -70,6 +75,17 @@ def test_a_trouble_explains_an_absence_only_while_it_lasts() -> None:
     assert faults(own(11, "frozen", "b1"), without, back) == [("b", "frozen")]
     assert faults(own(11, "hang", "b1"), without, own(500, "exit", "b1", "hung: x")) == [("b", "hang")]
     assert faults(own(5, "frozen", "b1"), own(7, "back", "b1"), without) == [("b", "frozen"), ("b", "lost")]
+
+
+def test_a_failure_without_a_death_is_a_fault_unless_another_one_explains_it() -> None:
+    resumed, again = quorum(11, 2, "a1 b1", error="it has resumed"), quorum(30, 3, "a1 b1", error="timeout")
+    (fault,) = told(resumed, again, quorum(31, 4, "a1 b1", error="timeout")).faults
+    assert (fault.kind, fault.cause) == ("failed step", "timeout")
+    assert faults(resumed, own(12, "frozen", "b1"), again) == [("b", "frozen")]
+
+
+def test_a_sick_replica_and_its_exit_are_one_fault() -> None:
+    assert faults(own(11, "sick", "b1"), own(12, "exit", "b1", "gave up: it is sick")) == [("b", "sick")]
 
 
 def test_departures_and_joiners_that_must_wait_are_no_faults() -> None:

@@ -151,7 +151,6 @@ def test_the_audit_notices_a_missed_a_misplaced_and_an_invented_fault() -> None:
 @pytest.mark.usefixtures("fork_server")
 def test_the_report_names_the_injected_faults_after_total_losses(tmp_path: Path) -> None:
     faults = ["--faults=kill,lose-all,lose-all-and-etcd", "--count=3", "--every=2", "--turmoil=0", "--calm=3"]
-    command = [sys.executable, SCRIPT, "--audit", "--groups=2", "--lease-ttl=5", *faults, "--out", tmp_path]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = chaos("--audit", "--groups=2", "--lease-ttl=5", *faults, "--out", tmp_path, timeout_s=550)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "entries for 7 faults to name" in done.stdout
