@@ -1,12 +1,14 @@
 """Check that a ported script trains as planned through faults, before the real run.
 
 The unchanged script runs four times on this machine: undisturbed, with a replica that is killed in mid-epoch
-and rejoins, from a checkpoint after a total loss, and with a replica that is absent for a while. The command
-compares the learning rates, the batches, the number of steps and the registered state. It controls the random
-seeds, so that dropout and augmentations are equal in the runs.
+and rejoins, from a checkpoint after a total loss, and with a writer that is absent for a while and at the
+end. The command compares the learning rates, the batches, the gradients, the number of steps and the
+registered state. It controls the random seeds, so that dropout and augmentations are equal in the runs. If a
+run differs, a second undisturbed run measures how much of that is noise.
 
 The runs have their own etcd, job and checkpoint directory, whatever the script or the environment names. The
-script still writes its own files and loggers. Give it little data, so that the steps cover two epochs.
+files that the script writes are put back after each run, but its loggers still reach their servers. Give it
+little data, so that it ends after two or three epochs and within --steps.
 """
 
 from __future__ import annotations
@@ -18,19 +20,21 @@ import shlex
 import shutil
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from ftkit.cli.launch import add_program, program
 from ftkit.config import add_arguments as add_settings
-from ftkit.config import argument
+from ftkit.config import argument, child_environment
 from ftkit.config.settings import given
 from ftkit.config.values import seconds, whole
 from ftkit.errors import ConfigError
 from ftkit.etcd.embedded import EtcdServer
-from ftkit.lab.port.compare import MIN_UPDATES, Finding
+from ftkit.lab.port.compare import MIN_UPDATES, Finding, Verdict
 from ftkit.lab.port.records import Run
 from ftkit.lab.port.runs import LOG, Check
+from ftkit.launcher.gpus import need_gpus
 from ftkit.launcher.guardian import die_with_parent
 from ftkit.launcher.spec import command_line
 from ftkit.telemetry.logs import plain
@@ -45,9 +49,12 @@ examples:
     ftkit check-port --nproc-per-group 2 --devices-per-group 2 -- train.py
 
 exit code: 0 if all runs agree, 1 if one differs or fails, 2 for an invalid command or too few steps,
-3 if the check is inconclusive.
+3 if the check is inconclusive, because important values could not be compared.
 """
 _SETTINGS = ("planned_epochs", "timeout", "rehearse", "replicated_ranks", "init_sync")
+_OUTCOMES = {Verdict.FAILED: ("FAILED", 1), Verdict.INCONCLUSIVE: ("inconclusive", 3)}
+_PROGRESS_S = 15
+"""The time between two lines of progress in an output that is no terminal."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -58,9 +65,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--reference", type=shlex.split, metavar="SCRIPT", help=text)
     for flag, read, default, text in (
         ("--steps", whole(MIN_UPDATES), 100, "end each run after this many optimizer steps (default: 100)"),
-        ("--groups", whole(2), 2, "number of replica groups (default: 2)"),
+        ("--groups", whole(1), 2, "number of replica groups (default: 2)"),
         ("--nproc-per-group", whole(1), None, "ranks per group, as for `ftkit launch`"),
-        ("--devices-per-group", whole(0), 0, "GPUs per group (default: the groups share them, over gloo)"),
+        ("--devices-per-group", whole(0), 0, "GPUs per group (default: one per rank, over gloo)"),
         (
             "--patience",
             seconds(above=0),
@@ -77,12 +84,14 @@ def run(args: argparse.Namespace) -> int:
     """Run the check, print one line per run, and return the exit code."""
     script = _script(program(args))
     reference = () if args.reference is None else _script(command_line(args.reference))
+    need_gpus(child_environment(), args.groups, args.devices_per_group)
     print(
-        f"The script runs 4 times, for at most {args.steps} steps. Your etcd, job and checkpoint_dir stay "
-        "untouched,\nbut the script's own files and loggers will be written. Ctrl-C stops the check.",
+        f"The script runs several times, for at most {args.steps} steps. Your etcd, job and checkpoint_dir "
+        "stay untouched,\nand the script's files are put back after each run. Ctrl-C stops the check.",
         file=sys.stderr if args.json else sys.stdout,
         flush=True,
     )
+    findings: list[Finding] = []
     folder = Path(tempfile.mkdtemp(prefix="ftkit-check-port-"))
     with contextlib.ExitStack() as stack:
         stack.callback(shutil.rmtree, folder / "etcd", ignore_errors=True)
@@ -98,13 +107,18 @@ def run(args: argparse.Namespace) -> int:
             settings={name: given(name, vars(args)) for name in _SETTINGS}
             # A larger job may choose to rehearse, so the check does unless the user forbids it.
             | {"rehearse": given("rehearse", vars(args)) or True},
-            on_progress=lambda run: _show(f"{run.plan.kind.value:<16} running, {run.length} steps"),
+            on_progress=_Progress().show,
         )
         stack.callback(check.delete_checkpoints)
-        codes = [_report(check, *result, as_json=args.json) for result in check.results(args.steps)]
-    if not any(codes):
+        for result, found in check.results(args.steps):
+            _report(check, result, found, as_json=args.json)
+            findings += found
+    word, code = _outcome(findings)
+    if not args.json:
+        _summarize(findings, word)
+    if not code:
         shutil.rmtree(folder, ignore_errors=True)
-    return min(filter(None, codes), default=0)
+    return code
 
 
 def _script(argv: Sequence[str]) -> Sequence[str]:
@@ -114,23 +128,57 @@ def _script(argv: Sequence[str]) -> Sequence[str]:
     raise ConfigError(f"the check starts the processes itself; name the .py file or -m module, not {argv[0]}")
 
 
-def _show(progress: str) -> None:
-    if sys.stdout.isatty():
-        print(f"\r\x1b[K{progress}", end="", flush=True)
+class _Progress:
+    """Shows how far the present run has come: in place on a terminal, and otherwise in occasional lines."""
+
+    def __init__(self) -> None:
+        self._began = self._shown = time.monotonic()
+
+    def show(self, run: Run) -> None:
+        now = time.monotonic()
+        text = (
+            f"  running {run.plan.kind.value}: {run.length} steps, {now - self._began:.0f} s since the start"
+        )
+        if sys.stderr.isatty():
+            print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
+        elif now - self._shown > _PROGRESS_S:
+            self._shown = now
+            print(text, file=sys.stderr, flush=True)
 
 
-def _report(check: Check, run: Run, findings: list[Finding], *, as_json: bool) -> int:
-    """Print the line of a run, and return its exit code."""
-    _show("")
-    fault = f", fault in step {run.plan.fault_step}" if run.plan.fault_step > 0 else ""
-    is_doubt = any(note.is_doubt for note in findings)
-    word = "inconclusive" if is_doubt else "ok     "
-    text = "; ".join([f"{word} {run.length} steps{fault}", *(plain(note.text) for note in findings)])
-    if fix := findings[0].fix if findings else "":
-        log = check.folder_of(run.plan.kind) / LOG
-        text = f"FAILED  {plain(findings[0].text)}\n    usual fix: {fix}\n    log: {log}"
-    name = run.plan.kind.value
-    code = 1 if fix else 3 * is_doubt
-    result = {"run": name, "ok": not code, "steps": run.length, "findings": [f._asdict() for f in findings]}
-    print(json.dumps(result) if as_json else f"{name:<16} {text}", flush=True)
-    return code
+def _outcome(findings: list[Finding]) -> tuple[str, int]:
+    """Return the verdict of some findings, as a word and as an exit code."""
+    return _OUTCOMES.get(min((one.verdict for one in findings), default=Verdict.COMPARED), ("ok", 0))
+
+
+def _texts(findings: list[Finding], *verdicts: Verdict) -> list[str]:
+    return [*dict.fromkeys(plain(one.text) for one in findings if one.verdict in verdicts)]
+
+
+def _report(check: Check, run: Run, findings: list[Finding], *, as_json: bool) -> None:
+    """Print the line of a run."""
+    if sys.stderr.isatty():
+        print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+    name, (word, code) = run.plan.kind.value, _outcome(findings)
+    text = f"{run.length} steps" + (
+        f", fault in step {run.plan.fault_step}" if run.plan.fault_step > 0 else ""
+    )
+    if code:
+        text = "; ".join(_texts(findings, *_OUTCOMES))
+        text += f"\n    usual fix: {findings[0].fix}" * bool(findings[0].fix)
+        text += f"\n    log: {check.folder_of(run.plan.kind) / LOG}"
+    result = {"run": name, "ok": not code, "verdict": word, "steps": run.length}
+    result["findings"] = [
+        {"text": one.text, "fix": one.fix} for one in findings if one.verdict < Verdict.COMPARED
+    ]
+    result["compared"] = _texts(findings, Verdict.COMPARED)
+    print(json.dumps(result) if as_json else f"{name:<16} {word:<7} {text}", flush=True)
+
+
+def _summarize(findings: list[Finding], word: str) -> None:
+    """Print what the verdict rests on."""
+    skipped = _texts(findings, Verdict.INCONCLUSIVE, Verdict.NOT_COMPARED)
+    skipped += ["whatever follows the failure"] * (word == "FAILED")
+    for title, texts in (("compared", _texts(findings, Verdict.COMPARED)), ("not compared", skipped)):
+        print(f"{title}:", *texts or ["nothing"], sep="\n    " if texts else " ")
+    print(f"verdict: {word}", flush=True)

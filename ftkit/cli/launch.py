@@ -32,6 +32,7 @@ from ftkit.config.run import LAUNCH_TIME
 from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole, without_secrets
 from ftkit.errors import ConfigError
 from ftkit.launcher.embedded import embedded_etcd
+from ftkit.launcher.gpus import need_gpus
 from ftkit.launcher.group import EARLY_RESTARTS
 from ftkit.launcher.loop import launch_context
 from ftkit.launcher.output import Console
@@ -163,6 +164,7 @@ def run(args: argparse.Namespace) -> int:
     settings = Settings.from_arguments(args, etcd=default_etcd, group_rank=0, group_world_size=1)
     spec = _spec(args, settings)
     environ = child_environment()
+    need_gpus(environ, spec.num_groups, spec.devices_per_group)
     environ.pop(STATUS_PIPE, None)  # Drop the status pipe of an enclosing launch.
     given = {name: getattr(args, name) for name in _TRAINERS}
     expected = settings.expected_replicas or spec.num_groups

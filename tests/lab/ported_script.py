@@ -29,9 +29,14 @@ class Augmented(Dataset):
         return points[index] * random.uniform(0.9, 1.1) + 0.1 * torch.randn(5)
 
 
-model = nn.Sequential(nn.Linear(5, 12), nn.BatchNorm1d(12), nn.Dropout(0.3), nn.Linear(12, 1))
+model = nn.Sequential(
+    nn.Linear(5, 12, bias=not has("noisy")), nn.BatchNorm1d(12), nn.Dropout(0.3), nn.Linear(12, 1)
+)
 ema = copy.deepcopy(model).requires_grad_(False)
 shadow = [weight.detach().clone() for weight in model.parameters()]
+if has("noisy"):
+    kernel = torch.Generator().manual_seed(int.from_bytes(os.urandom(4), "big"))
+    model[3].weight.register_hook(lambda grad: grad * (1 + 2e-7 * torch.randn(grad.shape, generator=kernel)))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 best = {"loss": float("inf")}
 sampler = DistributedSampler(points, *((2, int(os.environ["RANK"])) if has("original") else (1, 0)))
@@ -46,6 +51,7 @@ if has("split-stream"):
 if has("original"):
     torch.distributed.init_process_group("gloo")
     model = nn.parallel.DistributedDataParallel(model)
+    torch.manual_seed(1 + int(os.environ["RANK"]))
 else:
     manager = ftkit.Manager(
         state={"best": best} | ({} if has("unregistered-ema") else {"ema": ema}),
@@ -57,6 +63,8 @@ else:
     model, optimizer = ftkit.prepare(manager, model, optimizer)
     if not (has("steps") or has("unprepared-loader")):
         loader = ftkit.prepare(manager, loader)
+    if not has("steps"):
+        torch.manual_seed(1) if has("seed-plus-rank") else manager.seed(1)
 total = EPOCHS * (whole_length if has("old-length") else len(loader))
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / total)
 if not (has("original") or has("unprepared-scheduler")):
@@ -71,6 +79,8 @@ def train(batch, rate=None):
     if rate is not None:
         optimizer.param_groups[0]["lr"] = rate
     optimizer.zero_grad()
+    if has("no-deterministic-kernel"):
+        torch.zeros(2).put_(torch.tensor([0]), torch.ones(1))
     (loss_of(batch) * (2 if has("loss-scale") else 1)).backward()
     optimizer.step()
     scheduler.step()
@@ -103,7 +113,9 @@ def over_steps():
 
 
 def over_epochs():
-    for epoch in range(EPOCHS) if has("original") or has("range") else manager.epochs(EPOCHS):
+    first = torch.load("last.pt") if has("own-resume") else 0
+    summary = {"title": "done"} if has("summary-of-first-writer") and manager.is_checkpoint_writer() else {}
+    for epoch in range(EPOCHS) if has("original") or has("range") else manager.epochs(EPOCHS, start=first):
         if not has("no-set-epoch"):
             sampler.set_epoch(epoch)
         model.train()
@@ -120,6 +132,10 @@ def over_epochs():
                 if epoch == 0 or not has("logger-of-first-writer"):
                     log = print
                 log(best)
+                if has("own-resume"):
+                    torch.save(epoch + 1, "last.pt")
+    if has("summary-of-first-writer") and manager.is_checkpoint_writer():
+        print(summary["title"])
 
 
 over_steps() if has("steps") else over_epochs()

@@ -6,6 +6,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
+import torch
 
 from ftkit.cli.main import main
 from tests.runtime import warm
@@ -42,7 +43,8 @@ def check(tmp_path, monkeypatch, capsys, fork_server):
     ("flags", "variant"),
     [
         pytest.param(REFERENCE, "", marks=slow, id="epochs"),
-        pytest.param((*REFERENCE, "--steps", 20), "workers", marks=extended, id="workers"),
+        pytest.param(REFERENCE, "workers", marks=extended, id="workers"),
+        pytest.param((), "no-deterministic-kernel", marks=extended, id="no-deterministic-kernel"),
         pytest.param((), "steps", marks=extended, id="steps"),
         pytest.param((), "steps numpy", marks=extended, id="numpy"),
         pytest.param((), "whole-passes", marks=extended, id="whole-passes"),
@@ -54,9 +56,40 @@ def test_a_correct_port_passes_although_it_draws_random_numbers(check, tmp_path,
     code, output = check(*flags, "--", SCRIPT, *variant.split())
     assert code == 0, output
     assert len(re.findall(r" ok +\d+ steps", output)) == 4 + ("--reference" in flags)
-    assert "not compared" not in output
-    assert output.index("own files and loggers will be written") < output.index("undisturbed")
-    assert not [*tmp_path.glob("ftkit-check-port-*")]
+    assert "total loss: the rates, batches, gradients, state and hidden EMAs, exactly" in output
+    assert "a survivor as the writer at the end" in output
+    assert not [*tmp_path.iterdir()]
+
+
+@extended
+def test_a_correct_port_with_noisy_gradients_is_compared_within_the_measured_noise(check):
+    code, output = check("--", SCRIPT, "noisy")
+    assert code == 0, output
+    assert re.search(r"repeated +ok.*total loss: the rates.*, within 0\.0\d+ %", output, re.DOTALL)
+
+
+@extended
+def test_a_script_that_resumes_from_its_own_file_passes_and_leaves_that_file_as_it_was(check, tmp_path):
+    torch.save(0, "last.pt")
+    before = (tmp_path / "last.pt").read_bytes()
+    code, output = check("--", SCRIPT, "own-resume")
+    assert code == 0, output
+    assert (tmp_path / "last.pt").read_bytes() == before
+
+
+@extended
+def test_a_script_that_does_not_end_within_the_limit_is_inconclusive(check):
+    code, output = check("--steps", 20, "--groups", 1, "--", SCRIPT)
+    assert code == 3, output
+    assert re.search(r"not compared:\n +the script has not ended within 20 steps", output)
+
+
+@extended
+@pytest.mark.parametrize(("variant", "code"), [("", 0), ("unregistered-ema", 1)])
+def test_a_job_of_one_group_is_checked_through_its_restart(check, variant, code):
+    found, output = check("--groups", 1, "--nproc-per-group", 2, "--", SCRIPT, variant)
+    assert found == code, output
+    assert re.search("total loss +" + ("FAILED .* a copy of the weights" if code else "ok"), output)
 
 
 @extended
@@ -69,8 +102,9 @@ def test_a_library_object_is_named_although_ftkit_was_not_given_it(check):
 
 RATE = r"step \d+: the learning rate of AdamW's group 0 \(109 weights\) is"
 MISTAKES = {
-    "unguarded-ema": ("kill and rejoin", r"step \d+: ema.0.weight differs", "optimizer.committed"),
+    "unregistered-ema noisy": ("kill and rejoin", r"step \d+: a copy of the weights", "state="),
     "steps seed-before-loop": ("absent replica", r"step \d+: .* repeats its earlier batches", "manager.seed"),
+    "unguarded-ema": ("kill and rejoin", r"step \d+: ema.0.weight differs", "optimizer.committed"),
     "steps numpy seed-before-loop": ("absent replica", ".* repeats its earlier batches", "manager.seed"),
     "steps random seed-before-loop": ("absent replica", ".* repeats its earlier batches", "manager.seed"),
     "steps same-seed": ("absent replica", "step 0: all replicas train on the same batches", "manager.seed"),
@@ -78,16 +112,17 @@ MISTAKES = {
     "steps rate-from-live-size": ("absent replica", f"{RATE} 0.01 ", "planned_replicas"),
     "rate-from-enumerate": ("total loss", f"{RATE} 0.005 instead of", "ftkit.enumerate"),
     "rate-by-hand whole-passes": ("absent replica", f"{RATE} -", "planned_epochs"),
-    "unregistered-ema": ("kill and rejoin", r"step \d+: a copy of the weights", "state="),
-    "ema-in-a-list": ("total loss", r"step \d+: a copy of the weights", "state="),
+    "ema-in-a-list": ("kill and rejoin", r"step \d+: a copy of the weights", "state="),
     "unprepared-scheduler": ("total loss", RATE, "scheduler"),
-    "unprepared-loader": ("total loss", r"step \d+: the batch differs", "ftkit.prepare"),
-    "range": ("total loss", "the number of optimizer steps is 32 instead of 24", "manager.epochs"),
+    "unprepared-loader": ("kill and rejoin", r"step \d+: the batch differs", "ftkit.prepare"),
+    "range": ("kill and rejoin", "", "manager.epochs"),
     "rank-zero": ("undisturbed", "step 8: several replicas write best.pt", "is_checkpoint_writer"),
-    "logger-of-first-writer": ("absent replica", "step 16: .* UnboundLocalError", "the writer changes"),
+    "logger-of-first-writer": ("absent replica", "step 16: .* UnboundLocalError", "become the writer"),
+    "summary-of-first-writer": ("absent replica", "step 24: replica 1 .* KeyError", "become the writer"),
     "old-length": ("reference", RATE, "prepared loader"),
     "no-set-epoch": ("reference", "step 8: the batch differs", "set_epoch"),
-    "loss-scale": ("reference", "step 0: the norm of the gradients", "world size"),
+    "loss-scale": ("reference", "step 0: the gradient is 2 times", "world size"),
+    "seed-plus-rank": ("reference", "all replicas draw the same random numbers", "manager.seed"),
 }
 
 
@@ -100,6 +135,7 @@ def test_a_planted_mistake_is_reported_with_its_step_value_and_fix(check, mistak
     found = re.search(rf"{run} +FAILED  {difference}.*\n +usual fix: .*{fix}.*\n +log: (.*)", output)
     assert found, output
     assert code == 1
+    assert output.count("usual fix") == 1
     assert Path(found[1]).is_file()
 
 
@@ -109,9 +145,8 @@ def test_no_example_raises_an_alarm(check, name):
     imports = {"finetuning": ("transformers.trainer",), "forecasting": ("pytorch_forecasting",)}
     flags = ("--reference", EXAMPLES / "ddp.py") if name == "ddp_ported" else ()
     with warm.forking(imports.get(name, ())):
-        code, output = check(*flags, "--", EXAMPLES / f"{name}.py")
+        code, output = check(*flags, "--steps", 500, "--", EXAMPLES / f"{name}.py")
     assert code == 0, output
-    assert "not compared" not in output
 
 
 @extended
@@ -119,13 +154,16 @@ def test_no_example_raises_an_alarm(check, name):
     ("source", "code", "message"),
     [
         ("pass", 2, "needs 8 optimizer steps"),
-        ("1 / 0", 1, "ZeroDivisionError"),
+        ("1 / 0", 1, "in train.py, line 1 with ZeroDivisionError"),
+        ("import hydra\nhydra.main(version_base=None)(lambda _: 1 / 0)()", 1, "ZeroDivisionError"),
         ("import os; os.kill(os.getpid(), 9)", 1, "has died"),
         ("import time; time.sleep(600)", 1, "no optimizer has stepped"),
         ("import torch\nwhile True: torch.optim.SGD([torch.ones(1)]).step()", 1, "port it first"),
     ],
 )
 def test_a_script_that_does_not_train_under_ftkit_ends_the_check(check, tmp_path, source, code, message):
+    if "hydra" in source:
+        pytest.importorskip("hydra")
     (tmp_path / "train.py").write_text(source)
     found, output = check("--patience", 2 if "sleep" in source else 300, "--", "python3", "train.py")
     assert found == code

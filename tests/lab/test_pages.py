@@ -64,11 +64,12 @@ def test_the_first_scripts_pass_the_check_of_a_port(number: int, tmp_path: Path,
     if "tensorboard" in script:  # In the shared environment, it would change Lightning's default logger.
         packages = install_apart(tmp_path / "packages", "tensorboard==2.22.0", "absl-py==2.5.1")
         monkeypatch.setenv("PYTHONPATH", packages, prepend=os.pathsep)
+    script = script.replace('"runs/', '".runs/')  # The check does not undo changes in hidden folders.
     (tmp_path / "train.py").write_text(script, encoding="utf-8")
     monkeypatch.chdir(tmp_path)
-    assert main(["check-port", "--steps", "60", "--", "train.py"]) == 0
+    assert main(["check-port", "--steps", "400", "--", "train.py"]) == 0
     if "tensorboard" in script:  # Each run opens one file, and another one whenever its writer changes.
-        logged = [path.read_bytes().count(b"loss") for path in (tmp_path / "runs" / "first").iterdir()]
+        logged = [path.read_bytes().count(b"loss") for path in (tmp_path / ".runs" / "first").iterdir()]
         assert max(logged) == 3
         assert min(logged) > 0
 

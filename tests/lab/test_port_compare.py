@@ -1,27 +1,67 @@
-"""The judge of `ftkit check-port` tells mistakes from the differences that a correct port has."""
+"""The judge of `ftkit check-port` tells mistakes from noise and from what differs in a correct port."""
 
 import json
+import random
 
 import pytest
 
 from ftkit.config import Settings
 from ftkit.config.settings import FORCED
-from ftkit.lab.port.compare import choose_fault, judge, unrepeatable
-from ftkit.lab.port.records import Kind, Plan, Run, Update
+from ftkit.lab.port import advice
+from ftkit.lab.port.compare import Verdict, choose_fault, judge
+from ftkit.lab.port.records import COMPLETE, GRADIENTS, LEFT, UNREGISTERED, WEIGHTS, Kind, Plan, Run, Update
+
+FAULT = 9
 
 
-def make(kind=Kind.UNDISTURBED, length=20, **fields):
-    """Return a run of two processes with a fault in step 9. Each field is a function of the step."""
-    run = Run(plan=Plan(kind=kind, limit=100, fault_step=9), is_complete=True)
+def make(kind=Kind.UNDISTURBED, length=20, each=None, **fields):
+    """Return a run of two processes. Each field is a function of the step, and `each` of the process too."""
+    fault = {} if kind in (Kind.UNDISTURBED, Kind.REFERENCE, Kind.REPEATED) else {"fault_step": FAULT}
+    plan = Plan(kind=kind, limit=100, updates_before={FAULT: FAULT}, **fault)
+    run = Run(plan=plan, has_ended=True, signals={COMPLETE, LEFT, "killed"})
     for step in range(length):
         for process in range(2):
-            values = {"batch": [2 * step + process]} | {name: of(step) for name, of in fields.items()}
+            values = {"batch": [2 * step + process], "world_size": 2, "is_counted": True}
+            values["is_restart"] = kind is Kind.KILL and process == 1 and step >= FAULT
+            values |= {name: of(step) for name, of in fields.items()} | (each(step, process) if each else {})
             run.updates[step, process] = Update(index=step, step=step, process=process, **values)
     return run
 
 
+def tensor(error=0.0, noise=0.0, seed=None):
+    """Return the record of a tensor of length 1, with a relative error and random noise."""
+    draw = random.Random(repr(seed)).gauss
+    sketch = [half + error / 2 + noise / 2 * draw(0, 1) for half in (0.5, -0.5, 0.5, -0.5)]
+    return " ".join([f"#{hash(tuple(sketch)):x}", *map(repr, sketch)])
+
+
+def noisy(kind, noise, seed=0, gradient=lambda s: 0, ema=lambda s: 0):
+    def trained(s):
+        key = (seed, kind.name, s)
+        return {GRADIENTS: tensor(gradient(s), noise, key), WEIGHTS: tensor(0, noise, (key, 1))}
+
+    return make(
+        kind, trained=trained, state=lambda s: {"ema": tensor(ema(s), noise, (seed, kind.name, s, 2))}
+    )
+
+
+def verdict(base, run, repeated=None):
+    findings = judge(base, run, repeated)
+    return min(findings[0].verdict, Verdict.NOT_COMPARED).name.replace("NOT_COMPARED", "OK")
+
+
+def through_noise(kind, noise, seed=0, **errors):
+    base, repeated = (noisy(one, noise, seed) for one in (Kind.UNDISTURBED, Kind.REPEATED))
+    return verdict(base, noisy(kind, noise, seed, **errors), repeated)
+
+
 def alarms(base, run):
-    return [finding.text for finding in judge(base, run, unrepeatable(base, run)) if finding.fix]
+    return [finding.text for finding in judge(base, run) if finding.verdict is Verdict.FAILED]
+
+
+def fix(base, run):
+    (finding,) = judge(base, run)
+    return finding.fix
 
 
 def test_the_fault_is_inside_a_later_epoch_and_in_the_first_update_of_a_gan():
@@ -29,31 +69,108 @@ def test_the_fault_is_inside_a_later_epoch_and_in_the_first_update_of_a_gan():
     assert fault.step in range(14, 23, 2)
 
 
-def test_a_value_that_varies_before_the_fault_is_named_and_hides_no_other():
-    base = make(own=lambda s: {"time": "1", "best": "1"})
-    run = make(Kind.KILL, own=lambda s: {"time": "2", "best": "1"})
-    (note,) = judge(base, run, unrepeatable(base, run))
-    assert ("time" in note.text, note.fix) == (True, "")
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("kind", [Kind.KILL, Kind.LOSS, Kind.REFERENCE])
+def test_small_noise_passes_and_large_noise_is_inconclusive(kind, seed):
+    assert through_noise(kind, 10 ** random.Random(seed).uniform(-8, -4.5), seed) == "OK"
+    assert through_noise(kind, 10 ** random.Random(seed).uniform(-3, -1), seed) == "INCONCLUSIVE"
+
+
+@pytest.mark.parametrize(("noise", "error"), [(0, 1e-7), (2e-7, 1e-4), (1e-5, 1e-2), (1e-3, 0.5)])
+def test_noise_does_not_hide_a_lost_ema(noise, error):
+    assert through_noise(Kind.KILL, noise, ema=lambda s: error * (s >= FAULT)) == "FAILED"
+
+
+@pytest.mark.parametrize(("error", "expected"), [(0.01, "INCONCLUSIVE"), (0.5, "FAILED")])
+def test_a_small_jump_of_a_noisy_gradient_long_after_the_fault_is_not_blamed_on_the_port(error, expected):
+    assert through_noise(Kind.KILL, 2e-7, gradient=lambda s: error * (s >= 16)) == expected
+
+
+def test_a_value_that_varies_without_a_fault_is_named_and_hides_no_other():
+    base = make(own=lambda s: {"time": "1000000001", "best": "1"})
+    run = make(Kind.KILL, own=lambda s: {"time": "1000000002" if s < FAULT else "1000000900", "best": "1"})
+    note = judge(base, run)[0]
+    assert (note.verdict, "time" in note.text) == (Verdict.NOT_COMPARED, True)
     run.updates[12, 1].own["best"] = "nan"
     assert alarms(base, run) == ["step 12: best is nan instead of 1"]
 
 
-def test_a_script_that_resumes_from_the_files_of_an_earlier_run_does_not_pass():
-    assert "begins at another place" in alarms(make(), make(Kind.KILL, epoch=lambda s: 3))[0]
+def test_the_cause_in_the_restarted_replica_is_reported_before_its_effect_on_the_survivor():
+    base = make(state=lambda s: {"a": "1", "b": "1", "count": "1"}, trained=lambda s: {GRADIENTS: tensor()})
+    run = make(
+        Kind.KILL,
+        trained=lambda s: {GRADIENTS: tensor(s >= FAULT)},
+        each=lambda s, p: {"state": {"a": "1", "b": "1", "count": "0" if p and s >= FAULT else "1"}},
+    )
+    assert alarms(base, run) == ["step 9: count is 0 instead of 1"]
+    assert "a restart resets" in fix(base, run)
+
+
+@pytest.mark.parametrize(("name", "is_named"), [("criterion.centre", True), ("norm.running_mean", False)])
+@pytest.mark.parametrize("kind", [Kind.KILL, Kind.REFERENCE])
+def test_a_value_that_differs_between_the_replicas_is_blamed_for_another_gradient(name, is_named, kind):
+    base = make(each=lambda s, p: {"state": {name: tensor(p)}}, trained=lambda s: {GRADIENTS: tensor()})
+    (finding,) = judge(base, make(kind, trained=lambda s: {GRADIENTS: tensor(s >= FAULT)}))
+    assert (name in finding.text, "all_reduce" in finding.fix) == (is_named, is_named)
 
 
 @pytest.mark.parametrize(
-    ("shift", "has_loader", "fails"), [(1, False, False), (1, True, True), (-9, False, True)]
+    ("framework", "call"), [("", "Manager(state"), ("ftkit.accelerate", "register_for_checkpointing")]
 )
-def test_only_a_script_that_draws_its_own_batches_may_skip_one(shift, has_loader, fails):
+def test_a_fix_uses_the_calls_of_the_scripts_framework(framework, call):
+    base = make(own=lambda s: {UNREGISTERED: tensor()}, framework=lambda s: framework)
+    assert call in fix(base, make(Kind.LOSS, own=lambda s: {UNREGISTERED: tensor(s >= FAULT)}))
+
+
+def test_every_fix_can_be_worded():
+    fixes = [text for name, text in vars(advice).items() if name.isupper() and isinstance(text, str)]
+    assert all("{" not in advice.worded(text, "ftkit.lightning") for text in fixes)
+
+
+@pytest.mark.parametrize(
+    ("kind", "error", "expected"),
+    [
+        (Kind.ABSENCE, "replica 1 has failed with NameError: log", advice.NEW_WRITER),
+        (Kind.ABSENCE, "replica 1 has failed with RuntimeError: shapes", ""),
+        (Kind.KILL, "the restarted replica 1 has failed with NameError: loss", advice.RESTART),
+        (Kind.KILL, "replica 0 has failed with NameError: loss", ""),
+    ],
+)
+def test_a_crash_fails_and_gets_a_fix_only_if_one_fits(kind, error, expected):
+    run = make(kind)
+    run.error = error
+    assert judge(make(), run) == [(Verdict.FAILED, f"step 20: {error}", expected)]
+
+
+@pytest.mark.parametrize("fields", [{"epoch": lambda s: 3}, {"length": 0}])
+def test_a_resume_from_files_that_the_check_cannot_undo_is_named(fields):
+    (finding,) = judge(make(), make(Kind.KILL, **fields))
+    assert (finding.verdict, "own resume" in finding.text) == (Verdict.INCONCLUSIVE, True)
+
+
+def test_a_job_whose_end_was_not_seen_with_another_writer_is_inconclusive():
+    base = make()
+    run = make(Kind.ABSENCE, each=lambda s, p: {"is_restart": p == 0 and s > 12})
+    assert verdict(base, base) == verdict(base, run) == "OK"
+    run.signals.remove(LEFT)
+    assert verdict(base, run) == "INCONCLUSIVE"
+    base.has_ended = False
+    assert verdict(base, base) == "INCONCLUSIVE"
+
+
+@pytest.mark.parametrize(
+    ("shift", "has_loader", "expected"),
+    [(1, False, "INCONCLUSIVE"), (1, True, "FAILED"), (-9, False, "FAILED")],
+)
+def test_only_a_script_that_draws_its_own_batches_may_skip_one(shift, has_loader, expected):
     base = make(batch=lambda s: [s], has_loader=lambda s: has_loader)
-    assert bool(alarms(base, make(Kind.KILL, batch=lambda s: [s + shift * (s >= 9)]))) == fails
+    assert verdict(base, make(Kind.KILL, batch=lambda s: [s + shift * (s >= 9)])) == expected
 
 
 @pytest.mark.parametrize("stops_early", [False, True])
 def test_an_absence_may_move_an_early_stop_but_not_the_planned_end(stops_early):
     base = make()
-    base.is_complete = not stops_early
+    base.signals -= {COMPLETE} if stops_early else set()
     assert bool(alarms(base, make(Kind.ABSENCE, length=22))) != stops_early
 
 
@@ -69,20 +186,89 @@ def test_an_unplanned_rate_is_allowed_only_as_the_end_of_a_schedule(since, rate,
     assert alarms(base, run) == [f"step {since}: lr is {rate} instead of 1"] * fails
 
 
-def test_growing_rounding_errors_are_no_difference_from_the_reference_but_a_jump_is():
-    reference = make(Kind.REFERENCE, norms=lambda s: {"gradients": 1.0})
-    assert not alarms(make(norms=lambda s: {"gradients": 1 + 1e-8 * 2**s}), reference)
-    assert "step 5" in alarms(make(norms=lambda s: {"gradients": 1 + 0.01 * (s >= 5)}), reference)[0]
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (lambda s: 1e-7 * s, "OK"),
+        (lambda s: 1e-7 * 2**s, "INCONCLUSIVE"),
+        (lambda s: 1e-4 * s**3, "FAILED"),
+        (lambda s: 0.01 * (s >= 5), "FAILED"),
+        (lambda s: 1e-7 + 0.5 * (s >= 15), "FAILED"),
+    ],
+)
+def test_the_tolerance_against_the_reference_does_not_grow_with_the_error(error, expected):
+    assert through_noise(Kind.REFERENCE, 0, gradient=error) == expected
 
 
-def test_an_error_that_grows_gradually_does_not_widen_the_tolerance_without_limit():
-    reference = make(Kind.REFERENCE, norms=lambda s: {"gradients": 1.0})
-    assert alarms(make(norms=lambda s: {"gradients": 1 + 1e-4 * s**3}), reference)
+@pytest.mark.parametrize("crashes", [False, True])
+def test_a_reference_that_crashes_or_is_not_distributed_is_not_blamed_on_the_port(crashes):
+    reference = make(Kind.REFERENCE, length=5, world_size=lambda s: 1 + crashes)
+    reference.error = "replica 0 has failed with ZeroDivisionError" * crashes
+    (finding,) = judge(make(), reference)
+    assert finding.verdict is Verdict.INCONCLUSIVE
+    assert ("ZeroDivisionError" if crashes else "not run distributed") in finding.text
 
 
-def test_weights_that_vary_without_a_fault_make_a_run_inconclusive():
-    base, run = make(state=lambda s: {"weight": "#1"}), make(Kind.KILL, state=lambda s: {"weight": "#2"})
-    assert judge(base, run, unrepeatable(base, run))[0].is_doubt
+@pytest.mark.parametrize("port_differs", [False, True])
+@pytest.mark.parametrize("reference_differs", [False, True])
+@pytest.mark.parametrize("drawn", [set(), {"torch"}])
+def test_equal_random_numbers_fail_only_if_they_are_used_and_the_references_differ(
+    port_differs, reference_differs, drawn
+):
+    base, reference = (
+        make(kind, each=lambda s, p, differs=differs: {"streams": {"torch": p * differs}, "drawn": drawn})
+        for kind, differs in ((Kind.UNDISTURBED, port_differs), (Kind.REFERENCE, reference_differs))
+    )
+    assert bool(alarms(base, reference)) == (bool(drawn) and reference_differs and not port_differs)
+
+
+@pytest.mark.parametrize(
+    ("order", "expected"),
+    [
+        (lambda epoch, p: random.Random(epoch).sample(range(80), 80)[p::2], Verdict.COMPARED),
+        (lambda epoch, p: random.Random(2 * epoch + p).sample(range(80), 80)[p::2], Verdict.FAILED),
+        (lambda epoch, p: random.Random(2 * epoch + p).choices(range(80), k=40), Verdict.NOT_COMPARED),
+        (lambda epoch, p: random.Random(2 * epoch + p).sample(range(10**9), 40), Verdict.NOT_COMPARED),
+    ],
+    ids=["divided", "shuffled apart", "with replacement", "augmented"],
+)
+def test_the_replicas_must_divide_the_samples_of_an_epoch(order, expected):
+    def each(step, process):
+        epoch, at = divmod(step, 10)
+        return {"epoch": epoch, "samples": order(epoch, process)[4 * at : 4 * at + 4], "has_loader": True}
+
+    base = make(each=each)
+    assert [one.verdict for one in judge(base, base) if "samples" in one.text] == [expected]
+
+
+@pytest.mark.parametrize("reference_does_too", [False, True])
+def test_a_log_that_all_replicas_write_fails_unless_the_references_ranks_share_it_too(reference_does_too):
+    def logs(processes):
+        return lambda step, process: {"written": {"log.txt": True} if process in processes else {}}
+
+    base = make(each=logs({0, 1}))
+    assert not alarms(base, base)
+    assert bool(alarms(base, make(Kind.REFERENCE, each=logs({0, reference_does_too})))) != reference_does_too
+
+
+@pytest.mark.parametrize(
+    ("in_loop", "at_end", "asks", "fails"),
+    [
+        ({"log.txt": True}, {}, 1, True),
+        ({"best-5.pt": False}, {"final.pt": False}, 1, True),
+        ({"best-5.pt": False}, {"best-20.pt": False}, 1, False),
+        ({"best.pt": False}, {}, 0, True),
+    ],
+)
+def test_a_survivor_must_take_over_the_writers_files_but_need_not_find_a_best_model(
+    in_loop, at_end, asks, fails
+):
+    base = make(
+        each=lambda s, p: {"written": {} if p or s != 5 else in_loop, "num_writer_queries": asks or s == 0}
+    )
+    base.ends[0] = Update(index=20, written=at_end)
+    assert bool(alarms(base, make(Kind.ABSENCE))) == fails
+    assert not alarms(base, make(Kind.ABSENCE, written=lambda s: in_loop))
 
 
 def test_forced_settings_override_arguments_and_variables():

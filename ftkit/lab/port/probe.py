@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import signal
 import sys
+import textwrap
 import threading
 import time
 import traceback
@@ -17,13 +19,27 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import safetensors.torch
 import torch
 
 from ftkit.config import REPLICA_INDEX, child_environment
-from ftkit.errors import ConfigError
+from ftkit.errors import ConfigError, FtkitError
+from ftkit.lab.port import files
 from ftkit.lab.port.recorder import Recorder
-from ftkit.lab.port.records import PLAN, SAVES, STOP, UNREGISTERED, Kind, Plan, Update, checkpoint_of
-from ftkit.lab.port.state import Averages, summarize
+from ftkit.lab.port.records import (
+    AGAIN,
+    COMPLETE,
+    LEFT,
+    PLAN,
+    SAVES,
+    STOP,
+    UNREGISTERED,
+    Kind,
+    Plan,
+    Update,
+    checkpoint_of,
+)
+from ftkit.lab.port.state import Averages, describe, summarize
 from ftkit.lab.port.torch_inside import surround
 from ftkit.launcher.standby_rank import run_script, use_script_path
 from ftkit.manager import Manager, keep_group, loader_interface, loops_of, passes_of, state_of
@@ -31,9 +47,12 @@ from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.library_check import LibraryCheck
 
-_VICTIMS = {Kind.KILL: 1, Kind.ABSENCE: 0}
-"""The replica that dies. The first one is the writer, but its buffers are needed for an exact comparison."""
+_ADAPTERS = ("ftkit.transformers", "ftkit.accelerate", "ftkit.lightning.fabric", "ftkit.lightning")
+"""The adapters, each before those that it imports."""
+_STAY = 3
+"""How many updates a restarted replica makes before it leaves for good, if the job is long enough."""
 _LONGEST_PAUSE_S = 4.0
+_LIBRARY = re.compile(rf"^<|/lib/python\d|^{re.escape(str(Path(__file__).parents[2]))}/")
 
 
 class Probe(Recorder, Feature):
@@ -42,13 +61,15 @@ class Probe(Recorder, Feature):
     def __init__(self, plan: Plan, process: int, log: Path) -> None:
         super().__init__(plan, process, log)
         self._folder = log.parent
-        self._is_victim = process // plan.ranks == _VICTIMS.get(plan.kind)
+        # The first replica is the writer, but its buffers are needed for an exact comparison.
+        victims = {Kind.KILL: 1, Kind.ABSENCE: 0} if plan.groups > 1 else {Kind.LOSS: 0}
+        self._is_victim = process // plan.ranks == victims.get(plan.kind)
         self._is_restart = (self._folder / "killed").exists()
         self._averages = Averages()
         self._summary = Update()
         """The state at the beginning of the running step."""
         self._is_after_fault = False
-        self._num_unmanaged = 0
+        self._num_unmanaged = self._num_updates = 0
         self._manager: Manager
 
     def install(self) -> None:
@@ -57,12 +78,17 @@ class Probe(Recorder, Feature):
         self._averages.__enter__()  # type: ignore[no-untyped-call]
         surround(Manager, "__init__", self._create)
         surround(StepDriver, "join_job", self._join)
-        surround(torch, "save", self._save)
+        self.count(torch, "save", "num_saves")
+        self.count(Manager, "allreduce", "num_collectives")
+        self.count(StepDriver, "channel", "num_collectives")
+        self.count(Manager, "is_checkpoint_writer", "num_writer_queries")
+        self.count(torch.optim.lr_scheduler.ReduceLROnPlateau, "step", "num_plateau_steps")
         if self.plan.kind is Kind.UNDISTURBED:
             surround(LibraryCheck, "harmful", self._check_all_objects)
 
     def _create(self, original: Callable[..., None], manager: Manager, *args: Any, **kwargs: Any) -> None:
         if self.update.index:  # The check covers the first training of a script.
+            (self._folder / AGAIN).touch()
             os._exit(0)
         original(manager, *args, **kwargs | {"replica_id": None})
         self._manager = manager
@@ -79,11 +105,6 @@ class Probe(Recorder, Feature):
                 _wait((self._folder / "return").exists)
         original(driver)
 
-    def _save(self, original: Callable[..., None], obj: object, f: object, *args: Any, **kwargs: Any) -> None:
-        if isinstance(f, str | Path):
-            self.update.saved.append(str(f))
-        original(obj, f, *args, **kwargs)
-
     def _check_all_objects(self, original: Callable[..., list[str]], check: object, _: object) -> list[str]:
         """Search the heap, because a loss without the peers' negatives is equally wrong in all runs."""
         self.update.harmful = original(check, gc.get_objects())
@@ -95,7 +116,7 @@ class Probe(Recorder, Feature):
             state_of(self._manager), has_framework=passes_of(self._manager).has_framework
         )
         self._summary.step = loader_interface(self._manager).current_step()
-        self._summary.own[UNREGISTERED] = self._averages.checksum()
+        self._summary.own[UNREGISTERED] = describe(self._averages.tensors())
 
     def on_quorum(self) -> None:
         """Return to the job's position, with the random numbers that an undisturbed run has there."""
@@ -106,20 +127,38 @@ class Probe(Recorder, Feature):
 
     def on_vote(self) -> None:
         """Kill the victim at the end of its step, so that the survivors see that step fail."""
-        step = self.plan.fault_step
-        if self._is_victim and not self._is_restart and self._summary.step >= step:
-            if self.plan.kind is Kind.KILL:  # The run for the total loss resumes from this checkpoint.
-                _wait(lambda: checkpoint_of(self._folder, step))
-            (self._folder / f"dying-{self.update.process}").touch()
-            _wait(lambda: len([*self._folder.glob("dying-*")]) == self.plan.ranks)
-            (self._folder / "killed").touch()
+        plan, step = self.plan, self._summary.step
+        if not self._is_victim or step < plan.fault_step:
+            return
+        if 0 <= plan.leave_step <= step and (self._num_updates >= _STAY or step >= max(plan.updates_before)):
+            self._announce(LEFT)
+            os._exit(0)  # The peers see a death, but the launcher restarts nothing.
+        if not self._is_restart:
+            if (
+                plan.kind is not Kind.ABSENCE
+            ):  # The run for the total loss resumes from this checkpoint and these files.
+                _wait(lambda: checkpoint_of(self._folder, plan.fault_step))
+                if self.update.process == plan.ranks:
+                    files.snapshot(self._folder)
+            self._announce("killed")
             os.kill(os.getpid(), signal.SIGKILL)
+
+    def _announce(self, name: str) -> None:
+        """Create a file when all ranks of this replica have made this call."""
+        (self._folder / f"{name}-{self.update.process}").touch()
+        _wait(lambda: len([*self._folder.glob(f"{name}-*")]) == self.plan.ranks)
+        (self._folder / name).touch()
 
     def on_commit(self) -> None:
         """Slow down for an absent replica that is due, or a short run would end before its return."""
         overdue = self._summary.step - self.plan.return_step
         is_short = self._manager.num_participants() < self._manager.settings.planned_replicas
-        if self.plan.kind is Kind.ABSENCE and overdue >= 0 and is_short:
+        if (
+            self.plan.kind is Kind.ABSENCE
+            and overdue >= 0
+            and is_short
+            and not (self._folder / LEFT).exists()
+        ):
             _wait((self._folder / "ready").exists)
             (self._folder / "return").touch()
             time.sleep(min(0.25 * (overdue + 1), _LONGEST_PAUSE_S))
@@ -127,7 +166,7 @@ class Probe(Recorder, Feature):
     def before_exit(self, *, ended: bool) -> None:
         """Report a loop that has run to its end."""
         if loops_of(self._manager).is_complete:
-            (self._folder / "complete").touch()
+            (self._folder / COMPLETE).touch()
 
     def complete(self) -> bool:
         """Add what only ftkit knows to the record."""
@@ -139,7 +178,9 @@ class Probe(Recorder, Feature):
         runtime = loader_interface(self._manager)
         if runtime.in_state_callback():
             return False
-        saved = [] if passes_of(self._manager).has_framework else self.update.saved
+        self._num_updates += self._is_restart
+        has_framework = passes_of(self._manager).has_framework
+        saves = {} if has_framework else {SAVES: str(self.update.num_saves)}
         self.update = msgspec.structs.replace(
             self.update,
             is_restart=self._is_restart,
@@ -147,8 +188,9 @@ class Probe(Recorder, Feature):
             epoch=self._summary.epoch,
             state=self._summary.state,
             # A process that repeats a step, or has missed the previous one, has run other code since then.
-            own={} if self._is_after_fault else self._summary.own | {SAVES: str(len(saved))},
-            saved=saved,
+            own={} if self._is_after_fault else self._summary.own | saves,
+            framework=next((name for name in _ADAPTERS if has_framework and name in sys.modules), ""),
+            is_counted=loops_of(self._manager).is_running,
             has_loader=runtime.has_loader(),
             has_planned_epochs=self._manager.settings.planned_epochs,
         )
@@ -171,6 +213,29 @@ def _exit_on_request(folder: Path, launcher: int) -> None:
     os._exit(0)
 
 
+def _watch_files(folder: Path, recorder: Recorder) -> None:
+    """Note each file before the script changes it. Writers in C++ and Rust raise no audit events."""
+
+    def save(original: Callable[..., None], obj: object, f: object, *args: Any, **kwargs: Any) -> None:
+        recorder.update.written |= files.remember(folder, f)
+        original(obj, f, *args, **kwargs)
+
+    sys.addaudithook(lambda event, args: recorder.update.written.update(files.audit(folder, event, args)))
+    surround(torch, "save", save)
+    surround(safetensors.torch, "serialize_file", save)
+
+
+def _describe(error: BaseException) -> str:
+    """Return an exception and its place. Hydra and others turn an exception into `sys.exit(1)`."""
+    while isinstance(error, SystemExit) and error.__context__:
+        error = error.__context__
+    frames = traceback.extract_tb(error.__traceback__)
+    own = [frame for frame in frames if not _LIBRARY.search(frame.filename)]
+    place = f" in {Path(own[-1].filename).name}, line {own[-1].lineno}" if own else ""
+    kind = "ftkit's " * isinstance(error, FtkitError) + type(error).__name__
+    return f"has failed{place} with {kind}: {textwrap.shorten(str(error), 600)}"
+
+
 def main() -> None:
     """Run the script that the command line names."""
     folder = Path(sys.argv[1])
@@ -181,14 +246,21 @@ def main() -> None:
     log = folder / f"{process}-{os.getpid()}.jsonl"
     log.touch()
     threading.Thread(target=_exit_on_request, args=(folder, os.getppid()), daemon=True).start()
-    (Recorder if plan.kind is Kind.REFERENCE else Probe)(plan, process, log).install()
+    is_restart = (folder / "killed").exists() or (plan.kind is Kind.LOSS and plan.groups > 1)
+    who = "the restarted replica" if is_restart else "replica"
+    recorder = (Recorder if plan.kind is Kind.REFERENCE else Probe)(plan, process, log)
+    recorder.install()
+    _watch_files(folder, recorder)
     use_script_path()
     try:
         run_script()
     except BaseException as error:
         if not isinstance(error, SystemExit) or error.code:
-            log.with_suffix(".error").write_text(traceback.format_exception_only(error)[-1].strip())
-        raise
+            log.with_suffix(".error").write_text(f"{who} {process // plan.ranks} {_describe(error)}")
+            raise
+    recorder.end()
+    if plan.kind is Kind.REFERENCE:  # gloo may hang at the exit if the script has left its group open.
+        os._exit(0)
 
 
 if __name__ == "__main__":

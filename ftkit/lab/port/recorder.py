@@ -7,24 +7,26 @@ the position in the training, so a restarted process draws the numbers of an und
 from __future__ import annotations
 
 import ctypes
-import math
 import random
-import sys
 import threading
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import msgspec
+import numpy as np
 import torch
+import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from ftkit.lab.port.records import Kind, Plan, Update
-from ftkit.lab.port.torch_inside import control_loaders, seed_from, surround
+from ftkit.lab.port.generators import GENERATORS
+from ftkit.lab.port.records import GRADIENTS, WEIGHTS, Kind, Plan, Update
+from ftkit.lab.port.state import describe
+from ftkit.lab.port.torch_inside import control_loaders, surround
 from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.tree import tensors_in
@@ -40,23 +42,50 @@ class Recorder:
         self._log = log
         self._depth = 0
         """How many `step` calls are running. An optimizer may contain other optimizers."""
+        self._delivered: list[torch.Tensor] = []
+        """The latest batch of any loader, until a training forward pass follows."""
+        self._has_optimizer = False
         self._seeded: dict[ModuleType, object] = {}
         """The states of `random` and `numpy.random` after their last seeds, or None if replaced since."""
 
     def install(self) -> None:
         """Add the hooks, which are never removed."""
         torch.compiler.set_stance("force_eager")  # The hooks cannot be compiled.
-        torch.use_deterministic_algorithms(True, warn_only=True)
         register_module_forward_pre_hook(self._before_forward)
         register_optimizer_step_pre_hook(self._before_update)
         register_optimizer_step_post_hook(self._after_update)
         if self.plan.kind is not Kind.ABSENCE:
-            seed_from(self.update.process)
+            GENERATORS.seed(self.update.process)  # Without a seed of the script, the processes differ.
             control_loaders(self._on_batch)
         else:
             self._follow_seeds(random, random.getstate, "setstate")
-            if numpy := sys.modules.get("numpy"):
-                self._follow_seeds(numpy.random, lambda: numpy.random.get_state()[1].tolist(), "set_state")
+            self._follow_seeds(
+                np.random, lambda: np.random.get_state(legacy=False)["state"]["key"].tolist(), "set_state"
+            )
+        if self.plan.kind is Kind.REFERENCE:
+            for name in ("all_reduce", "all_gather", "all_gather_into_tensor", "all_gather_object"):
+                self.count(dist, name, "num_collectives")
+        if self.plan.seeds:
+            surround(torch.optim.Optimizer, "__init__", self._replay_seed)
+            for module, name in ((torch, "manual_seed"), (random, "seed"), (np.random, "seed")):
+                surround(module, name, self._replay_seed)
+
+    def count(self, owner: object, name: str, field: str) -> None:
+        """Count the calls of a function in a field of `Update`."""
+
+        def call(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            setattr(self.update, field, getattr(self.update, field) + 1)
+            return original(*args, **kwargs)
+
+        surround(owner, name, call)
+
+    def _replay_seed(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Let the reference draw the port's batches. The seeds before the optimizer are for the model."""
+        result = original(*args, **kwargs)
+        self._has_optimizer |= original.__name__ == "__init__"
+        if self._has_optimizer and not self.update.batch:
+            self._seed()
+        return result
 
     def _follow_seeds(self, module: ModuleType, get_state: Callable[[], object], setter: str) -> None:
         """Record the seeds of a generator that has nothing like `torch.initial_seed`."""
@@ -80,22 +109,43 @@ class Recorder:
         """Add to the record of an update that was just applied, and return whether that update counts."""
         return True
 
-    def _seed(self) -> None:
-        if self.plan.kind is not Kind.ABSENCE:
-            seed_from(self.update.index, len(self.update.batch))
+    def end(self) -> None:
+        """Log what has happened since the last update."""
+        self.update.is_end = True
+        self._write()
 
-    def _on_batch(self) -> None:
-        self.update.is_indexed |= torch.is_grad_enabled()
-        self._seed()
+    def _write(self) -> None:
+        with self._log.open("ab") as file:
+            file.write(msgspec.json.encode(self.update) + b"\n")
+
+    def _seed(self) -> None:
+        update = self.update
+        if self.plan.kind is not Kind.ABSENCE:
+            replayed = None if update.batch else self.plan.seeds.get(update.index, {}).get(update.process)
+            GENERATORS.seed((update.index, len(update.batch)), exactly=replayed)
+
+    def _on_batch(self, batch: object, is_indexed: bool) -> None:
+        if batch is not None:
+            self._delivered = [one for one in plain_tensors(tensors_in(batch)) if one.ndim]
+        if is_indexed:
+            self.update.is_indexed |= torch.is_grad_enabled()
+            self._seed()
 
     def _before_forward(self, module: torch.nn.Module, args: object) -> None:
         # Only layers count, because the wrappers around a model differ between a script and its port.
         if module.training and torch.is_grad_enabled() and (weights := [*module.parameters(recurse=False)]):
+            # The script or its framework may have changed these since the start.
+            torch.use_deterministic_algorithms(True, warn_only=not self.plan.is_strict)
+            torch.backends.cudnn.benchmark = False
+            for rows in zip(*(tensor.cpu() for tensor in self._delivered), strict=False):
+                self.update.samples.append(hash(tuple(map(_hash, rows))))
+            self._delivered = []
             for tensor in plain_tensors(one for one in tensors_in(args) if not one.requires_grad):
-                data = tensor.cpu().contiguous()
-                self.update.batch.append(zlib.crc32(ctypes.string_at(data.data_ptr(), data.nbytes)))
-                if len(self.update.batch) == 1 and weights[0].requires_grad:
-                    self._seed()
+                self.update.batch.append(_hash(tensor))
+                if len(self.update.batch) == 1:
+                    self.update.seed = GENERATORS.seed_of_script()
+                    if weights[0].requires_grad:
+                        self._seed()
 
     def _before_update(self, *_: object) -> None:
         self._depth += 1
@@ -109,12 +159,14 @@ class Recorder:
             size = sum(parameter.numel() for parameter in group["params"])
             name = f"the learning rate of {type(optimizer).__name__}'s group {number} ({size:,} weights)"
             update.rates[name] = f"{float(group.get('lr') or 0):.9g}"
-        if self.plan.measures_norms:
-            weights = parameters_of(optimizer)
-            gradients = [weight.grad for weight in weights if weight.grad is not None]
-            update.norms = {"gradients": _norm(gradients), "weights": _norm(weights)}
-        with self._log.open("ab") as file:
-            file.write(msgspec.json.encode(update) + b"\n")
+            update.has_scheduler |= "initial_lr" in group
+        weights = parameters_of(optimizer)
+        gradients = (weight.grad for weight in weights if weight.grad is not None)
+        update.trained = {GRADIENTS: describe(_whole(gradients)), WEIGHTS: describe(_whole(weights))}
+        update.is_on_gpu = any(weight.is_cuda for weight in weights)
+        update.world_size = dist.get_world_size() if dist.is_initialized() else 1
+        update.streams, update.drawn = GENERATORS.report()
+        self._write()
         if update.index + 1 >= self.plan.limit:
             threading.Event().wait()
         if self.plan.kind is Kind.ABSENCE:
@@ -127,9 +179,13 @@ class Recorder:
         self.begin(update.index + 1)
 
 
-@torch.no_grad()
-def _norm(tensors: Iterable[torch.Tensor]) -> float:
-    """Return the Euclidean norm of all tensors together, or -1 if it is not finite, which JSON lacks."""
-    whole = plain_tensors(one.full_tensor() if isinstance(one, DTensor) else one for one in tensors)
-    norm = math.hypot(*(float(torch.linalg.vector_norm(one.float())) for one in whole))
-    return norm if math.isfinite(norm) else -1.0
+def _hash(tensor: torch.Tensor) -> int:
+    data = tensor.cpu().contiguous()
+    return zlib.crc32(ctypes.string_at(data.data_ptr(), data.nbytes))
+
+
+def _whole(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """Yield the tensors one by one, in a layout that is equal in a script and in its port."""
+    for tensor in (one.detach() for one in tensors):
+        whole = tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
+        yield whole.to_dense() if whole.is_sparse else whole

@@ -17,18 +17,23 @@ PLAN = "plan.json"
 CHECKPOINTS = "checkpoints"
 STOP = "stop"
 """The file that tells all processes of a run to exit."""
+LEFT, AGAIN, COMPLETE = "left", "again", "complete"
+"""The files that report that a replica has left for good, that the script has begun a second training, and
+that `manager.epochs` or `manager.steps` has run to its end."""
 
+BATCH, GRADIENTS, WEIGHTS = "the batch", "the gradient", "the optimizer's result"
 UNREGISTERED = "a copy of the weights that is not in the state"
 SAVES = "the number of calls of torch.save"
 
 Values: TypeAlias = dict[str, str]
-"""Numbers by name, as text so that NaN equals NaN. The checksum of a tensor begins with `#`."""
+"""Numbers by name, as text so that NaN equals NaN. A tensor is `#`, its checksum, and its sketch if any."""
 
 
 class Kind(enum.Enum):
     """The runs of a check. The values are shown to the user."""
 
     UNDISTURBED = "undisturbed"
+    REPEATED = "repeated"
     REFERENCE = "reference"
     KILL = "kill and rejoin"
     LOSS = "total loss"
@@ -41,16 +46,23 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     kind: Kind = Kind.UNDISTURBED
     limit: int
     """The number of updates after which the run ends."""
+    groups: int = 2
     ranks: int = 1
     """The number of processes per replica."""
     shares_devices: bool = True
     """Whether the replicas see the same GPUs, which NCCL does not allow."""
-    measures_norms: bool = False
+    has_reference: bool = False
+    is_strict: bool = True
+    """Whether torch must use deterministic kernels. Otherwise it keeps some others, as in attention."""
     fault_step: int = -1
     return_step: int = -1
     """The step from which an absent replica may rejoin."""
+    leave_step: int = -1
+    """The step from which that replica leaves for good, so that a survivor is the writer at the end."""
     updates_before: dict[int, int] = {}
     """How many updates precede each step of the undisturbed run."""
+    seeds: dict[int, dict[int, int]] = {}
+    """The seeds with which the port has drawn its own batches, by update and process."""
 
 
 class Update(msgspec.Struct, kw_only=True):
@@ -59,21 +71,45 @@ class Update(msgspec.Struct, kw_only=True):
     process: int = 0
     """The rank that this process would have under torchrun."""
     is_restart: bool = False
+    is_end: bool = False
+    """Whether the script has ended here instead of making another update."""
     index: int = 0
     step: int = 0
     epoch: int = 0
     rates: Values = {}
     batch: list[int] = []
     """The hashes of the data that has entered the layers."""
+    samples: list[int] = []
+    """The hash of each sample that a loader has delivered for training."""
     state: Values = {}
     """The registered state at the beginning of the step."""
     own: Values = {}
     """The values that no framework manages, such as the script's plain dicts."""
-    saved: list[str] = []
-    """The paths that the script has passed to `torch.save`."""
+    written: dict[str, bool] = {}
+    """The files that the script has opened for writing, and whether it has kept their contents."""
+    num_saves: int = 0
+    num_writer_queries: int = 0
     harmful: list[str] = []
     """The classes of the objects that take one replica group for the whole job."""
-    norms: dict[str, float] = {}
+    trained: Values = {}
+    """The optimizer's gradients, and its weights after the update."""
+    streams: dict[str, int] = {}
+    """For each global generator, a hash of the states that the script has given it so far."""
+    drawn: set[str] = set()
+    """The generators from which the script has drawn."""
+    seed: int | None = None
+    """The seed that the script has given torch before the forward pass."""
+    num_collectives: int = 0
+    """How often the script has communicated, apart from the averaging of gradients."""
+    world_size: int = 1
+    """The size of torch's default process group."""
+    is_on_gpu: bool = False
+    framework: str = ""
+    """The module of the adapter that the script uses."""
+    is_counted: bool = False
+    """Whether the script is in a loop that the job counts, such as `manager.epochs`."""
+    has_scheduler: bool = False
+    num_plateau_steps: int = 0
     is_indexed: bool = False
     """Whether the batches come from a DataLoader over a map-style dataset, whose seeds the check controls."""
     has_loader: bool = False
@@ -87,9 +123,13 @@ class Run(msgspec.Struct, kw_only=True):
     plan: Plan
     updates: dict[tuple[int, int], Update] = {}
     """The updates by index and process. The last attempt at an update counts."""
+    ends: dict[int, Update] = {}
+    """What each process has observed after its last update."""
     error: str = ""
-    is_complete: bool = False
-    """Whether `manager.epochs` or `manager.steps` has run to its end, without an early stop."""
+    has_ended: bool = False
+    """Whether the script has ended by itself."""
+    signals: set[str] = set()
+    """The names of the files in the run's folder."""
 
     @property
     def length(self) -> int:

@@ -5,30 +5,39 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import secrets
 import shutil
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import cycle, islice
 from pathlib import Path
+from typing import TypeAlias
 
 import msgspec
 from msgspec.structs import replace
 
-from ftkit.config import FIELDS
+from ftkit.config import FIELDS, child_environment
 from ftkit.config.settings import FORCED
 from ftkit.errors import ConfigError
 from ftkit.etcd.ports import free_port
 from ftkit.lab.job import END_S, Command, environment
-from ftkit.lab.port.compare import MIN_UPDATES, Finding, choose_fault, judge, unrepeatable
+from ftkit.lab.port import files
+from ftkit.lab.port.compare import MIN_UPDATES, Finding, Verdict, choose_fault, judge, survivor_has_ended
 from ftkit.lab.port.records import CHECKPOINTS, PLAN, STOP, Kind, Plan, Run, Update, checkpoint_of
+from ftkit.launcher.gpus import visible_gpus
 from ftkit.launcher.guardian import die_with_parent
 
+Result: TypeAlias = tuple[Run, list[Finding]]
+
 LOG = "output.log"
+_NO_CHECKPOINT = "the previous run has left no checkpoint"
 _VARIABLES = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "OMP_NUM_THREADS": "1"}
 """These variables make the arithmetic repeatable."""
+_NO_KERNEL = re.compile("not have a deterministic implementation|use_deterministic_algorithms")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,36 +55,79 @@ class Check:
     settings: Mapping[str, object]
     """The user's settings, which the script's arguments override."""
     on_progress: Callable[[Run], None]
+    _repeated: list[Run] = field(default_factory=list)
+    """The second undisturbed run, once a difference has called for it."""
 
-    def results(self, limit: int) -> Iterator[tuple[Run, list[Finding]]]:
-        """Yield each run with its findings. Raise ConfigError if the script is too short for a fault."""
-        plan = Plan(limit=limit, ranks=self.nproc or 1, shares_devices=not self.devices)
-        base = self._run(replace(plan, measures_norms=bool(self.reference)))
+    def results(self, limit: int) -> Iterator[Result]:
+        """Yield each run with its findings, until one has failed for a known cause.
+
+        Raises:
+            ConfigError: the script is too short for a fault, or the reference needs more GPUs.
+        """
+        for run, findings in self._results(limit):
+            yield run, findings
+            if any(finding.fix for finding in findings):
+                return
+
+    def _results(self, limit: int) -> Iterator[Result]:
+        plan = Plan(limit=limit, groups=self.groups, ranks=self.nproc or 1, shares_devices=not self.devices)
+        base = self._run(replace(plan, has_reference=bool(self.reference)))
         if base.length < MIN_UPDATES and not base.error:
             raise ConfigError(
                 f"the check needs {MIN_UPDATES} optimizer steps under an ftkit.Manager, but the script has "
                 f"made {base.length}; its output is in {self.folder_of(plan.kind) / LOG}"
             )
-        yield base, judge(base, base, set())
+        yield base, judge(base, base)
         if base.error:
             return
         if self.reference:
-            run = self._run(replace(base.plan, kind=Kind.REFERENCE))
-            yield run, judge(base, run, set())
+            yield from self._judged(base, self._run_reference(base))
         step = choose_fault(base).step
         counts = {update.step: update.index for update in reversed(base.of_process(0))}
-        plan = replace(plan, fault_step=step, return_step=step + len(counts) // 8, updates_before=counts)
-        run = self._run(replace(plan, kind=Kind.KILL), checkpoint_every=step)
-        noisy = unrepeatable(base, run)
-        yield run, judge(base, run, noisy)
+        plan = replace(base.plan, fault_step=step, updates_before=counts)
+        if self.groups == 1:  # Every fault is a total loss, after which the launcher restarts the group.
+            yield from self._judged(base, self._run(replace(plan, kind=Kind.LOSS), checkpoint_every=step))
+            return
+        yield from self._judged(base, self._run(replace(plan, kind=Kind.KILL), checkpoint_every=step))
         # That checkpoint precedes the kill, so no further processes have to start only to be killed.
         if checkpoint := checkpoint_of(self.folder_of(Kind.KILL), step):
-            run = self._run(replace(plan, kind=Kind.LOSS), resume_from=str(checkpoint))
+            yield from self._judged(
+                base, self._run(replace(plan, kind=Kind.LOSS), resume_from=str(checkpoint))
+            )
         else:
-            run = Run(plan=replace(plan, kind=Kind.LOSS), error="the previous run has left no checkpoint")
-        yield run, judge(base, run, noisy)
-        run = self._run(replace(plan, kind=Kind.ABSENCE), min_replicas=self.groups - 1)
-        yield run, judge(base, run, noisy)
+            yield Run(plan=replace(plan, kind=Kind.LOSS)), [Finding(Verdict.INCONCLUSIVE, _NO_CHECKPOINT)]
+        # Fewer replicas may need more steps for the same data.
+        plan = replace(plan, kind=Kind.ABSENCE, limit=limit * (1 + base.has_ended))
+        plan = replace(plan, return_step=step + len(counts) // 8, leave_step=max(counts) - len(counts) // 6)
+        run = self._run(plan, min_replicas=self.groups - 1)
+        if run.has_ended and not survivor_has_ended(run):  # The script has stopped earlier this time.
+            run = self._run(replace(plan, leave_step=step), min_replicas=self.groups - 1)
+        yield run, judge(base, run)
+
+    def _judged(self, base: Run, run: Run) -> Iterator[Result]:
+        """Yield the result of a run. If it is not ok, first measure the noise in a second undisturbed run."""
+        if not (self._repeated or run.error) and judge(base, run)[0].verdict <= Verdict.INCONCLUSIVE:
+            self._repeated.append(self._run(replace(base.plan, kind=Kind.REPEATED)))
+            yield self._repeated[0], judge(base, self._repeated[0])
+        yield run, judge(base, run, *self._repeated)
+
+    def _run_reference(self, base: Run) -> Run:
+        updates = [*base.updates.values()]
+        needed, count = self.groups * base.plan.ranks, len(visible_gpus(child_environment()))
+        if updates[0].is_on_gpu and 0 < count < needed:
+            raise ConfigError(
+                f"--reference needs {needed} GPUs, one for each of its processes, but only {count} can be "
+                "used; check on the CPU, or omit --reference"
+            )
+        seeds: dict[int, dict[int, int]] = {}
+        for update in updates:
+            if update.seed is not None and not (update.is_indexed or update.has_loader):
+                seeds.setdefault(update.index, {})[update.process] = update.seed
+        # The reference needs no help with a seed that is common to all processes.
+        seeds = {index: own for index, own in seeds.items() if len(set(own.values())) > 1}
+        plan = replace(base.plan, kind=Kind.REFERENCE, seeds=seeds)
+        # Otherwise Accelerate runs each process alone on the CPU.
+        return self._run(plan, {} if updates[0].is_on_gpu else {"ACCELERATE_USE_CPU": "true"})
 
     def folder_of(self, kind: Kind) -> Path:
         """Return the folder of a run."""
@@ -85,13 +137,14 @@ class Check:
         """Delete the large files of all runs, and keep their logs."""
         for kind in Kind:
             shutil.rmtree(self.folder_of(kind) / CHECKPOINTS, ignore_errors=True)
+            files.delete_snapshot(self.folder_of(kind))
 
     def _forced(self, folder: Path) -> dict[str, object]:
         """Return the settings that keep a run apart from the user's job. None stands for the default."""
         names = ("etcd_", "checkpoint_", "run_id", "alone", "max_replicas", "advertise", "otel", "drain_")
-        return {field.name: None for field in FIELDS if field.name.startswith(names)} | {
+        return {one.name: None for one in FIELDS if one.name.startswith(names)} | {
             "etcd": self.etcd,
-            "job": f"check-{folder.name}",
+            "job": f"check-{folder.name}-{secrets.token_hex(2)}",
             "token": secrets.token_hex(),
             "bind": "127.0.0.1",
             "checkpoint_dir": str(folder / CHECKPOINTS),
@@ -103,7 +156,8 @@ class Check:
             "catch_up": False,
         }
 
-    def _command(self, plan: Plan, folder: Path) -> list[object]:
+    def _command(self, plan: Plan, folder: Path, env: dict[str, str]) -> list[object]:
+        """Return the module that starts a run with its arguments, and add the run's GPUs to `env`."""
         probe = ["-m", "ftkit.lab.port.probe", folder]
         if plan.kind is Kind.REFERENCE:
             return [
@@ -111,29 +165,37 @@ class Check:
                 *("--master-addr", "127.0.0.1", "--master-port", free_port()),
                 *("--no-python", "--", sys.executable, *probe, *self.reference),
             ]
+        devices = self.devices
+        # A Trainer that sees several GPUs would spread its replica over them, with a larger batch.
+        if not devices and len(gpus := visible_gpus(env)) >= plan.ranks:
+            devices = plan.ranks
+            env["CUDA_VISIBLE_DEVICES"] = ",".join(islice(cycle(gpus), self.groups * devices))
         return [
-            *("ftkit.cli.main", "launch", "--groups", self.groups, "--devices-per-group", self.devices),
+            *("ftkit.cli.main", "launch", "--groups", self.groups, "--devices-per-group", devices),
             *(("--nproc-per-group", self.nproc) if self.nproc else ()),
             *("--restart-delay", 0.05, "--", *probe, *self.script),
         ]
 
-    def _run(self, plan: Plan, **forced: object) -> Run:
+    def _run(self, plan: Plan, variables: Mapping[str, str] = {}, **forced: object) -> Run:
+        """Run the script from the user's files, with deterministic kernels if torch has all that it needs."""
         folder = self.folder_of(plan.kind)
+        shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir()
         (folder / PLAN).write_bytes(msgspec.json.encode(plan))
-        env = _VARIABLES | environment(self.settings) | {FORCED: json.dumps(self._forced(folder) | forced)}
-        argv = [sys.executable, "-m", *self._command(plan, folder)]
-        command = Command(argv, folder / LOG, env, preexec_fn=die_with_parent())
+        env = {**_VARIABLES, **variables, **environment(self.settings)}
+        env[FORCED] = json.dumps(self._forced(folder) | forced)
+        argv = [sys.executable, "-m", *self._command(plan, folder, env)]
         run = Run(plan=plan)
-        try:
+        with contextlib.ExitStack() as stack:
+            stack.callback(files.undo, folder)
+            if "resume_from" in forced:  # The script may read what it had written before the loss.
+                files.restore_snapshot(self.folder_of(Kind.KILL), folder)
+            command = Command(argv, folder / LOG, env, preexec_fn=die_with_parent())
+            stack.callback(_stop, command, folder)
             run.error = self._follow(run, command, folder)
-        finally:
-            (folder / STOP).touch()
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                command.process.wait(END_S)
-            command.process.kill()
-            command.process.wait()
-        run.is_complete = (folder / "complete").exists()
+        run.signals = {path.name for path in folder.iterdir()}
+        if plan.is_strict and _NO_KERNEL.search(run.error):
+            return self._run(replace(plan, is_strict=False), variables, **forced)
         return run
 
     def _follow(self, run: Run, command: Command, folder: Path) -> str:
@@ -146,19 +208,31 @@ class Check:
             code = command.exit_code
             errors = [path.read_text() for path in sorted(folder.glob("*.error"), key=os.path.getmtime)]
             for update in _read(folder, offsets):
-                run.updates[update.index, update.process] = update
+                if update.is_end:
+                    run.ends[update.process] = update
+                else:
+                    run.updates[update.index, update.process] = update
                 deadline = time.monotonic() + self.patience_s
             self.on_progress(run)
             if any(errors):
-                return f"the script has failed with {next(filter(None, errors))}"
+                return next(filter(None, errors))
             if len(offsets) > (self.groups + (folder / "killed").exists()) * plan.ranks:
                 return "a process of the script has died, for example because the memory ran out"
-            if code == 0 or all((plan.limit - 1, process) in run.updates for process in processes):
+            run.has_ended = code == 0
+            if run.has_ended or all((plan.limit - 1, process) in run.updates for process in processes):
                 return ""
             if code:
                 return f"the launcher has exited with code {code}: {command.last_words(1)}"
             time.sleep(0.1)
         return f"no optimizer has stepped for {self.patience_s:g} s (--patience)"
+
+
+def _stop(command: Command, folder: Path) -> None:
+    (folder / STOP).touch()
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        command.process.wait(END_S)
+    command.process.kill()
+    command.process.wait()
 
 
 def _read(folder: Path, offsets: dict[Path, int]) -> Iterator[Update]:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
+import math
 import re
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from typing import Any
 
@@ -21,6 +23,29 @@ _OF_FTKIT = re.compile(r"ftkit|epoch\.|data\d*\.|.*\bparam_groups\.")
 """The values that are not compared: ftkit's bookkeeping, and the rates that a script sets within a step."""
 _EPOCH = re.compile(r"(ftkit\.loops|data\d*)\.epoch")
 _AVERAGING = re.compile(r"(_foreach_|__[ir]?)?(add|sub|lerp)_*")
+_CHUNK, _DIRECTIONS = 1 << 18, 4
+
+
+def describe(tensors: Iterable[torch.Tensor]) -> str:
+    """Return a checksum and a *sketch* of tensors, which do not depend on their order.
+
+    The sketch holds the projections on a few fixed random directions. The distance between two sketches
+    estimates the distance between the tensors, so it tells rounding errors from other differences.
+    """
+    total, rows = 0, []
+    for tensor in plain_tensors(tensors):
+        total += checksums([tensor])[0]
+        if tensor.is_floating_point() or tensor.is_complex():
+            flat = (torch.view_as_real(tensor) if tensor.is_complex() else tensor).reshape(-1)
+            chunks = (chunk.double().nan_to_num(0, 0, 0) for chunk in torch.split(flat, _CHUNK))
+            rows += torch.stack([one @ _directions(one.device)[: len(one)] for one in chunks]).tolist()
+    return " ".join([f"#{total:x}", *(f"{math.fsum(column):.10g}" for column in zip(*rows, strict=True))])
+
+
+@functools.cache
+def _directions(device: torch.device) -> torch.Tensor:
+    generator = torch.Generator().manual_seed(0)
+    return torch.randn(_CHUNK, _DIRECTIONS, generator=generator, device="cpu").to(device, torch.float64)
 
 
 def summarize(registry: StateRegistry, *, has_framework: bool) -> Update:
@@ -34,7 +59,7 @@ def summarize(registry: StateRegistry, *, has_framework: bool) -> Update:
         if _OF_FTKIT.match(path) or path.partition(".")[0] in registry.positions:
             found.epoch += value if _EPOCH.fullmatch(path) else 0
         elif isinstance(value, torch.Tensor) and value.ndim:
-            values[name] = f"#{checksums([value])[0]:x}"
+            values[name] = describe([value])
         elif isinstance(value, torch.Tensor | int | float):
             # A trainer's own numbers include failed attempts. Only their names are kept.
             is_of_trainer = has_framework and path.startswith(("user.", "trainer.")) and values is found.state
@@ -59,7 +84,7 @@ class Averages(TorchFunctionMode):
 
     def __init__(self) -> None:
         self.shapes: set[torch.Size] = set()
-        self.written: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
+        self.written: MutableMapping[torch.UntypedStorage, torch.dtype] = weakref.WeakKeyDictionary()
 
     def __torch_function__(
         self, func: Callable[..., Any], types: object, args: Any = (), kwargs: Any = None
@@ -72,13 +97,14 @@ class Averages(TorchFunctionMode):
             self.written.update(self._storages(result))  # as in `average.copy_(0.9 * average + 0.1 * weight)`
         return result
 
-    def _storages(self, result: object) -> list[torch.UntypedStorage]:
+    def _storages(self, result: object) -> dict[torch.UntypedStorage, torch.dtype]:
         matrices = (one for one in tensors_in(result) if not one.is_nested and one.shape in self.shapes)
         with suppress(RuntimeError):  # The tensors within `torch.vmap` have no storage.
-            return [one.untyped_storage() for one in plain_tensors(matrices)]
-        return []
+            return {one.untyped_storage(): one.dtype for one in plain_tensors(matrices)}
+        return {}
 
-    def checksum(self) -> str:
-        """Return a checksum of the tensors that were written, which does not depend on their order."""
-        memories = [torch.empty(0, dtype=torch.uint8, device=one.device).set_(one) for one in self.written]
-        return f"#{sum(checksums(memories)):x}"
+    def tensors(self) -> list[torch.Tensor]:
+        """Return the tensors that were written and still exist."""
+        return [
+            torch.empty(0, dtype=dtype, device=one.device).set_(one) for one, dtype in self.written.items()
+        ]

@@ -3,29 +3,16 @@
 from __future__ import annotations
 
 import functools
-import random
-import sys
-import threading
-import zlib
 from collections.abc import Callable
 from typing import Any
 
-import torch
 from torch.utils.data import IterableDataset
 from torch.utils.data._utils import fetch, worker
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from ftkit.lab.port.generators import GENERATORS
+
 _worker_loop: Callable[..., None] = worker._worker_loop
-
-
-def seed_from(*key: object) -> None:
-    """Seed the global generators from a key. A background thread must not disturb the script's numbers."""
-    if threading.current_thread() is threading.main_thread():
-        seed = zlib.crc32(repr(key).encode())
-        torch.manual_seed(seed)
-        random.seed(seed)
-        if numpy := sys.modules.get("numpy"):
-            numpy.random.seed(seed)
 
 
 def surround(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
@@ -35,18 +22,20 @@ def surround(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
     setattr(owner, name, patched)
 
 
-def control_loaders(on_batch: Callable[[], None]) -> None:
+def control_loaders(on_batch: Callable[[object, bool], None]) -> None:
     """Make the augmentations of a map-style dataset depend only on the indices of the batch.
 
-    `on_batch` is called whenever such a loader was asked for a batch.
+    Whenever a loader was asked for a batch, `on_batch` receives that batch or None, and whether the dataset
+    is map-style.
     """
 
     def draw(original: Callable[..., Any], iterator: _BaseDataLoaderIter) -> Any:
+        batch = None
         try:
-            return original(iterator)
+            batch = original(iterator)
         finally:
-            if not isinstance(iterator._dataset, IterableDataset):
-                on_batch()
+            on_batch(batch, not isinstance(iterator._dataset, IterableDataset))
+        return batch
 
     surround(_BaseDataLoaderIter, "__next__", draw)
     surround(fetch._MapDatasetFetcher, "fetch", _fetch)
@@ -59,5 +48,5 @@ def _run_worker(*args: Any, **kwargs: Any) -> None:
 
 
 def _fetch(original: Callable[..., Any], fetcher: object, indices: object) -> Any:
-    seed_from(indices)
+    GENERATORS.seed(indices, is_common=False)
     return original(fetcher, indices)

@@ -1,0 +1,95 @@
+"""Word the fixes that `ftkit check-port` suggests, in the terms of the script's framework."""
+
+from __future__ import annotations
+
+UNPORTED = "remove torch.distributed and the DDP wrapper, because a replica has no RANK and no process group"
+MEMORY = "use shorter sequences or smaller batches, because the check turns off torch.compile"
+WRITER = "replace `rank == 0` with {writer}"
+NEW_WRITER = (
+    "any replica can become the writer, so open loggers and define what the writer needs on first use"
+)
+ASK = "the writer can change, so ask {writer} each time"
+ALL_CHANGE = "change the model on every replica, and only log and save under {writer}"
+RESTART = "a restarted replica enters the loop in the middle, so define what the loop needs before the loop"
+SCHEDULER = "pass the scheduler to {prepare}"
+LOOP = "replace range() with {epochs}"
+COUNTER = "a restart resets your own counters, so count with {counters}"
+LOADER = "pass the loader to {loader}, and use the loader that it returns"
+SAMPLER = "keep the original's sampler, seed and set_epoch call, and give the prepared loader all data"
+SAME_DATA = "build the dataset and the sampler from the same seed on all replicas"
+SEED = "replace `seed + rank` with {manager}.seed(seed), after the model is built"
+STEP_SEED = "call {manager}.seed(base + step) in each step before drawing data"
+MODEL_SEED = "build the model from the seed that rank 0 had, and call {manager}.seed() after that"
+COMMITTED = "change it only {committed}"
+AVERAGE = "put the EMA into {state}"
+BEST = "keep the best metric in {state}"
+PATIENCE = "keep what decides about an early stop, such as a patience counter, in {state}"
+HIDDEN = "a variable that a restart resets has changed it; put that into {state}, or count with {counters}"
+METRIC = "update it on every replica, from values that have passed through {manager}.average_metrics"
+ALL_REDUCE = "replace the original's all_reduce or all_gather with {collectives}"
+PLANNED = "set planned_epochs=True"
+WORLD_SIZE = "take the world size from {manager}.planned_replicas()"
+SIZE = "take len(loader) from the prepared loader, and the world size from {manager}.planned_replicas()"
+
+_PLAIN = {
+    "manager": "manager",
+    "prepare": "ftkit.prepare",
+    "loader": "ftkit.prepare",
+    "epochs": "manager.epochs() or manager.steps()",
+    "counters": "manager.current_step(), manager.steps() or ftkit.enumerate(loader)",
+    "writer": "manager.is_checkpoint_writer()",
+    "state": "Manager(state=...)",
+    "committed": "if optimizer.committed is true",
+    "collectives": "manager.allreduce or ftkit.all_gather",
+}
+_TRAINER = {
+    "prepare": "the Trainer",
+    "loader": "the Trainer",
+    "epochs": "the Trainer's loop",
+    "state": "the state_dict of a callback",
+}
+_WORDS = {
+    "ftkit.accelerate": {
+        "manager": "accelerator.manager",
+        "prepare": "accelerator.prepare",
+        "loader": "accelerator.prepare",
+        "epochs": "accelerator.epochs()",
+        "counters": "accelerator.manager.current_step() or ftkit.enumerate(loader)",
+        "writer": "accelerator.is_main_process",
+        "state": "accelerator.register_for_checkpointing() or accelerator.manager.register_state()",
+        "committed": "if optimizer.step() has increased accelerator.manager.current_step()",
+        "collectives": "accelerator.reduce or accelerator.gather",
+    },
+    "ftkit.lightning.fabric": {
+        "manager": "fabric.strategy.manager",
+        "prepare": "fabric.setup",
+        "loader": "fabric.setup_dataloaders",
+        "epochs": "fabric.strategy.epochs()",
+        "counters": "fabric.strategy.manager.current_step() or ftkit.enumerate(loader)",
+        "writer": "fabric.is_global_zero",
+        "state": "fabric.strategy.manager.register_state()",
+        "committed": "if optimizer.step() has increased fabric.strategy.manager.current_step()",
+        "collectives": "fabric.all_reduce or fabric.all_gather",
+    },
+    "ftkit.lightning": _TRAINER
+    | {
+        "manager": "trainer.strategy.manager",
+        "counters": "trainer.global_step",
+        "writer": "trainer.is_global_zero",
+        "committed": "in on_train_batch_end, which a failed step does not reach",
+        "collectives": "self.all_gather",
+    },
+    "ftkit.transformers": _TRAINER
+    | {
+        "manager": "callback.manager",
+        "counters": "state.global_step",
+        "writer": "state.is_world_process_zero",
+        "committed": "in on_step_end, which a failed step does not reach",
+        "collectives": "accelerator.reduce or accelerator.gather",
+    },
+}
+
+
+def worded(fix: str, framework: str) -> str:
+    """Return one of the fixes above for a script that uses the adapter `framework`, or none."""
+    return fix.format_map(_PLAIN | _WORDS.get(framework, {}))

@@ -1,0 +1,43 @@
+"""The GPUs are counted before they are handed out."""
+
+import pytest
+
+from ftkit.cli.main import main
+from ftkit.lab.port.records import Plan
+from ftkit.lab.port.runs import Check
+from ftkit.launcher.gpus import visible_gpus
+
+
+@pytest.fixture
+def one_gpu(tmp_path, monkeypatch):
+    """Stand in for the driver's program on a machine whose GPU is split into two instances."""
+    program = tmp_path / "nvidia-smi"
+    lines = ("GPU 0: A100 (UUID: GPU-1)", "  MIG 3g.20gb Device 0:", "  MIG 3g.20gb Device 1:")
+    program.write_text("#!/bin/sh\n" + "".join(f"echo '{line}'\n" for line in lines))
+    program.chmod(0o700)
+    (tmp_path / "train.py").touch()
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+
+
+@pytest.mark.parametrize("command", ["launch", "check-port"])
+def test_more_groups_than_gpus_are_refused_before_anything_starts(one_gpu, tmp_path, capsys, command):
+    assert main([command, "--groups", "2", "--devices-per-group", "1", "--", str(tmp_path / "train.py")]) == 2
+    assert "need 2 GPUs, but only 1" in capsys.readouterr().err
+
+
+def test_the_variable_overrides_the_driver_and_a_machine_may_have_no_driver(one_gpu, tmp_path):
+    assert visible_gpus({"PATH": str(tmp_path)}) == ["0"]
+    assert visible_gpus({"PATH": str(tmp_path), "CUDA_VISIBLE_DEVICES": "5, 7"}) == ["5", "7"]
+    assert visible_gpus({"PATH": str(tmp_path / "empty")}) == []
+
+
+@pytest.mark.parametrize(
+    ("visible", "ranks", "shown"), [("4", 1, "4,4"), ("0,1,2,3", 1, "0,1"), ("0,1,2", 2, "0,1,2,0")]
+)
+def test_the_port_check_shows_each_rank_one_gpu(tmp_path, visible, ranks, shown):
+    unused = {"reference": (), "etcd": "", "patience_s": 1, "settings": {}, "on_progress": print}
+    check = Check(script=["train.py"], folder=tmp_path, groups=2, nproc=ranks, devices=0, **unused)
+    env = {"CUDA_VISIBLE_DEVICES": visible}
+    words = check._command(Plan(limit=9, ranks=ranks), tmp_path, env)
+    assert (env["CUDA_VISIBLE_DEVICES"], words[words.index("--devices-per-group") + 1]) == (shown, ranks)
