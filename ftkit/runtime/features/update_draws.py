@@ -44,7 +44,6 @@ class UpdateDraws(Feature, Draws):
         self._compared = (0, 0)
         """The attempt at a step in which that comparison took place, and torch's seed at that time."""
         self._num_updates = self._depth = 0
-        self._uses_hooks = False
         self._own: list[tuple[RandomGenerator, Any, int]] = []
         """The generators that have a common seed now, each with its own state and with that seed."""
         step.passes.updates.draw_with(self)
@@ -69,13 +68,11 @@ class UpdateDraws(Feature, Draws):
         return Numbers(plane=[*hashes, *(-number for number in hashes)])
 
     def read_ballot(self, reduced: Numbers) -> None:
-        """Record which generators differ. An optimizer that ftkit does not step gets hooks for its update."""
+        """Record which generators differ, and hook the optimizers, because ftkit may not step them itself."""
         self._differing = {}
         if reduced is not _NO_DRAWS:
             self._read(reduced.plane)
-        self._uses_hooks = bool(self._differing) and not self._step.passes.updates.is_voting
-        if self._uses_hooks:
-            for optimizer in self._state.optimizers():
+            for optimizer in self._state.optimizers() if self._differing else ():
                 surround_step(optimizer, self._before_step, self._after_step)
 
     def _read(self, found: Sequence[int]) -> None:
@@ -92,11 +89,8 @@ class UpdateDraws(Feature, Draws):
 
     def begin(self) -> None:
         """Seed the generators that differ, unless the script has chosen a seed since the comparison."""
-        if (
-            not self._differing
-            or self._own
-            or self._compared != (self._step.passes.step, torch.initial_seed())
-        ):
+        is_due = self._differing and not self._own
+        if not is_due or self._compared != (self._step.passes.step, torch.initial_seed()):
             return
         self._num_updates += 1
         for name, highest in self._differing.items():
@@ -115,14 +109,15 @@ class UpdateDraws(Feature, Draws):
                 generator.set(state)
 
     def _before_step(self, *_: object) -> None:
-        self._depth += 1  # The `step` of a subclass may call that of its base class.
-        if self._uses_hooks and self._step.committing:
+        if not torch.compiler.is_compiling() and self._step.committing:
+            self._depth += 1  # The `step` of a subclass may call that of its base class.
             self.begin()
 
     def _after_step(self, *_: object) -> None:
-        self._depth -= 1
-        if self._uses_hooks and not self._depth:
-            self.end()
+        if not torch.compiler.is_compiling():
+            self._depth = max(0, self._depth - 1)  # Lightning votes within `step`.
+            if not self._depth:
+                self.end()
 
     def on_begin(self) -> None:
         """Clean up after an update that has raised an exception."""
