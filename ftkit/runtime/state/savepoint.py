@@ -131,7 +131,7 @@ def _has_attributes(kind: type) -> bool:
     if kind is SimpleNamespace or (kind.__dictoffset__ and not is_foreign):
         return True
     is_function = "__call__" in dir(kind) and not issubclass(kind, torch.nn.Module)
-    if kind.__hash__ in (None, object.__hash__) and not (is_function or kind is slice):  # It is mutable.
+    if kind.__hash__ in (None, object.__hash__) and not (is_function or kind in (slice, *_CONSTANTS)):
         logger.warning(_UNKNOWN, f"{kind.__module__}.{kind.__qualname__}")
     return False
 

@@ -113,6 +113,7 @@ def test_only_values_that_cannot_be_restored_get_a_warning(caplog: Any) -> None:
     constants = [Path(), Decimal(1), enum.Enum("Phase", "WARM").WARM, len, lambda: 0, int, range(2), b"", 1j]
     constants += [torch.device("cpu"), torch.Size([1]), np.bool_(1), np.broadcast_to(1, 3), slice(1)]
     Savepoint().add([*constants, torch.zeros(1).expand(3), frozenset([1])]).restore()
+    assert Savepoint().add([None, torch.float32]).equals([None, torch.float32])
     assert not caplog.text
     for _ in range(2):
         Savepoint().add({"a": [Slotted()], "b": Layer(), "c": Meter(threading.Barrier(1))}).restore()
