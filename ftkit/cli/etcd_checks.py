@@ -225,7 +225,7 @@ def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterat
 
     `own` is True if ftkit started this etcd.
     """
-    from ftkit.etcd.space import DEFAULT_QUOTA, REMEDY, Space  # This import loads grpc, so it is deferred.
+    from ftkit.etcd.space import DEFAULT_QUOTA, REMEDY, Space, alarm_advice  # This import loads grpc.
 
     if not servers:
         yield warn("etcd version", "no server reports its version", "a proxy may be blocking status requests")
@@ -246,17 +246,16 @@ def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterat
     alarms = sorted({a for s in servers for a in s.alarms})
     space = max((Space(s.db_size, s.quota or DEFAULT_QUOTA) for s in servers), key=lambda s: s.fraction)
     text = str(space)
-    if any(a.startswith("NOSPACE") for a in alarms):
-        advice = f"{REMEDY}; then run `etcdctl alarm disarm`"
-        yield fail("etcd space", f"NOSPACE alarm, etcd refuses writes; {text}", advice)
-    elif alarms:
+    if alarms:
         yield fail(
-            "etcd space", f"alarm: {', '.join(alarms)}", "see etcdctl alarm list, and etcd's documentation"
+            "etcd space", f"etcd refuses writes (alarm {', '.join(alarms)}); {text}", alarm_advice(alarms)
         )
     elif not any(s.version for s in servers):
         yield _needs_root("space")
     elif space.is_low:
         yield warn("etcd space", text, REMEDY)
+    elif not any(s.knows_alarms for s in servers):
+        yield warn("etcd space", f"{text}, but its alarms could not be read", "run `etcdctl alarm list`")
     else:
         yield ok("etcd space", f"{text}, no alarms")
 

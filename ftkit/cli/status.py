@@ -27,7 +27,7 @@ from ftkit.dashboard.report import Dater, report
 from ftkit.dashboard.text import render
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdUnavailable
 from ftkit.etcd.jobs import job_names
-from ftkit.etcd.space import SpaceGauge
+from ftkit.etcd.space import WATCH_S, SpaceGauge
 
 EXAMPLES = """\
 examples:
@@ -60,13 +60,14 @@ def run(args: argparse.Namespace) -> int:
         if job.config is None:
             with suppress(EtcdAuthError):  # The user may have access to only one job.
                 job.others = [name for name in islice(job_names(etcd), _FEW) if name != settings.job]
-        found = report(job, settings.policy(), now=time.monotonic(), wall=time.time(), dater=dater)
-        if (space := gauge.read()) is not None and space.is_low:
-            found = msgspec.structs.replace(found, warnings=(*found.warnings, space.warning))
+        space = gauge.read()
+        found = report(
+            job, settings.policy(), now=time.monotonic(), wall=time.time(), dater=dater, space=space
+        )
         return msgspec.json.encode(found).decode() if args.json else render(found)
 
     with open_etcd(settings) as etcd:
-        gauge = SpaceGauge(etcd)
+        gauge = SpaceGauge(etcd, WATCH_S)
         if args.watch is None:
             print(once())
             return 0

@@ -133,7 +133,7 @@ class Board:
     def snapshot(self, now: float, wall: float, etcd_error: str = "", space: Space | None = None) -> Snapshot:
         """Return the data to display. `now` is monotonic time, and `wall` is a Unix timestamp."""
         job = parse(self._name, self.timeline.known)
-        status = report(job, self._policy, now=now, wall=wall, dater=self._dater)
+        status = report(job, self._policy, now=now, wall=wall, dater=self._dater, space=space)
         self._pace.update(status)
         self._sample(status, wall)
         spans = tuple(self.timeline.spans)
@@ -165,9 +165,9 @@ class Board:
             spans=self.timeline.history(),
             moments=tuple(self._moments),
             etcd_error=clip(etcd_error),
-            etcd_bytes=None if space is None else space.size,
+            etcd_bytes=None if space is None else space.size or None,
             etcd_quota_bytes=None if space is None else space.quota,
-            warnings=(*status.warnings, *([space.warning] if space is not None and space.is_low else [])),
+            warnings=status.warnings,
         )
 
     def _tell(self, moments: Sequence[Moment], wall: float) -> None:

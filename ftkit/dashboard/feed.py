@@ -10,12 +10,13 @@ import logging
 import threading
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 
 from ftkit.core.model import Policy
 from ftkit.dashboard.board import Board, Snapshot
 from ftkit.errors import EtcdError, FtkitError
 from ftkit.etcd.client import KV, Etcd
-from ftkit.etcd.space import CHECK_S, Space, read_space
+from ftkit.etcd.space import WATCH_S, Space, read_space
 from ftkit.etcd.watch import Watch, WatchEvent
 from transport.closing import Closing
 
@@ -81,10 +82,14 @@ class Feed(Closing):
             return self._latest
 
     def _measure_etcd(self) -> None:
-        """Periodically read the size of etcd's database. A read takes a long time while etcd is down."""
-        while not self._closed.is_set():
-            self._space = read_space(self._etcd) or self._space
-            self._closed.wait(CHECK_S)
+        """Periodically read etcd's size and alarms. A read takes a long time while etcd is down."""
+        with Etcd(self._etcd.settings) as etcd:  # A failed request must not replace the watch's connection.
+            while not self._closed.is_set():
+                space = read_space(etcd)
+                self._space = (
+                    replace(self._space, alarms=space.alarms) if self._space and not space.size else space
+                )
+                self._closed.wait(WATCH_S)
 
     # -- the watch's thread ------------------------------------------------------------------------
 

@@ -24,8 +24,8 @@ IDLE_S, IDLE_STEPS = 5.0, 5
 The pause must last at least `IDLE_S` seconds. It must also last as long as `IDLE_STEPS` normal steps.
 """
 
-HEALTHS = ("healthy", "degraded", "non-finite", "stalled", "waiting", "finished", "stopped")
-"""The possible values of a job's health. `degraded` means training with fewer replicas than expected."""
+HEALTHS = ("healthy", "degraded", "at-risk", "non-finite", "stalled", "waiting", "finished", "stopped")
+"""The possible values of a job's health. docs/monitoring.md explains them."""
 TRAINING = ("in epoch", "leaving")
 """The values of `Member.state` in which a replica takes part in training steps."""
 
@@ -131,6 +131,8 @@ def judge(
         return "finished" if finished else "stopped" if status.epoch else "waiting", status.reason
     if status.state != "training":
         return "stalled" if status.state == "stalled" else "waiting", status.reason
+    if status.alarm:
+        return "at-risk", status.reason
     if idle_s:
         return "stalled", f"no step has been committed for at least {duration(idle_s)}"
     if status.checkpoint is not None and status.checkpoint.non_finite:

@@ -15,6 +15,8 @@ Terms:
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import msgspec
 
 from ftkit.core.goodput import Goodput, Totals
@@ -25,6 +27,9 @@ from ftkit.core.stragglers import Straggler
 from ftkit.dashboard.job import Job
 from ftkit.etcd.keys import NewestCheckpoint, Stats
 from ftkit.groups.store import host_of
+
+if TYPE_CHECKING:
+    from ftkit.etcd.space import Space
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,6 +155,8 @@ class Report(Summary, frozen=True, kw_only=True):
     members: tuple[Member, ...]
     warnings: tuple[str, ...] = ()
     """Problems that do not stop the job yet, such as an etcd that is filling up."""
+    alarm: str = ""
+    """Why etcd refuses writes. The members' reports are then out of date."""
 
 
 class Dater:
@@ -207,7 +214,15 @@ class Dater:
         )
 
 
-def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | None = None) -> Report:
+def report(
+    job: Job,
+    policy: Policy,
+    *,
+    now: float,
+    wall: float,
+    dater: Dater | None = None,
+    space: Space | None = None,
+) -> Report:
     """Build the report. `now` is monotonic time, and `wall` is Unix time as used in quorum timestamps."""
     if job.config is not None:  # Use the settings that the members agreed on, and local values for the rest.
         sizes = ("min_replicas", "max_replicas", "expected_replicas")
@@ -216,6 +231,10 @@ def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | 
     dater = dater or Dater()
     view = dater.view(job, policy, now)
     state, reason = _state(job, view, policy, now)
+    alarm = "" if space is None else space.alarm
+    if alarm and state != "empty":
+        state = "waiting" if state == "forming" else state
+        reason = f"{alarm}, so no quorum can form and the members' reports are old{reason and '; '}{reason}"
     version, reported_at = dater.newest(job)
     step = None if version is None else version.step
     members = _members(job, view, policy, step, wall)
@@ -246,6 +265,8 @@ def report(job: Job, policy: Policy, *, now: float, wall: float, dater: Dater | 
         broken=tuple(job.broken),
         goodput=_goodput(job, state, wall),
         checkpoint=_checkpoint(job, members, wall),
+        warnings=(space.warning,) if space is not None and space.warning else (),
+        alarm=alarm,
     )
 
 

@@ -20,6 +20,7 @@ _STATES = {
     "healthy": "bold green",
     "finished": "bold blue",
     "degraded": "bold yellow",
+    "at-risk": "bold red",
     "non-finite": "bold red",
     "stalled": "bold red",
     "stopped": "bold red",

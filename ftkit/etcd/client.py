@@ -96,6 +96,8 @@ class EtcdStatus:
     cluster_id: int = 0
     revision: int = 0
     alarms: tuple[str, ...] = ()
+    knows_alarms: bool = True
+    """Whether the server has answered the request for its alarms."""
     error: str = ""
 
     @property
@@ -292,6 +294,7 @@ def _status(settings: EtcdSettings, endpoint: str) -> EtcdStatus:
             if isinstance(error, EtcdAuthError) and "permission denied" in str(error):
                 return _status_without_root(channel)
             return EtcdStatus(endpoint=endpoint, error=str(error))
+        alarms = read_alarms(channel)
         return EtcdStatus(
             endpoint=endpoint,
             version=answer.version,
@@ -301,7 +304,8 @@ def _status(settings: EtcdSettings, endpoint: str) -> EtcdStatus:
             member_id=int(answer.header.member_id),
             cluster_id=int(answer.header.cluster_id),
             revision=int(answer.header.revision),
-            alarms=_alarms(channel),
+            alarms=alarms or (),
+            knows_alarms=alarms is not None,
         )
 
 
@@ -316,6 +320,7 @@ def _status_without_root(channel: Channel) -> EtcdStatus:
     with contextlib.suppress(EtcdError):
         header = channel.call(lambda client: client.clusterstub.MemberList, rpc.MemberListRequest()).header
         member_id, cluster_id = int(header.member_id), int(header.cluster_id)
+    alarms = read_alarms(channel)
     return EtcdStatus(
         endpoint=channel.endpoint,
         version=metrics.label(text, "etcd_server_version"),
@@ -325,22 +330,24 @@ def _status_without_root(channel: Channel) -> EtcdStatus:
         leader=member_id if member_id and metrics.number(text, "etcd_server_is_leader") else -1,
         member_id=member_id,
         cluster_id=cluster_id,
-        alarms=_alarms(channel),
+        alarms=alarms or (),
+        knows_alarms=alarms is not None,
     )
 
 
-def _alarms(channel: Channel) -> tuple[str, ...]:
+def read_alarms(channel: Channel) -> tuple[str, ...] | None:
     """Return the active alarms of the etcd cluster, as texts such as `NOSPACE on <member>`.
 
-    The result is empty if the request fails, for example because the cluster has no leader.
+    The result is None if the request fails, for example because the cluster has no leader.
     """
     request = rpc.AlarmRequest(action=rpc.AlarmRequest.GET, memberID=0, alarm=rpc.NONE)
     try:
         answer = channel.call(lambda c: c.maintenancestub.Alarm, request, idempotent=False)
     except EtcdAuthError:
-        return tuple(re.findall(r"ALARM (\w+)", metrics.page(channel.settings, channel.endpoint, "/health")))
+        page = metrics.page(channel.settings, channel.endpoint, "/health")
+        return tuple(re.findall(r"ALARM (\w+)", page)) or (() if '"health":"true"' in page else None)
     except EtcdError:
-        return ()
+        return None
     return tuple(f"{rpc.AlarmType.Name(a.alarm)} on {a.memberID:x}" for a in answer.alarms)
 
 

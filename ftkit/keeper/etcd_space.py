@@ -10,11 +10,14 @@ from ftkit.etcd.space import SpaceGauge
 
 logger = logging.getLogger(__name__)
 
+_ALARM = 1000
+"""The level of an alarm, which is above that of any size."""
+
 
 class SpaceWarner:
     """Logs warnings as etcd's database approaches its size limit.
 
-    The first warning comes at 50 % of the limit. Further warnings follow at 55 %, 60 % and so on.
+    The first warning comes at 50 % of the limit. More follow at 55 %, 60 % and so on, and at an alarm.
     """
 
     def __init__(self, etcd: Etcd) -> None:
@@ -28,8 +31,8 @@ class SpaceWarner:
 
     def _check(self) -> None:
         space = self._gauge.read()
-        if space is None:
+        if not (space.size or space.alarms):
             return
-        before, self._level = self._level, int(space.fraction * 20)
-        if space.is_low and self._level > before:
+        before, self._level = self._level, _ALARM if space.alarms else int(space.fraction * 20)
+        if (space.is_low or space.alarms) and self._level > before:
             logger.warning("%s", space.warning)

@@ -1,4 +1,4 @@
-"""Tests that the keeper, `ftkit status` and `ftkit doctor` warn long before etcd is full."""
+"""Tests that the keeper, `ftkit status` and `ftkit doctor` warn before etcd is full, and name its alarms."""
 
 from __future__ import annotations
 
@@ -8,9 +8,15 @@ from contextlib import closing
 import pytest
 
 from ftkit.cli.main import main
+from ftkit.core.model import Policy
+from ftkit.dashboard.feed import Feed
+from ftkit.etcd.channel import rpc
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
+from ftkit.etcd.keys import encode
+from ftkit.etcd.space import read_space
 from tests.conftest import wait_until
+from tests.dashboard.test_board import running
 from tests.keeper.conftest import World
 
 QUOTA = 8 << 20
@@ -50,3 +56,40 @@ def test_the_keeper_warns_and_names_the_remedy(filling, job, capfd):
     with closing(World(job, filling)) as world:
         world.train("a")
         wait_until(lambda: "--auto-compaction-retention" in capfd.readouterr().err, 20)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("alarm", ["NOSPACE", "CORRUPT"])
+def test_an_alarm_is_reported_although_the_database_is_almost_empty(own_etcd, alarm, capsys, monkeypatch):
+    """An alarm stays on after a compaction. The job keeps training, until a failure needs a write."""
+    monkeypatch.setattr("ftkit.dashboard.feed.WATCH_S", 0.1)
+    with Etcd(EtcdSettings(endpoints=(own_etcd.url,))) as etcd, Feed(etcd, "j", Policy()) as feed:
+
+        def switch(action):
+            member = etcd.status()[0].member_id
+            request = rpc.AlarmRequest(action=action, memberID=member, alarm=getattr(rpc, alarm))
+            etcd.channel.call(lambda client: client.maintenancestub.Alarm, request)
+
+        for key, value in running("t0").items():
+            etcd.put(f"/ftkit/j/{key}", encode(value))
+        wait_until(lambda: feed.snapshot().health == "healthy")
+        switch(rpc.AlarmRequest.ACTIVATE)
+        wait_until(lambda: feed.snapshot().health == "at-risk")
+        assert "alarm disarm" in feed.snapshot().warnings[0]
+        flags = ("--etcd", own_etcd.url, "--job", "j")
+        assert main(["doctor", "--no-torch", *flags]) == 1
+        assert "alarm disarm" in capsys.readouterr().out
+        main(["status", *flags])
+        shown = capsys.readouterr().out
+        assert alarm in shown.splitlines()[1]
+        assert "alarm disarm" in shown
+        assert ("etcdctl compact" in shown) == ("etcdctl defrag" in shown) == (alarm == "NOSPACE")
+        switch(rpc.AlarmRequest.DEACTIVATE)
+        wait_until(lambda: feed.snapshot().health == "healthy")
+
+
+@pytest.mark.slow
+def test_alarms_that_cannot_be_read_are_not_taken_for_no_alarms(own_etcd):
+    with Etcd(EtcdSettings(endpoints=(own_etcd.url,), timeout_s=0.2)) as etcd:
+        own_etcd.stop()
+        assert "could not be read" in read_space(etcd).warning

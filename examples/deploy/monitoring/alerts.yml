@@ -76,6 +76,14 @@ groups:
           summary: "The etcd of job {{ $labels.ftkit_job }} uses {{ $value | humanizePercentage }} of its quota."
           description: "A full etcd stops the job. Compact and defragment etcd, and turn on automatic compaction."
 
+      - alert: FtkitAtRisk
+        expr: ftkit_job_health{health="at-risk"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Job {{ $labels.ftkit_job }} trains, but a failure would stop it or lose its progress."
+          description: "etcd refuses writes, or checkpoints fail. `ftkit status` shows the cause and the remedy."
+
       - alert: FtkitEtcdUnreachable
         expr: ftkit_etcd_up == 0
         for: 1m
