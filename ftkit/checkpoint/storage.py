@@ -275,7 +275,9 @@ class Storage:
             full = self._full(path)
             if self._protocol not in _EXTRAS:  # Object stores have no folders, and would create the bucket.
                 self._fs.makedirs(posixpath.dirname(full), exist_ok=True)
-            file = self._fs.open(full, "wb", block_size=PART_BYTES)
+            # A zonal bucket of GCS leaves an object open for appends by default, and reports its size late.
+            options = {"finalize_on_close": True} if _EXTRAS.get(self._protocol) == "gcs" else {}
+            file = self._fs.open(full, "wb", block_size=PART_BYTES, **options)
             try:
                 for piece in _aligned(parts):
                     file.write(piece)

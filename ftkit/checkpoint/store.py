@@ -66,6 +66,8 @@ VERIFY_BYTES, VERIFY_S = 256 << 20, 5.0
 
 Reading all of a large frozen model each time would be costly in a bucket, and too slow after SIGTERM.
 """
+SETTLE_S = 5.0
+"""How long a bucket may take to report the full size of a file that has just been written."""
 
 
 class Receipt(msgspec.Struct, frozen=True):
@@ -288,7 +290,12 @@ class CheckpointStore:
         try:
             indexes = in_parallel(lambda receipt: self._index(name, receipt), receipts, self._storage.threads)
             manifest = _merge(name, indexes, number, info, catalog.latest_intact())
-            if missing := catalog.find_missing(manifest):
+            until = time.monotonic() + (
+                SETTLE_S if self._storage.is_fuse or not self._storage.is_local else 0.0
+            )
+            while (missing := catalog.find_missing(manifest)) and time.monotonic() < until:
+                time.sleep(SETTLE_S / 20)
+            if missing:
                 raise CheckpointError(f"cannot commit the checkpoint {name}: {missing}")
             raw = dump(manifest)
             note_valid(raw)

@@ -22,7 +22,7 @@ from ftkit.checkpoint import storage, writer
 from ftkit.checkpoint.storage import Storage
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.cli.main import main
-from ftkit.errors import CheckpointDirInUse, StorageError
+from ftkit.errors import CheckpointDirInUse, CheckpointError, StorageError
 from ftkit.runtime.checkpoints import claim
 from tests.checkpoint.helpers import resume, save, shards, weights, write
 from tests.transport.conftest import same
@@ -233,3 +233,22 @@ def test_a_missing_file_is_missing_even_if_the_store_answers_access_denied(monke
         remote.read("absent")
     with pytest.raises(StorageError, match="PermissionError"):
         remote.read("present")
+
+
+@pytest.mark.parametrize("num_late", [3, 10**6])
+def test_a_bucket_that_reports_sizes_late_gets_time_but_a_short_file_is_refused(
+    monkeypatch, tmp_path, num_late
+):
+    """A zonal bucket of GCS may report an earlier size of an object that has just been written."""
+    remote, late = CheckpointStore(f"memory://{tmp_path}"), iter(range(num_late))
+    name, receipts = write(remote, weights(0), 1)
+    listing, size = Storage.list, Storage.size
+    monkeypatch.setattr("ftkit.checkpoint.store.SETTLE_S", 5.0 if num_late == 3 else 0.1)
+    monkeypatch.setattr(time, "sleep", lambda _: None)
+    monkeypatch.setattr(Storage, "list", lambda *given: {k: v and v - 1 for k, v in listing(*given).items()})
+    monkeypatch.setattr(Storage, "size", lambda *given: size(*given) - (next(late, None) is not None))
+    if num_late == 3:
+        assert remote.commit(name, receipts).step == 1
+    else:
+        with pytest.raises(CheckpointError, match="bytes instead of"):
+            remote.commit(name, receipts)
