@@ -144,7 +144,7 @@ class StateObjects:
         for name, item in self.by_name.items():
             saved = state[name]
             if isinstance(item, torch.optim.Optimizer) and isinstance(saved, dict):
-                load_optimizer_state(item, saved)
+                load_optimizer_state(item, saved, adopts=True)
             else:
                 load_object(item, saved)
 

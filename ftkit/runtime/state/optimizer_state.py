@@ -10,6 +10,7 @@ import inspect
 from collections.abc import Iterable
 from contextlib import nullcontext, suppress
 from functools import cached_property
+from itertools import product
 from typing import Any
 
 import torch
@@ -18,6 +19,8 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from ftkit.errors import ConfigError
 
 _SHARD = "ftkit shard"
+_MOMENTS = ("state1", "state2")
+"""The keys of the large tensors in the state of an optimizer of bitsandbytes."""
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
@@ -170,12 +173,16 @@ def _copy_options(source: torch.optim.Optimizer, target: torch.optim.Optimizer) 
         own.update({key: value for key, value in theirs.items() if key != "params"})
 
 
-def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
+def load_optimizer_state(
+    optimizer: torch.optim.Optimizer, state_dict: dict[str, Any], *, adopts: bool = False
+) -> None:
     """Load a state dict and keep the dtype of each state tensor.
 
     torch casts floating-point state to the dtype of its parameter. That would round the float32 moments of a
     bfloat16 model, and the receiving replica would diverge from its source. If a sharded parameter gets an
     unsharded tensor, as from a single-process checkpoint, each rank takes its shard.
+
+    With `adopts`, an optimizer of bitsandbytes may keep the given tensors, as torch's optimizers do.
     """
     if _SHARD in state_dict:
         local = nested_optimizers(optimizer)["optim"]
@@ -193,11 +200,14 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str,
         for parameter, i in zip(order, ids, strict=False)  # torch reports a mismatch below.
         if i in state_dict["state"]
     }
+    moments = _take_moments(optimizer, states, zip(order, ids, strict=False))
     if type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict:  # It does not keep the ids.
         groups = [{**group, "params": _Ids(group["params"])} for group in state_dict["param_groups"]]
         state_dict = {**state_dict, "param_groups": groups}
     with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)():  # torch 2.16 warns otherwise.
         optimizer.load_state_dict({**state_dict, "state": states})
+    for parameter, key, value, kept in moments:
+        optimizer.state[parameter][key] = _load_moment(optimizer, parameter, value, kept, adopts=adopts)
     for parameter, i in zip(order, ids, strict=True):
         given = states.get(i, {})
         loaded = optimizer.state.get(parameter, {})
@@ -209,6 +219,39 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str,
                 and mine.dtype != value.dtype
             ):
                 loaded[key] = value.to(device=mine.device)
+
+
+def _take_moments(
+    optimizer: torch.optim.Optimizer, states: dict[Any, Any], places: Iterable[tuple[torch.Tensor, Any]]
+) -> list[tuple[torch.Tensor, str, torch.Tensor, torch.Tensor | None]]:
+    """Remove the moments of an optimizer of bitsandbytes from `states`, because it would copy them all.
+
+    Return each with its parameter, its key, and the optimizer's own tensor if that can hold it.
+    """
+    found = []
+    for parameter, i in places if hasattr(optimizer, "get_state_buffer") else ():
+        entries = states.get(i, {})
+        nested = {key: dict(value) for key, value in entries.items() if isinstance(value, dict)}
+        entries.update(
+            nested
+        )  # Newer releases keep the moments in a nested dict, which belongs to the caller.
+        for holder, key in product((entries, *nested.values()), _MOMENTS):
+            if key in holder:
+                value, own = holder.pop(key), optimizer.state.get(parameter, {}).get(key)
+                fits = own is not None and (own.shape, own.dtype) == (value.shape, value.dtype)
+                # Paged memory is never freed, so it is used again.
+                is_kept = fits and (own.data_ptr() == value.data_ptr() or getattr(own, "is_paged", False))
+                found.append((parameter, key, value, own if is_kept else None))
+    return found
+
+
+def _load_moment(
+    optimizer: Any, parameter: torch.Tensor, value: torch.Tensor, kept: torch.Tensor | None, *, adopts: bool
+) -> torch.Tensor:
+    """Return a tensor with the values of a moment, in paged memory if the optimizer would use that."""
+    if kept is None and optimizer.is_paged and value.shape == parameter.shape:
+        kept = optimizer.get_state_buffer(parameter, dtype=value.dtype)
+    return value.to(parameter.device, copy=not adopts) if kept is None else kept.copy_(value)
 
 
 class _Ids(list[object]):

@@ -12,11 +12,12 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.testing._internal.two_tensor import TwoTensor
+from torch.utils._pytree import tree_leaves
 
 import ftkit
 from ftkit.cli.main import main
 from ftkit.errors import CheckpointMismatch, ConfigError, JobMismatch
-from ftkit.runtime.state.optimizer_state import materialize_optimizer_state
+from ftkit.runtime.state.optimizer_state import load_optimizer_state, materialize_optimizer_state
 from ftkit.runtime.state.registry import StateRegistry
 from transport import StateMismatch, decode, encode
 from transport.state.match import Examples
@@ -78,6 +79,48 @@ def heal(source, joiner, *, in_place=True):
     except StateMismatch:
         received = decode(data, Examples([], own))
     joiner.load(received)
+
+
+def moments(optimizer):
+    return [state[key] for state in optimizer.state.values() for key in ("state1", "state2")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_paged", [False, True])
+def test_a_second_heal_needs_no_second_copy_of_the_moments_of_bitsandbytes(is_paged):
+    """The library copies whatever it loads. Paging needs a GPU, so the test only marks the paged buffers."""
+    source, joiner = build("8-bit", 0), build("8-bit", 1)
+    allocate = joiner[1].get_state_buffer
+
+    def allocate_paged(*arguments, **options):
+        buffer = allocate(*arguments, **options)
+        buffer.is_marked = True
+        return buffer
+
+    joiner[1].is_paged, joiner[1].get_state_buffer = is_paged, allocate_paged
+    theirs, ours = (registry_of(model=model, optimizer=optimizer) for model, optimizer in (source, joiner))
+    train(*source, range(2))
+    received = decode(encode(theirs.save()).tobytes(), Examples([], ours.save()))
+    addresses = {tensor.data_ptr() for tensor in tree_leaves(received) if isinstance(tensor, torch.Tensor)}
+    ours.load(received)
+    copied = moments(joiner[1])
+    assert {tensor.data_ptr() in addresses for tensor in copied} == {not is_paged}
+    assert {hasattr(tensor, "is_marked") for tensor in copied} == {is_paged}
+    train(*source, range(2))
+    heal(theirs, ours)
+    assert list(map(id, moments(joiner[1]))) == list(map(id, copied))
+    assert torch.equal(train(*joiner, range(2)), train(*source, range(2)))
+
+
+@pytest.mark.slow
+def test_loading_into_an_optimizer_of_bitsandbytes_leaves_the_callers_state_dict_alone():
+    source, other = build("8-bit", 0), build("8-bit", 0)
+    train(*source, range(2))
+    given = source[1].state_dict()
+    before = encode(given).tobytes()
+    load_optimizer_state(other[1], given)
+    train(*other, range(1))
+    assert encode(given).tobytes() == before
 
 
 @pytest.mark.slow
