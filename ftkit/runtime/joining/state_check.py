@@ -25,11 +25,14 @@ class StateCheck:
 
     def _hash(self, small: int, large: list[Tensor]) -> None:
         found = xxhash.xxh3_64(seed=small)
+        # Beside a model on a GPU, the state of a paged optimizer may be on either device. `device_sums` gives
+        # the same result on all devices, but is slower on a CPU.
+        is_on_host = all(memory.is_cpu for memory in large)
         for memory in large:
-            if memory.is_cpu and not self._stops:
+            if is_on_host and not self._stops:
                 found.update(memory_view(memory))
         try:
-            found.update(b"".join(device_sums([memory for memory in large if not memory.is_cpu])))
+            found.update(b"".join(device_sums([] if is_on_host else large)))
         except OutOfMemoryError:
             return
         self._result = 0 if self._stops else found.intdigest() >> 2
