@@ -15,8 +15,10 @@ WINDOW = 0.6
 """The fraction of a step's computation in which a joiner catches up. The all-reduces need the link later."""
 EXTRA_STEPS = 4
 """The steps in which a joiner that catches up finds the speed of the link, and compares the result."""
-HEALTH_CHECK_S = 0.05
-"""The loss that a rehearsal is worth in any case, because it keeps a broken replica away from the members."""
+NOTICEABLE_S = 0.5
+"""The least time that each stage must save the job. A smaller gain is not worth running the script's hooks
+again, and is within the error of the estimate.
+"""
 
 
 class Stages(NamedTuple):
@@ -57,6 +59,8 @@ class Conditions(NamedTuple):
     """Whether the job is full, and so does not miss the joiner during the copy and the rehearsal."""
     timeout_s: float = 60.0
     """How long the members wait for a replica within a step."""
+    compiles: bool = False
+    """Whether a member has compiled. Its host's cache may have made that much faster than on a new host."""
 
 
 def loss_s(stages: Stages, found: Conditions) -> float:
@@ -71,7 +75,7 @@ def loss_s(stages: Stages, found: Conditions) -> float:
         absent_s += EXTRA_STEPS * found.step_s + found.num_copies * found.trained_s * stretch / WINDOW
         pause_s = SHORT_HEAL * found.step_s
     if not stages.rehearse:
-        pause_s += found.warm_up_s + HEALTH_CHECK_S
+        pause_s += found.warm_up_s
     return pause_s + absent_s / (found.num_members + (not found.is_spare))
 
 
@@ -82,10 +86,11 @@ def choose_stages(
     catch_up: bool | None = None,
 ) -> Stages:
     """Return the cheapest stages that agree with the settings. None leaves a stage to the estimate."""
-    if rehearse is None and copy_ahead is not False and found.warm_up_s > found.timeout_s / 2:
+    may_be_slow = found.compiles or found.warm_up_s > found.timeout_s / 2
+    if rehearse is None and copy_ahead is not False and may_be_slow:
         rehearse = True  # The members might otherwise exclude the joiner in its first step.
     forced = (copy_ahead, rehearse, catch_up)
     allowed = (
         path for path in PATHS if all(f in (None, is_on) for f, is_on in zip(forced, path, strict=True))
     )
-    return min(allowed, key=lambda path: loss_s(path, found))
+    return min(allowed, key=lambda path: loss_s(path, found) + NOTICEABLE_S * sum(path))

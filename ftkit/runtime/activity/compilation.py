@@ -45,6 +45,7 @@ class Compilations(Feature):
         running = opened.enter_context(ExitStack())
 
         def start(*_: object) -> None:
+            timer.has_compiled = True
             running.enter_context(section(progress, timer, "compilation", None))
             running.callback(self._count, time.monotonic())
 

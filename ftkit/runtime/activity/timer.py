@@ -62,6 +62,8 @@ class StepTimer:
         `close_gap` subtracts this value to get the length of the gap. The value is None while no gap is open.
         """
         self._ignores_waits = False
+        self.has_compiled = False
+        """Whether any of the measured time has gone into `torch.compile`."""
 
     def start(self, *, by_rounds: bool = False) -> None:
         """Start measuring the calling thread.

@@ -204,8 +204,8 @@ class CopyAhead(Feature):
         # The host counts much of a GPU's computation as waiting.
         work_s = pace.work_s if self._state.gpu() is None else pace.step_s
         times = (pace.step_s, work_s, pace.warm_up_s, live.nbytes * s_per_byte, trained_bytes * s_per_byte)
-        any_failed, num_members, *micros = self._agree(
-            [failed, pace.num_members, *(int(s * 1e6) for s in times)]
+        any_failed, num_members, compiles, *micros = self._agree(
+            [failed, pace.num_members, pace.compiles, *(int(s * 1e6) for s in times)]
         )
         if any_failed:
             return None
@@ -215,6 +215,7 @@ class CopyAhead(Feature):
             num_copies=self._settings.group_world_size if self._state.is_equal_on_ranks else 1,
             is_spare=0 < self._settings.max_replicas <= num_members,
             timeout_s=self._settings.timeout,
+            compiles=bool(compiles),
         )
 
     def _choose_stages(self, found: Conditions | None, may_rehearse: bool, is_large: bool) -> Stages:

@@ -58,6 +58,7 @@ class Pace(NamedTuple):
     step_s: float = 0.0
     work_s: float = 0.0
     warm_up_s: float = 0.0
+    compiles: bool = False
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -111,7 +112,8 @@ class CopySource(Feature):
     def _pace(self) -> Pace:
         step_s = self.step_s()
         work_s = min(step_s, statistics.median_low(self._work_s.copy() or [0.0]))
-        return Pace(len(self._members()), step_s, work_s, max(0.0, self._first_work_s - work_s))
+        warm_up_s = max(0.0, self._first_work_s - work_s)
+        return Pace(len(self._members()), step_s, work_s, warm_up_s, self._timer.has_compiled)
 
     def _answer_to(self, question: str) -> bytes:
         """Wait briefly for the outline that a joiner asks for. This runs on a thread of the server."""

@@ -15,7 +15,7 @@ BIASED = """
 import logging, runpy, sys
 from ftkit.core import join_plan
 
-join_plan.HEALTH_CHECK_S = {worth_s}  # This outweighs whatever the machine's load does to the measurements.
+join_plan.NOTICEABLE_S = {least_s}  # This outweighs whatever the machine's load does to the measurements.
 logger = logging.getLogger("ftkit.runtime.joining")
 logger.setLevel(logging.INFO)
 logger.addHandler(logging.StreamHandler())
@@ -28,7 +28,7 @@ runpy.run_path("{script}", run_name="__main__")
 @pytest.mark.parametrize(("loop", "pays"), [("sharded", False), ("prepared", True)])
 def test_all_ranks_follow_one_estimate_that_knows_the_first_step(cluster, etcd_url, loop, pays):
     c = cluster(etcd_url, lease_ttl=10, expected_replicas=1, digest_every=1, timeout=600, rehearse="")
-    c.train_with(BIASED.format(worth_s=1e6 if pays else -1e6, script=SCRIPT))
+    c.train_with(BIASED.format(least_s=-1e6 if pays else 1e6, script=SCRIPT))
     old = c.start_ranks("trainer-0", "--loop", loop, "--waits")
     c.wait(lambda: all(rows(rank, "backward") for rank in old), "the first backward pass", old)
     time.sleep(2)  # The members compile.
@@ -48,3 +48,15 @@ def test_all_ranks_follow_one_estimate_that_knows_the_first_step(cluster, etcd_u
 def test_a_later_stage_cannot_be_forced_without_the_copy(stage):
     with pytest.raises(ConfigError, match=f"{stage} .* needs the early copy"):
         Settings.resolve({}, copy_ahead=False, **{stage: True})
+
+
+@pytest.mark.slow
+def test_a_joiner_rehearses_if_a_member_has_compiled_however_quickly(cluster, etcd_url):
+    """The member's host may have had a warm cache. The estimate alone would choose a plain heal here."""
+    c = cluster(etcd_url, lease_ttl=10, expected_replicas=1, timeout=600, rehearse="")
+    c.train_with(BIASED.format(least_s=1e6, script=SCRIPT))
+    old = c.start("trainer-0", "--loop", "compiled")
+    c.wait(lambda: old.commits(), "the job to train", [old])
+    new = c.start("trainer-1", "--loop", "compiled")
+    c.wait_together([old, new])
+    assert new.events("rehearsed")
