@@ -62,9 +62,13 @@ def note_final_save(directory: str, code: int) -> None:
     _unsaved[os.getpid(), directory] = code
 
 
+def unsaved_code() -> int:
+    """Return the exit code that this process owes for final states that it could not store, or 0."""
+    return max((code for (pid, _), code in _unsaved.items() if pid == os.getpid()), default=0)
+
+
 def _fail_if_unsaved() -> None:
-    code = max((code for (pid, _), code in _unsaved.items() if pid == os.getpid()), default=0)
-    if code and getattr(sys, "last_value", None) is None:
+    if (code := unsaved_code()) and getattr(sys, "last_value", None) is None:
         # `os._exit` would skip the other exit handlers and drop the buffers of open files. The C library
         # calls `_exit(code)` only after Python has shut down.
         libc = ctypes.CDLL(None)

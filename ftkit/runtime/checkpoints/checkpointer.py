@@ -28,7 +28,7 @@ from ftkit.runtime.checkpoints.joiner import JoinerCheck
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.checkpoints.resume import Resumer
 from ftkit.runtime.checkpoints.saver import Saver
-from ftkit.runtime.exit_code import note_final_save
+from ftkit.runtime.exit_code import note_final_save, unsaved_code
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
@@ -78,6 +78,7 @@ class Checkpointer(Feature):
         self._quorums = quorums
         self._rank = quorums.rank
         self._store = store
+        self._is_first_training = not training
         self._claim = Claim(store, settings.job)
         self.membership = Membership(quorums)
         directory = Directory(settings, store, self._claim, self.membership, training)
@@ -398,8 +399,12 @@ class Checkpointer(Feature):
 
     @property
     def lacks_result(self) -> bool:
-        """Whether this replica does not know of a checkpoint that holds its last state."""
-        return self._has_failed or not is_result_stored(self._rank.version, self._saver.saved)
+        """Whether this replica does not know of a checkpoint that holds its last state.
+
+        The record of a later training would also keep a restart from repeating an unsaved earlier one.
+        """
+        has_failed = self._has_failed if self._is_first_training else unsaved_code() > 0
+        return has_failed or not is_result_stored(self._rank.version, self._saver.saved)
 
     def before_exit(self, *, ended: bool) -> None:
         """Save a checkpoint before this replica exits.

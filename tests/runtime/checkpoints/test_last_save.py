@@ -96,6 +96,7 @@ def test_the_survivor_stores_the_final_state_if_the_first_writer_dies_while_both
     assert run.steps()[0] == LAST
     run.wait_exit(again := run.start(1, "--epochs", 1, **SETTINGS))
     assert (again[0].process.returncode, again[0].commits()) == (0, [])
+    assert is_finished(run)
 
 
 @pytest.mark.slow
@@ -142,3 +143,74 @@ def test_the_rest_of_the_script_can_still_save_the_model_and_the_exit_code_tells
     assert (run.cluster.folder / "result").read_text() == "the model"
     assert (run.cluster.folder / "handler").exists()
     assert groups[0].stderr().count("retries the checkpoint") == 1
+
+
+FULL_UNTIL_REPAIRED = """
+import sys, torch, ftkit
+from pathlib import Path
+from ftkit.checkpoint import store
+
+folder, write = Path(sys.argv[-1]).parent, store.write_share
+
+def write_unless_full(storage, *arguments):
+    if (folder / "full").exists() and "training-2" not in storage.url:
+        raise ftkit.errors.StorageError("No space left on device")
+    return write(storage, *arguments)
+
+store.write_share = write_unless_full
+"""
+SCRIPTS = {
+    "two trainings": """
+for _ in range(2):
+    with ftkit.Manager() as manager:
+        model = torch.nn.Linear(2, 2)
+        model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters()))
+        for _ in manager.steps(2):
+            optimizer.zero_grad()
+            model(torch.ones(2)).sum().backward()
+            optimizer.step()
+""",
+    "lightning": """
+import lightning, ftkit.lightning
+
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(2, 2)
+
+    def training_step(self, batch):
+        return self.layer(batch).sum()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters())
+
+quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+trainer = lightning.Trainer(strategy=ftkit.lightning.FtkitStrategy(), max_epochs=1, **quiet)
+trainer.fit(Module(), torch.utils.data.DataLoader(torch.ones(2, 2)))
+""",
+    "transformers": """
+import transformers, ftkit.transformers
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).sum()}
+
+arguments = transformers.TrainingArguments(folder / "out", max_steps=2, save_strategy="no", use_cpu=True)
+data, callback = [{"x": torch.ones(2)}] * 16, ftkit.transformers.FtkitCallback()
+transformers.Trainer(Model(2, 2), arguments, train_dataset=data, callbacks=[callback]).train()
+""",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_no_kind_of_script_finishes_without_its_final_state(run: Job, name: str) -> None:
+    run.cluster.train_with(FULL_UNTIL_REPAIRED + SCRIPTS[name])
+    (run.cluster.folder / "full").touch()
+    for code, steps in ((2, []), (0, [2])):
+        groups = run.start(1, run_id="one", heal_timeout=5)
+        assert (run.wait_exit(groups), run.steps()) == ([code], steps), groups[0].stderr()
+        assert is_finished(run) == (not code)
+        (run.cluster.folder / "full").unlink(missing_ok=True)
