@@ -46,7 +46,7 @@ def missing_proof(view: View, replica_id: str, incarnation: str) -> Departed | N
     return Departed(replica_id=replica_id, incarnation=incarnation, how="lost the node of its keeper")
 
 
-def _exit_of_writer(seen: Seen) -> Departed | None:
+def _exit_of_writer(seen: View) -> Departed | None:
     """Return how the first member of the last quorum, whose script saves the result, has exited."""
     if seen.quorum is None:
         return None
@@ -66,7 +66,7 @@ def unconfirmed_end(seen: Seen) -> Finished | None:
     return None
 
 
-def failure_after_training(seen: Seen, replica_id: str) -> str | None:
+def failure_after_training(seen: View, replica_id: str) -> str | None:
     """Return why a restarted replica must not report success although training has ended, or None."""
     writer, finished = _exit_of_writer(seen), seen.finished
     if writer is None or writer.replica_id != replica_id or writer.how == "left":

@@ -147,6 +147,7 @@ class Board:
             idle_s=self._pace.idle_s,
             num_training=num_training,
             expected=expected,
+            etcd_error=etcd_error,
         )
         shown = members if len(members) <= NUM_MEMBERS else sorted(members, key=is_unremarkable)
         return Snapshot(

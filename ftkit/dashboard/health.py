@@ -10,7 +10,7 @@ import msgspec
 
 from ftkit.core.model import Departed
 from ftkit.dashboard.job import Job
-from ftkit.dashboard.report import Member, Report
+from ftkit.dashboard.report import CheckpointSummary, Member, Report
 from ftkit.dashboard.text import duration
 from ftkit.dashboard.timeline import Span
 
@@ -24,7 +24,17 @@ IDLE_S, IDLE_STEPS = 5.0, 5
 The pause must last at least `IDLE_S` seconds. It must also last as long as `IDLE_STEPS` normal steps.
 """
 
-HEALTHS = ("healthy", "degraded", "at-risk", "non-finite", "stalled", "waiting", "finished", "stopped")
+HEALTHS = (
+    "healthy",
+    "degraded",
+    "at-risk",
+    "non-finite",
+    "stalled",
+    "waiting",
+    "finished",
+    "stopped",
+    "unknown",
+)
 """The possible values of a job's health. docs/monitoring.md explains them."""
 TRAINING = ("in epoch", "leaving")
 """The values of `Member.state` in which a replica takes part in training steps."""
@@ -124,19 +134,29 @@ class Pace:
 
 
 def judge(
-    status: Report, *, finished: bool, idle_s: float, num_training: int, expected: int
+    status: Report, *, finished: bool, idle_s: float, num_training: int, expected: int, etcd_error: str = ""
 ) -> tuple[str, str]:
     """Return the job's health (one of `HEALTHS`) and the reason, which is empty for a healthy job."""
+    checkpoint = status.checkpoint or CheckpointSummary()
+    if status.state == "empty" and finished and checkpoint.non_finite:
+        return "non-finite", "training has ended, but its last checkpoint has NaN or infinite values"
     if status.state == "empty":
-        return "finished" if finished else "stopped" if status.epoch else "waiting", status.reason
+        return (
+            "finished" if finished and not status.failure else "stopped" if status.epoch else "waiting",
+            status.reason,
+        )
     if status.state != "training":
         return "stalled" if status.state == "stalled" else "waiting", status.reason
     if status.alarm:
         return "at-risk", status.reason
     if idle_s:
         return "stalled", f"no step has been committed for at least {duration(idle_s)}"
-    if status.checkpoint is not None and status.checkpoint.non_finite:
+    if checkpoint.non_finite:
         return "non-finite", "the newest checkpoint has NaN or infinite values; restart the job to go back"
     if num_training < expected:
         return "degraded", f"only {num_training} of {expected} expected replica groups are training"
+    if checkpoint.error:
+        return "at-risk", "the job trains, but its progress is not being saved"
+    if etcd_error or status.broken:
+        return "unknown", "etcd does not answer" if etcd_error else "some of the job's keys cannot be read"
     return "healthy", ""

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ftkit.core.failures import failure_after_training
 from ftkit.core.goodput import Goodput, Totals
 from ftkit.core.heal_plan import Plan, plan
 from ftkit.core.model import Policy, Quorum, QuorumMember, Version
@@ -157,6 +158,10 @@ class Report(Summary, frozen=True, kw_only=True):
     """Problems that do not stop the job yet, such as an etcd that is filling up."""
     alarm: str = ""
     """Why etcd refuses writes. The members' reports are then out of date."""
+    expected_replicas: int = 0
+    """How many replicas should be training: the setting of that name, or else the size of the quorum."""
+    failure: str = ""
+    """Why the result of a training that has ended may be missing."""
 
 
 class Dater:
@@ -235,6 +240,9 @@ def report(
     if alarm and state != "empty":
         state = "waiting" if state == "forming" else state
         reason = f"{alarm}, so no quorum can form and the members' reports are old{reason and '; '}{reason}"
+    failure = ""
+    if state == "empty" and job.finished is not None and job.quorum is not None and job.quorum.members:
+        failure = failure_after_training(view, job.quorum.members[0].replica_id) or ""
     version, reported_at = dater.newest(job)
     step = None if version is None else version.step
     members = _members(job, view, policy, step, wall)
@@ -246,7 +254,7 @@ def report(
         job=job.name,
         time=wall,
         state=state,
-        reason=reason,
+        reason=failure or reason,
         epoch=0 if quorum is None else quorum.id,
         epoch_time=epoch_time,
         epoch_age_s=None if epoch_time is None else max(0.0, wall - epoch_time),
@@ -267,6 +275,10 @@ def report(
         checkpoint=_checkpoint(job, members, wall),
         warnings=(space.warning,) if space is not None and space.warning else (),
         alarm=alarm,
+        expected_replicas=max(
+            policy.expected_replicas, policy.min_replicas, len(quorum.members if quorum else ())
+        ),
+        failure=failure,
     )
 
 

@@ -24,6 +24,7 @@ _STATES = {
     "non-finite": "bold red",
     "stalled": "bold red",
     "stopped": "bold red",
+    "unknown": "bold yellow",
     "waiting": "bold yellow",
     "in epoch": "green",
     "healing": "blue",

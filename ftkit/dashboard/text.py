@@ -92,8 +92,12 @@ def render(report: Report) -> str:
         lines.append(f"  {newest_checkpoint(report.checkpoint, report.time, local=report.local)}")
     if report.members:
         num = sum(m.live for m in report.members)
+        expected = report.expected_replicas
+        live = (
+            count(num, "replica group") if num > expected else f"{num} of {count(expected, 'replica group')}"
+        )
         lines.append(
-            f"  {count(num, 'replica group')} live, at least {report.min_replicas} must be in a quorum "
+            f"  {live} live, at least {report.min_replicas} must be in a quorum "
             "(the set that trains together)"
         )
         cells = columns(report.members, report.time, local=report.local)
