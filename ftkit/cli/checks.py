@@ -112,6 +112,9 @@ def judge_torch(found: dict[str, object]) -> Iterator[Finding]:
         return
     if release(version) < LEAST_TORCH:
         yield fail("torch", f"torch {version} is too old", f"install torch {least} or newer")
+    elif found.get("gloo_works") and "error" in found:
+        text = f"torch {version} could not count the GPUs ({found['error']})"
+        yield fail("torch", text, "check the GPU driver, for example with nvidia-smi")
     else:
         nccl = ", NCCL" if found.get("nccl") else ""
         yield ok("torch", f"torch {version}, {found.get('cuda', 0)} GPUs{nccl}")

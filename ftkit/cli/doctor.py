@@ -1,7 +1,7 @@
-"""Check etcd, the settings and this machine, and suggest a fix for each problem.
+"""Check etcd, the settings, the storage and this machine, and suggest a fix for each problem.
 
 If no etcd is specified and none runs at the default address, the command tests the etcd that `ftkit launch`
-would start.
+would start. In the checkpoint directory, it writes, lists, reads and deletes one small file.
 
 Run the command on the machine, and with the environment, that a replica group will use. The exit code is 2 if
 a setting is invalid, and 1 if another check fails. Warnings do not count as failures.
@@ -20,6 +20,7 @@ from ftkit.cli.checks import Finding, fail, machine, ok, torch_findings
 from ftkit.cli.connect import CONNECTION, names_etcd
 from ftkit.cli.etcd_checks import etcd_findings
 from ftkit.cli.flags import add_json
+from ftkit.cli.storage_checks import storage_finding
 from ftkit.config import FIELDS, Settings, child_environment
 from ftkit.config import add_arguments as add_settings
 from ftkit.dashboard.text import count
@@ -27,12 +28,21 @@ from ftkit.errors import ConfigError
 
 EXAMPLES = """\
 examples:
-  ftkit doctor
+  ftkit doctor --checkpoint-dir s3://bucket/run-7
   ftkit doctor --etcd https://10.0.0.1:2379 --etcd-ca-cert ca.pem --bind 10.0.0.7
   ftkit doctor --json | jq '.findings[] | select(.status == "fail")'
 """
 
-_MORE = ("replica_id", "bind", "advertise", "timeout", "lease_ttl", "outage_grace", "takeover_after")
+_MORE = (
+    "checkpoint_dir",
+    "replica_id",
+    "bind",
+    "advertise",
+    "timeout",
+    "lease_ttl",
+    "outage_grace",
+    "takeover_after",
+)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -66,11 +76,14 @@ def _all(args: argparse.Namespace) -> Iterator[Finding]:
         try:
             settings = Settings.from_arguments(args)
         except ConfigError as error:
-            advice = "correct the settings; etcd and the address are checked only with valid settings"
+            advice = (
+                "correct the settings; etcd, the storage and the address are checked only with valid settings"
+            )
             yield fail("settings", str(error), advice)
         else:
             yield _settings(settings)
             yield from etcd_findings(settings, named=names_etcd(args))
+            yield storage_finding(settings.checkpoint_dir)
             yield from machine(settings)
         if torch is not None:
             yield from torch.result()

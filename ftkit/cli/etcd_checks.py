@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 from ftkit.cli.checks import Finding, fail, ok, release, warn
 from ftkit.cli.connect import open_etcd
 from ftkit.config import Settings
-from ftkit.dashboard.text import count
+from ftkit.dashboard.text import clip, count
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdError, EtcdNoSpace, EtcdUnavailable, FtkitError
 from ftkit.etcd import metrics
 from ftkit.etcd.settings import etcd_settings
@@ -315,8 +315,9 @@ def _writes(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
 
 
 def _name_in_use(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
-    """Check that the job's keys are readable, and report whether this machine's replica id is in use."""
+    """Check that the job's keys are readable and its live replicas train, and name a replica id in use."""
     from ftkit.dashboard.job import read
+    from ftkit.dashboard.report import report
 
     try:
         job = read(etcd, settings.job)
@@ -326,9 +327,15 @@ def _name_in_use(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
     if job.broken:
         advice = f"delete these keys under {settings.prefix}, or use another --job"
         yield warn("job", f"keys that cannot be read: {'; '.join(job.broken)}", advice)
+        return
     here = job.members.get(settings.replica_id)
     taken = "" if here is None else f"; {settings.replica_id} is in use on {here.host}:{here.pid}"
-    yield ok("job", f"job {settings.job} has {count(len(job.members), 'live replica group')}{taken}")
+    text = f"job {settings.job} has {count(len(job.members), 'live replica group')}{taken}"
+    status = report(job, settings.policy(), now=time.monotonic(), wall=time.time())
+    if status.state in ("stalled", "waiting"):
+        yield warn("job", f"{text}, but does not train: {clip(status.reason)}", "run `ftkit status`")
+    else:
+        yield ok("job", text)
 
 
 def _clock(settings: Settings, endpoint: str) -> Iterator[Finding]:

@@ -30,7 +30,7 @@ Fault tolerant PyTorch training over etcd.
   ftkit run -- train.py                         run one node of a job under a scheduler
   ftkit status                                  show which groups are training, or why none is
   ftkit report DIR                              tell afterwards what has failed, and what it has cost
-  ftkit doctor                                  check etcd, settings and this machine
+  ftkit doctor                                  check etcd, storage and this machine
 
 A quorum is the agreed set of replica groups that train together.
 `ftkit COMMAND --help` explains a command with examples.
@@ -54,7 +54,7 @@ COMMANDS = {
     "verify": "check from the logs of all trainers that nothing was lost",
     "checkpoint": "list, verify or export the checkpoints in a directory",
     "chaos": "inject seeded faults (kill, suspend, drain) into a running job",
-    "doctor": "check etcd, the settings and this machine",
+    "doctor": "check etcd, the settings, the storage and this machine",
     "bench": "measure recovery and overhead",
 }
 """The subcommands. Each is a module with `add_arguments(parser)`, `run(args)` and optionally `EXAMPLES`."""
