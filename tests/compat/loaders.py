@@ -48,16 +48,42 @@ def with_stream(shuffles=True):
     return DataLoader(Stream(shuffles), BATCH)
 
 
+class Lane:
+    """A part of the data that can continue from its `state_dict`."""
+
+    def __init__(self, lane, num_lanes):
+        self.rows, self.at = range(SIZE)[lane::num_lanes], 0
+
+    def __iter__(self):
+        while self.at < len(self.rows):
+            self.at += 1
+            yield self.rows[self.at - 1]
+
+    def state_dict(self):
+        return {"at": self.at}
+
+    def load_state_dict(self, state):
+        self.at = state["at"]
+
+
+def with_lanes(open_lane):
+    return DataLoader(ftkit.Lanes(open_lane, 2), BATCH)
+
+
+def replayed_lane(lane, num_lanes):
+    return (lane + num_lanes * torch.randperm(SIZE // num_lanes)).tolist()
+
+
 def train(model, optimizer, rows):
     optimizer.zero_grad()
     model(rows)["loss"].backward()
     optimizer.step()
 
 
-def in_epochs(make_loader, path, resume):
+def in_epochs(make_loader, path, resume, **settings):
     net = Net()
     counts = {"steps": 0}
-    with ftkit.Manager(state={"counts": counts}) as manager:
+    with ftkit.Manager(state={"counts": counts}, **settings) as manager:
         adam = torch.optim.AdamW(net.parameters(), lr=0.05)
         model, optimizer, loader = ftkit.prepare(manager, net, adam, make_loader())
         for epoch in manager.epochs(EPOCHS):
@@ -107,6 +133,9 @@ KINDS = {
     "prepared_shuffle": partial(in_epochs, with_global_generator),
     "prepared_batch_sampler": partial(in_epochs, with_batch_sampler),
     "prepared_stream": partial(in_epochs, with_stream),
+    "lanes": partial(in_epochs, partial(with_lanes, Lane)),
+    "replayed_lanes": partial(in_epochs, partial(with_lanes, replayed_lane)),
+    "planned_epochs": partial(in_epochs, with_sampler, planned_epochs=True),
     "prepared_steps": in_steps,
     "global_batch": global_batch,
     "lightning_stream": partial(on_a_stream, programs.lightning),

@@ -110,7 +110,7 @@ def flags(main, *command):
     for line in re.findall(r"^  (-\S.*?)(?:  |$)", text, re.M):
         yield from (f"flag {' '.join(command)} {flag}" for flag in re.findall(r"(?<!\S)--?[a-z][\w-]*", line))
     listed = re.search(r"^  (?:[A-Z]+|\{[a-z,]+\})\n((?:    .*\n)+)", text, re.M)
-    for name in re.findall(r"^    ([a-z]+)\b", listed[1], re.M) if listed else ():
+    for name in re.findall(r"^    ([a-z][a-z-]*)\b", listed[1], re.M) if listed else ():
         yield from flags(main, *command, name)
 
 
