@@ -101,7 +101,7 @@ class Storage:
     @cached_property
     def is_fuse(self) -> bool:
         """Whether the directory is on a FUSE file system, as a mounted bucket is."""
-        return self.is_local and _mount_type(self.location).partition(".")[0] == "fuse"
+        return self.is_local and mount_type(self.location).partition(".")[0] == "fuse"
 
     @cached_property
     def _opened(self) -> tuple[Any, str]:
@@ -316,7 +316,7 @@ def _aligned(parts: Sequence[bytes | memoryview]) -> Iterator[memoryview]:
             position, rest = position + len(piece), rest[len(piece) :]
 
 
-def _mount_type(path: str) -> str:
+def mount_type(path: str) -> str:
     """Return the type of the file system that holds `path`, or an empty string if that is unknown."""
     try:
         mounts = [line.split() for line in Path("/proc/self/mounts").read_bytes().splitlines()]

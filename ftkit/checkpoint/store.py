@@ -261,6 +261,7 @@ class CheckpointStore:
         number: int | None = None,
         lineage: Lineage | None = None,
         allowed: Callable[[], bool] = lambda: True,
+        previous: Manifest | None = None,
     ) -> Checkpoint | None:
         """Complete a checkpoint by writing its manifest, and return the checkpoint.
 
@@ -272,6 +273,8 @@ class CheckpointStore:
 
         `allowed` is called right before the manifest is written. If `allowed` returns False, this method
         stops and returns None.
+
+        `previous` tells which infinite values are not new. It defaults to the directory's newest checkpoint.
 
         Raises:
             CheckpointDirInUse: the directory holds checkpoints that `lineage` does not descend from.
@@ -289,7 +292,7 @@ class CheckpointStore:
             info[LINEAGE] = msgspec.to_builtins(lineage)
         try:
             indexes = in_parallel(lambda receipt: self._index(name, receipt), receipts, self._storage.threads)
-            manifest = _merge(name, indexes, number, info, catalog.latest_intact())
+            manifest = _merge(name, indexes, number, info, previous or catalog.latest_intact())
             until = time.monotonic() + (
                 SETTLE_S if self._storage.is_fuse or not self._storage.is_local else 0.0
             )

@@ -66,6 +66,8 @@ class SettingArguments(TypedDict, total=False):
     checkpoint_keep: int | None
     checkpoint_keep_every: int | None
     resume_from: str | PathLike[str] | None
+    snapshot_dir: str | PathLike[str] | None
+    snapshot_interval: float | str | None
     drain_stragglers: bool | None
     check_gradients: bool | None
     log_format: str | None

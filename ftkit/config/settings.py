@@ -308,6 +308,12 @@ class Settings(DeprecatedSettingsNames):
         "no finite checkpoint; it is only read",
         values.read_location,
     )
+    snapshot_dir: str | None = _setting(
+        "directory in each host's memory or on its disk for frequent snapshots, which a restart loads if "
+        "they are newer than the checkpoint",
+        values.read_location,
+    )
+    snapshot_interval: float = _setting("time between two snapshots", values.seconds(above=0), 30.0)
     drain_stragglers: bool = _setting(
         "drain a consistently slow replica if the job is faster without it, never below `min_replicas`",
         values.read_bool,

@@ -362,6 +362,8 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     digest_every: int = 0
     checkpoints: bool = False
     """Whether the members have a `checkpoint_dir`."""
+    snapshots: bool = False
+    """Whether the members have a `snapshot_dir`."""
     token: str = ""
     """The secret with which the members authenticate each other. The first member generates it."""
     token_sha256: str = ""

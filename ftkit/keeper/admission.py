@@ -53,6 +53,7 @@ def own_config(
     group_world_size: int,
     digest_every: int,
     checkpoints: bool = False,
+    snapshots: bool = False,
     token: str | None,
     fingerprint: str,
     layout: tuple[str, ...],
@@ -72,6 +73,7 @@ def own_config(
         takeover_after=policy.takeover_after,
         digest_every=digest_every,
         checkpoints=checkpoints,
+        snapshots=snapshots,
         token="" if token else secrets.token_hex(32),
         token_sha256=_digest(token) if token else "",
         fingerprint=fingerprint,
@@ -94,9 +96,10 @@ def difference(ours: JobConfig, theirs: JobConfig) -> str | None:
         mine, jobs = getattr(ours, name), getattr(theirs, name)
         if mine != jobs:
             return f"{name} is {_text(name, mine)} here and {_text(name, jobs)} in the job"
-    if ours.checkpoints != theirs.checkpoints:
-        where = "here but not in the job" if ours.checkpoints else "in the job but not here"
-        return f"checkpoint_dir is set {where}"
+    for name, setting in (("checkpoints", "checkpoint_dir"), ("snapshots", "snapshot_dir")):
+        if getattr(ours, name) != getattr(theirs, name):
+            where = "here but not in the job" if getattr(ours, name) else "in the job but not here"
+            return f"{setting} is set {where}"
     if ours.token_sha256 != theirs.token_sha256:
         if not theirs.token_sha256:
             return "this replica has a token, but the job was started without one"

@@ -324,6 +324,7 @@ class Keeper:
             group_world_size=0 if self._group.sharding() else settings.group_world_size,
             digest_every=settings.digest_every,
             checkpoints=settings.checkpoint_dir is not None,
+            snapshots=settings.snapshot_dir is not None,
             token=settings.token,
             fingerprint=first.fingerprint,
             layout=first.layout,

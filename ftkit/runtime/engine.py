@@ -279,7 +279,7 @@ class Engine:
             saver = ValidationSave(
                 self.adapters, step, self.state, self.checkpoints, lambda: self.bootstrap.group_store
             )
-            features.add(self.checkpoints, saver)
+            features.add(*filter(None, [self.checkpoints.snapshots]), self.checkpoints, saver)
             self.opened.callback(saver.stop)
         features.add(self.catch_up)
         self.opened.callback(self.catch_up.close)

@@ -41,6 +41,7 @@ class TimelineEvent(msgspec.Struct, frozen=True, kw_only=True):
     * `straggler_drained`: the replica `replica_id` leaves the job because of `drain_stragglers`.
     * `checkpoint`, `checkpoint_failed` and `resumed`: a checkpoint was written, could not be written, or was
       loaded.
+    * `snapshot`: the snapshot of the step `saved` is complete.
     * `left`: this replica has left the job.
     """
 

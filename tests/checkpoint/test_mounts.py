@@ -117,7 +117,7 @@ def test_the_lock_holds_on_a_mount_that_caches_files_forever(job, on_open, monke
             return io.BytesIO(cache.setdefault(path, content))
         return None
 
-    monkeypatch.setattr(storage, "_mount_type", lambda path: "fuse.gcsfuse")
+    monkeypatch.setattr(storage, "mount_type", lambda path: "fuse.gcsfuse")
     on_open(cached)
     check_the_lock(job)
 

@@ -75,15 +75,16 @@ def download(
     stall_s: float = 3.0,
     client_ssl: ssl.SSLContext | None = None,
     progress: Callable[[Progress], None] | None = None,
+    hides_token: bool = False,
 ) -> Download:
     """Download a version from all sources in parallel into a safetensors file or a folder.
 
     Without `version`, download the version that the sources serve. The file appears only when it is complete
     and verified; an existing file stays in place until then. Raise `VersionMismatch` if the sources serve
-    different content.
+    different content. See `HTTPTransport` for `hides_token`.
     """
     begun = time.monotonic()
-    make_link = partial(Link, token=token, tls=client_ssl, stall_s=stall_s)
+    make_link = partial(Link, token=token, tls=client_ssl, stall_s=stall_s, hides_token=hides_token)
     compare_sources(sources, version, make_link, begun + deadline_s)
     with ThreadPool() as pool, ExitStack() as stack:
         settings = Settings(

@@ -141,7 +141,17 @@ class Check:
 
     def _forced(self, folder: Path) -> dict[str, object]:
         """Return the settings that keep a run apart from the user's job. None stands for the default."""
-        names = ("etcd_", "checkpoint_", "run_id", "alone", "max_replicas", "advertise", "otel", "drain_")
+        names = (
+            "etcd_",
+            "checkpoint_",
+            "snapshot_",
+            "run_id",
+            "alone",
+            "max_replicas",
+            "advertise",
+            "otel",
+            "drain_",
+        )
         return {one.name: None for one in FIELDS if one.name.startswith(names)} | {
             "etcd": self.etcd,
             "job": f"check-{folder.name}-{secrets.token_hex(2)}",

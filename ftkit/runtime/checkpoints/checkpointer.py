@@ -28,6 +28,7 @@ from ftkit.runtime.checkpoints.joiner import JoinerCheck
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.checkpoints.resume import Resumer
 from ftkit.runtime.checkpoints.saver import Saver
+from ftkit.runtime.checkpoints.snapshots import Snapshots
 from ftkit.runtime.exit_code import note_final_save, unsaved_code
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.quorum.connections import first_line
@@ -41,6 +42,7 @@ HAND_OVER_S = 0.5
 
 The replica does not need to save a checkpoint if they continue.
 """
+_NEED_DIRECTORY = ("checkpoint_", "resume_", "snapshot_")
 _UNFINISHED = (
     "the job has not finished, because its last step, %d, could not be saved to %s. Repair the storage and "
     "start the job again, which trains the missing steps"
@@ -56,13 +58,15 @@ def create_checkpointer(quorums: Quorums, registry: StateRegistry, training: int
     """
     settings = quorums.settings
     url = settings.checkpoint_dir
+    defaults = {one.name: one.default for one in FIELDS if one.name.startswith(_NEED_DIRECTORY)}
     if url is None:
-        defaults = {
-            one.name: one.default for one in FIELDS if one.name.startswith(("checkpoint_", "resume_"))
-        }
         for name in (name for name, default in defaults.items() if getattr(settings, name) != default):
             raise ConfigError(f"{name} is set, but checkpoint_dir is not, so no checkpoint would be written")
         return None
+    if "://" in (settings.snapshot_dir or ""):
+        raise ConfigError("snapshot_dir must be a directory on each host, such as /dev/shm/ftkit, not a URL")
+    if settings.snapshot_dir is None and settings.snapshot_interval != defaults["snapshot_interval"]:
+        raise ConfigError("snapshot_interval is set, but snapshot_dir is not, so no snapshot would be taken")
     if training and is_set("checkpoint_dir"):
         url = f"{url.rstrip('/')}/training-{training + 1}"
     return Checkpointer(CheckpointStore(url), quorums, registry, training)
@@ -87,7 +91,9 @@ class Checkpointer(Feature):
         self.schedule = Schedule(settings.checkpoint_every, settings.checkpoint_interval, time.monotonic())
         self.contents = Contents(registry, settings.job)
         self._saver = Saver(directory, quorums, self.contents, self.schedule)
-        self._resumer = Resumer(directory, quorums, self.contents, self._saver)
+        parts = (directory, quorums, self.contents, self._saver)
+        self.snapshots = Snapshots(*parts, self.schedule, self._stalling) if settings.snapshot_dir else None
+        self._resumer = Resumer(*parts, self.snapshots)
         self.replace_partial_copy = self._resumer.replace_partial_copy
         self._looks = self._saves = False
         """Whether the replicas must look for a checkpoint to resume from before they train.
@@ -438,4 +444,6 @@ class Checkpointer(Feature):
         """Stop the background threads."""
         self._saver.stop()
         self._saver.wait(self._settings.timeout)
+        if self.snapshots is not None:
+            self.snapshots.close()
         self._claim.close(release=len(self._quorums.members()) == 1)

@@ -13,6 +13,7 @@ import logging
 import math
 import time
 from contextlib import suppress
+from functools import partial
 
 from ftkit.checkpoint.storage import redact
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
@@ -32,6 +33,7 @@ from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.contents import Contents, Reason, mismatch, version_of
 from ftkit.runtime.checkpoints.probe import probe
 from ftkit.runtime.checkpoints.saver import Saver
+from ftkit.runtime.checkpoints.snapshots import Snapshots
 from ftkit.runtime.checkpoints.source import choose, open_source
 from ftkit.runtime.checkpoints.switch import Switch
 from ftkit.runtime.quorum.quorums import Quorums
@@ -56,7 +58,14 @@ class Resumer:
     The public methods run collectives, so all replicas must call them together.
     """
 
-    def __init__(self, directory: Directory, quorums: Quorums, contents: Contents, saver: Saver) -> None:
+    def __init__(
+        self,
+        directory: Directory,
+        quorums: Quorums,
+        contents: Contents,
+        saver: Saver,
+        snapshots: Snapshots | None,
+    ) -> None:
         self._directory = directory
         self._store = directory.store
         self._settings = directory.settings
@@ -65,6 +74,7 @@ class Resumer:
         self._quorums = quorums
         self._contents = contents
         self._saver = saver
+        self._snapshots = snapshots
         self.loaded: Checkpoint | None = None
         """The checkpoint that this rank has loaded last."""
         self._own: dict[str, bytes] = {}
@@ -153,7 +163,10 @@ class Resumer:
                 logger.error("could not write to the checkpoint_dir: %s", error)
         good = None if chosen is None or chosen.problem else chosen
         is_ahead = version.step > (0 if good is None else good.step)
-        checkpoint = None if self._agree(is_ahead) else self._load_newest(store)
+        if self._load_snapshot(good if store is self._store else None, version.step):
+            checkpoint = good
+        else:
+            checkpoint = None if self._agree(is_ahead) else self._load_newest(store)
         is_first = chosen is None and not has_been_used
         if is_start and checkpoint is None and (leads if is_first else self._settings.group_rank == 0):
             logger.log(
@@ -219,8 +232,20 @@ class Resumer:
             )
         return self._source, start
 
+    def _load_snapshot(self, stored: Checkpoint | None, least_step: int) -> bool:
+        """Load a snapshot that continues the `stored` checkpoint, and return whether there is one.
+
+        The lineage and the last saved version keep naming the stored checkpoint, which joiners can find.
+        """
+        found = None if self._snapshots is None else self._snapshots.find(stored, least_step)
+        if found is None or stored is None:
+            return False
+        self._load_newest(*found)
+        self._saver.saved = version_of(stored)
+        return True
+
     @rare_collections()
-    def _load_newest(self, store: CheckpointStore) -> Checkpoint | None:
+    def _load_newest(self, store: CheckpointStore, snapshot: Checkpoint | None = None) -> Checkpoint | None:
         began, rank, until = time.monotonic(), self._quorums.rank, math.inf
         if store is self._source:  # Another job may be writing there, and all ranks must read the same step.
             newest_us = max((math.ceil(one.time * 1e6) for one in store.checkpoints()), default=0)
@@ -230,7 +255,10 @@ class Resumer:
                 flatten(live)
             except UnsupportedState as error:
                 raise ConfigError(f"the training state cannot be written to a checkpoint: {error}") from None
-            found = store.resume(lambda one: self._read(store, one, live), agree=self._agree, until=until)
+            read = partial(self._read, store, live=live)
+            found = (
+                (snapshot, read(snapshot)) if snapshot else store.resume(read, agree=self._agree, until=until)
+            )
             if found is None and self._agree(self._has_partial_copy):
                 rank.begin_heal()  # I5
                 raise Aborted("the checkpoint that had to replace this spare's partial copy has disappeared")
@@ -253,7 +281,8 @@ class Resumer:
         seconds = time.monotonic() - began
         self._quorums.progress.healed(0, rank.version)
         self._quorums.record("resumed", bytes=checkpoint.nbytes, seconds=seconds)
-        text = "resumed at step %d from the checkpoint %s in %s (%.1f MB in %.2f s)"
+        kind = "snapshot" if snapshot else "checkpoint"
+        text = f"resumed at step %d from the {kind} %s in %s (%.1f MB in %.2f s)"
         text += ", not from resume_from" if self._source not in (None, store) else ""
         text += _ADVICE if self._contents.local is None and self._contents.loop.is_own() else ""
         logger.warning(text, switch.step, checkpoint.name, store.url, checkpoint.nbytes / 1e6, seconds)

@@ -1,0 +1,105 @@
+"""Keep the parts of a replica group's snapshots in a folder on one host.
+
+Each part is a checkpoint directory of its own, which holds one rank's state::
+
+    <snapshot_dir>/<hash of checkpoint_dir and replica id>/<quorum id>-<step>/<rank>/step-000000120-0/
+
+All ranks on the host use the folder, and any of them may delete an old snapshot. No file ever changes.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from ftkit.checkpoint.manifest import checksum
+from ftkit.checkpoint.storage import mount_type
+from ftkit.checkpoint.store import Checkpoint, CheckpointStore
+from ftkit.core.model import Version
+from ftkit.errors import CheckpointDamaged, StorageError
+
+_PART = re.compile(r"([0-9]+)-([0-9]+)/([0-9]+)")
+_CGROUPS = Path("/sys/fs/cgroup")
+_OWN_CGROUP = Path("/proc/self/cgroup")
+_MOST_USED = 0.9
+"""The fraction of the available space that snapshots may take. NCCL and data loaders need /dev/shm too."""
+
+
+class Parts:
+    """The parts that one replica group has on this host."""
+
+    def __init__(self, snapshot_dir: str, location: str, replica_id: str) -> None:
+        """Name the folder. `location` is that of the job's `checkpoint_dir`."""
+        self.root = Path(snapshot_dir, "ftkit-" + checksum(f"{location} {replica_id}".encode())[:16])
+
+    def path(self, version: Version, part: int) -> Path:
+        """Return the folder of a part."""
+        return self.root / f"{version.epoch}-{version.step}" / str(part)
+
+    def listing(self) -> list[tuple[Version, int]]:
+        """Return the version and the number of each part, whether or not it is complete."""
+        names = (_PART.fullmatch(f"{path.parent.name}/{path.name}") for path in self.root.glob("*/*"))
+        return [(Version(int(name[1]), int(name[2])), int(name[3])) for name in names if name]
+
+    def open(self, version: Version, part: int) -> tuple[CheckpointStore, Checkpoint]:
+        """Return a part, or raise `CheckpointError` if its files are incomplete. No tensor is read."""
+        store = CheckpointStore(self.path(version, part))
+        for checkpoint in store.checkpoints():
+            store.reader(checkpoint)
+            if (checkpoint.number, checkpoint.step) == version:
+                return store, checkpoint
+        raise CheckpointDamaged(f"the part of rank {part} is incomplete")
+
+    def starts(self, version: Version, part: int) -> int:
+        """Return how many starts have loaded a part on this host."""
+        return len(list(self.path(version, part).parent.glob(f"{part}.start-*")))
+
+    def note_start(self, version: Version, part: int) -> None:
+        """Count a start that loads a part."""
+        self.path(version, part).with_suffix(f".start-{self.starts(version, part)}").touch()
+
+    def make_folder(self, version: Version) -> None:
+        """Create a snapshot's folder, below one that only this user can open."""
+        self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.root.chmod(0o700)  # This fails if another user has created the folder.
+        self.path(version, 0).parent.mkdir(exist_ok=True)
+
+    def keep_only(self, versions: Collection[Version]) -> None:
+        """Delete all other snapshots."""
+        for folder in set(self.root.glob("*")) - {self.path(version, 0).parent for version in versions}:
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def require_room(self, nbytes: int) -> None:
+        """Raise `StorageError` unless the folder can grow to `nbytes`.
+
+        Files in memory count against the limit of a container, which the kernel enforces by killing.
+        """
+        free = [shutil.disk_usage(self.root).free]
+        if mount_type(str(self.root.resolve())) == "tmpfs":
+            free += _free_memory()
+        room = min(free)
+        for path in self.root.rglob("*.safetensors"):
+            with suppress(OSError):  # Another rank is deleting it.
+                room += path.stat().st_size
+        if nbytes > _MOST_USED * room:
+            raise StorageError(
+                f"snapshots need {nbytes / _MOST_USED / 1e6:.0f} MB in {self.root.parent}, but its size or "
+                f"the memory allows only {room / 1e6:.0f} MB"
+            )
+
+
+def _free_memory() -> Iterator[int]:
+    """Yield the bytes that the host, and each limited cgroup (version 2) of this process, can still give."""
+    yield 1024 * _numbers(Path("/proc/meminfo"))["MemAvailable:"]
+    for own in re.findall(r"(?m)^0::/(.*)$", _OWN_CGROUP.read_text()):
+        for group in (Path(own), *Path(own).parents):
+            with suppress(OSError, ValueError):  # Without a limit, the file is missing or says "max".
+                used = _numbers(_CGROUPS / group / "memory.stat")
+                yield int((_CGROUPS / group / "memory.max").read_text()) - used["anon"] - used["shmem"]
+
+
+def _numbers(file: Path) -> dict[str, int]:
+    return {name: int(number) for name, number, *_ in map(str.split, file.read_text().splitlines())}

@@ -1,0 +1,116 @@
+"""Decide when a replica group takes a snapshot, which host keeps a copy, and which snapshot it resumes from.
+
+A snapshot is a checkpoint whose files stay on the group's hosts. Each rank writes one *part*. The module has
+no clock, I/O or threads.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from enum import Enum, auto
+from typing import NamedTuple
+
+from ftkit.core.model import BROKEN, Version
+
+MOST_STARTS = 2
+"""How many starts may load one snapshot. The state may be what makes them crash (invariant S5)."""
+RETRY_INTERVALS = 10
+"""How many intervals pass after a failure, because an attempt stalls training even if it fails."""
+
+
+class Stage(Enum):
+    """Where a group is in taking a snapshot. A vote ends each stage, so all its ranks are in the same one."""
+
+    IDLE = auto()
+    DUE = auto()
+    WRITING = auto()
+    """Each rank writes its part on its own host."""
+    COPYING = auto()
+    """Each rank downloads the parts of which it keeps a copy."""
+
+
+class Cycle:
+    """The stage of one rank's snapshots."""
+
+    def __init__(self, interval_s: float) -> None:
+        self._interval_s = interval_s
+        self._next_at = -math.inf
+        self.stage = Stage.IDLE
+        self.current = BROKEN
+        """The version of the snapshot that was begun last."""
+        self.complete = BROKEN
+        """The version of the newest snapshot that is complete or was loaded. It must not be deleted (S2)."""
+
+    def ballot(self, now: float, *, busy: bool) -> list[int]:
+        """Return whether this rank wants a snapshot, and whether it is still at work on its stage."""
+        return [int(self.stage in (Stage.IDLE, Stage.DUE) and now >= self._next_at), int(busy)]
+
+    def count(self, reduced: Sequence[int], now: float, *, failed: bool) -> Stage | None:
+        """Take the all-reduced ballots, and return the stage that they have ended with success, if any."""
+        wanted, busy = reduced
+        stage = self.stage
+        if stage in (Stage.IDLE, Stage.DUE):
+            self.stage = Stage.DUE if wanted and not busy else Stage.IDLE
+            return None
+        if busy:
+            return None
+        self.stage = Stage.COPYING if stage is Stage.WRITING and not failed else Stage.IDLE
+        if failed:
+            self._next_at = now + RETRY_INTERVALS * self._interval_s
+            return None
+        if stage is Stage.COPYING:
+            self.complete = self.current
+        return stage
+
+    def begin(self, version: Version, now: float) -> None:
+        """Record that the snapshot of `version` has begun."""
+        self.stage = Stage.WRITING
+        self.current = version
+        self._next_at = now + self._interval_s
+
+
+def copied_parts(hosts: Sequence[str], rank: int) -> list[int]:
+    """Return the parts of which `rank` keeps a copy. `hosts` names each rank's host.
+
+    The ranks of each host share the parts of the previous host among themselves.
+    """
+    order = list(dict.fromkeys(hosts))
+    previous = order[order.index(hosts[rank]) - 1]
+    parts = [part for part, host in enumerate(hosts) if host == previous != hosts[rank]]
+    return own_turns(parts, hosts, rank)
+
+
+def own_turns(parts: Sequence[int], hosts: Sequence[str], rank: int) -> list[int]:
+    """Deal out parts to the ranks on the host of `rank`, and return those that it gets."""
+    return list(parts[hosts[:rank].count(hosts[rank]) :: hosts.count(hosts[rank])])
+
+
+class Found(NamedTuple):
+    """A part that lies on a host."""
+
+    version: Version
+    part: int
+    problem: str
+    """Why the part must not be used, or an empty string."""
+    starts: int
+    """How many starts of the group have loaded this copy of the part."""
+
+
+def objections(found: Sequence[Found], ranks: int, stored: Version) -> dict[Version, str]:
+    """Return the snapshots that are newer than the `stored` checkpoint, newest first.
+
+    `found` lists the parts on all hosts. The value says why a snapshot must not be loaded, or is empty.
+    """
+    result = {}
+    for version in sorted({one.version for one in found if one.version > stored}, reverse=True):
+        parts = [one for one in found if one.version == version]
+        missing = set(range(ranks)) - {one.part for one in parts if not one.problem}
+        if missing:
+            problems = (one.problem for one in parts if one.part in missing)
+            result[version] = next(problems, f"no host has the part of rank {min(missing)}")
+        elif max(one.starts for one in parts) >= MOST_STARTS:
+            result[version] = f"{MOST_STARTS} starts have loaded it, and none has reached the next snapshot"
+        else:
+            result[version] = ""
+    return result

@@ -1,0 +1,189 @@
+"""Take snapshots: frequent checkpoints that stay on the group's hosts, with a copy on the next host.
+
+A snapshot has two stages, and a vote ends each (`core/snapshots.py`). First each rank writes its part, as it
+writes its share of a stored checkpoint. Then a rank of the next host downloads that part. A failure never
+stops training, and a snapshot never replaces a stored checkpoint (invariant S4).
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+
+from ftkit.checkpoint.finite import describe
+from ftkit.checkpoint.manifest import Manifest
+from ftkit.checkpoint.parts import Parts
+from ftkit.checkpoint.share import Share
+from ftkit.checkpoint.store import Checkpoint, CheckpointStore, checkpoint_name
+from ftkit.core.checkpoints import Schedule
+from ftkit.core.model import Quorum, Record
+from ftkit.core.rank import Phase
+from ftkit.core.snapshots import Cycle, Stage, copied_parts
+from ftkit.errors import CheckpointError, ConfigError
+from ftkit.runtime.checkpoints.attempt import Directory
+from ftkit.runtime.checkpoints.contents import Contents, Reason, version_of
+from ftkit.runtime.checkpoints.hosts import GROUP, STORED, Hosts
+from ftkit.runtime.checkpoints.saver import Saver
+from ftkit.runtime.checkpoints.staging import Staging
+from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.quorum.quorums import Quorums
+from ftkit.runtime.state.garbage import rare_collections
+
+logger = logging.getLogger(__name__)
+
+
+class Snapshots(Feature):
+    """One rank's snapshots. The feature must come before `Checkpointer`, whose schedule it reads."""
+
+    def __init__(
+        self,
+        directory: Directory,
+        quorums: Quorums,
+        contents: Contents,
+        saver: Saver,
+        schedule: Schedule,
+        stalling: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        settings = self._settings = directory.settings
+        assert settings.snapshot_dir is not None, "the setting has asked for this feature"
+        self._directory = directory
+        self._quorums = quorums
+        self._contents = contents
+        self._saver = saver
+        self._schedule = schedule
+        self._stalling = stalling
+        self._parts = Parts(settings.snapshot_dir, directory.store.location, settings.replica_id)
+        self._hosts = Hosts(self._parts, quorums, contents)
+        self._cycle = Cycle(settings.snapshot_interval)
+        self._transport = self._hosts.listen() if settings.group_world_size > 1 else None
+        self._addresses: list[str] = []
+        """Where each rank serves its part, if the group has several hosts."""
+        self._thread = threading.Thread()
+        self._has_failed = False
+        self._staged = threading.Event()
+        self._staged.set()
+        self._unstable: set[str] = set()
+        self._previous: Manifest | None = None
+        """This rank's last finite part, which tells a new infinity from one that is there on purpose."""
+
+    def find(self, stored: Checkpoint | None, least_step: int) -> tuple[CheckpointStore, Checkpoint] | None:
+        """Return this rank's part of the snapshot to resume from; see `Hosts.find`."""
+        if self._contents.local is not None:
+            raise ConfigError("snapshot_dir does not work with DiLoCo or LocalSGD; use checkpoint_interval")
+        self._schedule.requested |= stored is None  # A snapshot counts only beside a stored checkpoint (S3).
+        found = self._hosts.find(stored, least_step)
+        if found is not None:
+            self._cycle.complete = version_of(found[1])
+        return found
+
+    def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
+        """Let the copy of the tensors end, because a heal may follow."""
+        self._staged.wait()
+
+    def before_step(self) -> None:
+        """Begin a snapshot that is due, unless a stored checkpoint begins in this step."""
+        rank = self._quorums.rank
+        if self._cycle.stage is not Stage.DUE or self._schedule.due:
+            return
+        if rank.phase is Phase.READY and rank.role.may_serve and not rank.loop.place:
+            self._cycle.begin(rank.version, time.monotonic())
+            self._has_failed = False
+            with self._stalling():
+                self._attempt(self._begin)
+
+    @rare_collections()
+    def _begin(self) -> None:
+        if self._transport is not None and not self._addresses and len(set(self._hosts.names)) > 1:
+            self._addresses = self._hosts.gather(self._transport.address, str)
+        contents, own = self._contents, self._contents.own
+        with contents.collect() as state:
+            share = Share(
+                state, learned=contents.learned(), own=None if own is None else (own.owner, own.save())
+            )
+            staging = Staging(share, contents.trained(), self._unstable)
+        info = {**contents.describe(Reason.PERIODIC), GROUP: self._hosts.group, STORED: self._saver.saved}
+        self._staged.clear()
+        self._start(partial(self._write, share, staging, info, self._hosts.names))
+
+    def _start(self, work: Callable[[], None]) -> None:
+        self._thread = threading.Thread(
+            target=self._attempt, args=(work,), name="ftkit-snapshot", daemon=True
+        )
+        self._thread.start()
+
+    def _attempt(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except Exception as error:
+            self._has_failed = True
+            text = "could not take the snapshot of step %d, so a restart loads an older state: %s"
+            logger.error(text, self._cycle.current.step, error)
+
+    def _write(self, share: Share, staging: Staging, info: Mapping[str, object], hosts: list[str]) -> None:
+        version, rank = self._cycle.current, self._settings.group_rank
+        try:
+            self._unstable |= (changed := staging.finish())
+        finally:
+            self._staged.set()
+        try:
+            if changed:
+                raise CheckpointError(f"{min(changed)} changed within a step; the next one copies it earlier")
+            if self._transport is not None:
+                self._transport.withdraw(keep=False)
+            self._parts.keep_only([self._cycle.complete, version])
+            self._parts.make_folder(version)
+            copies = 2 if self._addresses else 1
+            self._parts.require_room(2 * copies * hosts.count(hosts[rank]) * share.nbytes)  # old and new
+            store, name = CheckpointStore(self._parts.path(version, rank)), checkpoint_name(version.step, "0")
+            receipt = store.write(name, share, stage=False)
+        finally:
+            share.release()
+        lineage = self._directory.lineage()
+        part = store.commit(
+            name, [receipt], info=info, number=version.epoch, lineage=lineage, previous=self._previous
+        )
+        assert part is not None, "nothing can forbid this commit"
+        if part.non_finite:
+            raise CheckpointError(f"the state has {describe(part.non_finite)}")
+        self._previous = part.manifest
+        if self._transport is not None and self._addresses:
+            self._transport.publish_folder(str(version.step), self._parts.path(version, rank))
+
+    def _copy(self) -> None:
+        for part in copied_parts(self._hosts.names, self._settings.group_rank):
+            self._hosts.download(self._addresses[part], self._cycle.current, part)
+
+    def before_ballot(self) -> None:
+        """Wait until the tensors are copied, because the optimizer is about to change them."""
+        if not self._staged.is_set():
+            with self._stalling():
+                self._staged.wait()
+
+    def ballot(self) -> Numbers:
+        """Return this rank's status. All groups stall in the same steps, but each fails by itself."""
+        numbers = self._cycle.ballot(time.monotonic(), busy=self._thread.is_alive())
+        return Numbers(job=numbers, group=[self._has_failed])  # The thread sets the flag before it ends.
+
+    def read_ballot(self, reduced: Numbers) -> None:
+        """Go on to the next stage if all ranks have ended this one."""
+        ended = self._cycle.count(reduced.job, time.monotonic(), failed=bool(reduced.group[0]))
+        if ended is Stage.WRITING and self._addresses:
+            self._start(self._copy)
+        elif ended is Stage.COPYING:
+            self._quorums.record("snapshot", saved=self._cycle.complete.step)
+
+    def close(self) -> None:
+        """Stop serving. Free the host's memory if the state is in storage, or with peers that train on."""
+        if self._thread.is_alive() and self._cycle.stage is Stage.WRITING:
+            self._thread.join(self._settings.timeout)
+        if self._transport is not None:
+            self._transport.close()
+        rank = self._quorums.rank
+        if rank.version.step > 0 and (
+            self._saver.saved >= rank.version or (rank.planned and not rank.all_leave)
+        ):
+            self._parts.keep_only([])
