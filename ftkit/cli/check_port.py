@@ -18,6 +18,7 @@ import contextlib
 import json
 import shlex
 import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -94,6 +95,8 @@ def run(args: argparse.Namespace) -> int:
     findings: list[Finding] = []
     folder = Path(tempfile.mkdtemp(prefix="ftkit-check-port-"))
     with contextlib.ExitStack() as stack:
+        for number in (signal.SIGTERM, signal.SIGHUP):  # These must put the script's files back too.
+            stack.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
         stack.callback(shutil.rmtree, folder / "etcd", ignore_errors=True)
         check = Check(
             script=script,
