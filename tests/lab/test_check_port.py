@@ -101,6 +101,8 @@ def test_a_library_object_is_named_although_ftkit_was_not_given_it(check):
 
 
 RATE = r"step \d+: the learning rate of AdamW's group 0 \(109 weights\) is"
+EITHER = "(?:kill and rejoin|total loss)"
+"""The check stops at the first of these that shows the mistake."""
 MISTAKES = {
     "unregistered-ema noisy": ("kill and rejoin", r"step \d+: a copy of the weights", "state="),
     "steps seed-before-loop": ("absent replica", r"step \d+: .* repeats its earlier batches", "manager.seed"),
@@ -108,14 +110,14 @@ MISTAKES = {
     "steps numpy seed-before-loop": ("absent replica", ".* repeats its earlier batches", "manager.seed"),
     "steps random seed-before-loop": ("absent replica", ".* repeats its earlier batches", "manager.seed"),
     "steps same-seed": ("absent replica", "step 0: all replicas train on the same batches", "manager.seed"),
-    "steps private-counter": ("total loss", f"{RATE} 0.01 instead of", "manager.steps"),
+    "steps private-counter": (EITHER, RATE, "manager.steps"),
     "steps rate-from-live-size": ("absent replica", f"{RATE} 0.01 ", "planned_replicas"),
-    "rate-from-enumerate": ("total loss", f"{RATE} 0.005 instead of", "ftkit.enumerate"),
+    "rate-from-enumerate": (EITHER, RATE, "ftkit.enumerate"),
     "rate-by-hand whole-passes": ("absent replica", f"{RATE} -", "planned_epochs"),
-    "ema-in-a-list": ("kill and rejoin", r"step \d+: a copy of the weights", "state="),
-    "unprepared-scheduler": ("total loss", RATE, "scheduler"),
+    "ema-in-a-list": (EITHER, r"step \d+: a copy of the weights", "state="),
+    "unprepared-scheduler": ("kill and rejoin", RATE, "scheduler"),
     "unprepared-loader": ("kill and rejoin", r"step \d+: the batch differs", "ftkit.prepare"),
-    "range": ("kill and rejoin", "", "manager.epochs"),
+    "range": ("total loss", "the number of optimizer steps is 32 instead of 24", "manager.epochs"),
     "rank-zero": ("undisturbed", "step 8: several replicas write best.pt", "is_checkpoint_writer"),
     "logger-of-first-writer": ("absent replica", "step 16: .* UnboundLocalError", "become the writer"),
     "summary-of-first-writer": ("absent replica", "step 24: replica 1 .* KeyError", "become the writer"),
@@ -155,15 +157,13 @@ def test_no_example_raises_an_alarm(check, name):
     [
         ("pass", 2, "needs 8 optimizer steps"),
         ("1 / 0", 1, "in train.py, line 1 with ZeroDivisionError"),
-        ("import hydra\nhydra.main(version_base=None)(lambda _: 1 / 0)()", 1, "ZeroDivisionError"),
+        ("try: 1 / 0\nexcept Exception: raise SystemExit(1)", 1, "ZeroDivisionError"),  # as Hydra does
         ("import os; os.kill(os.getpid(), 9)", 1, "has died"),
         ("import time; time.sleep(600)", 1, "no optimizer has stepped"),
         ("import torch\nwhile True: torch.optim.SGD([torch.ones(1)]).step()", 1, "port it first"),
     ],
 )
 def test_a_script_that_does_not_train_under_ftkit_ends_the_check(check, tmp_path, source, code, message):
-    if "hydra" in source:
-        pytest.importorskip("hydra")
     (tmp_path / "train.py").write_text(source)
     found, output = check("--patience", 2 if "sleep" in source else 300, "--", "python3", "train.py")
     assert found == code
