@@ -10,6 +10,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from ftkit.data.lanes.archives import checked
@@ -101,7 +102,10 @@ def reproducible(stream: Any, epoch: int, seed: int) -> Any:
     """Return a lane that yields the same samples in every process, and other orders in other epochs."""
     if _is(stream, "webdataset", "DataPipeline"):
         stream = copy.copy(stream)
-        stream.pipeline = [new for stage in stream.pipeline for new in _replacements(stage, seed)]
+        stages = [new for stage in stream.pipeline for new in _replacements(stage, seed)]
+        stream.pipeline = stages[:1]
+        for opener, stage in pairwise(stages):
+            stream.pipeline += [partial(checked, opener)] * (_name(stage) == "tar_file_expander") + [stage]
     elif _is(stream, "datasets", "IterableDataset"):
         for stage in _stages(stream):
             # After reading in threads, `datasets` sleeps for seconds. That would stall the job once per lane.
@@ -130,13 +134,8 @@ def _replacements(stage: Any, seed: int) -> list[Any]:
             key: value for key, value in stage.kw.items() if key == "handler"
         }
         expand = type(stage)(parts.tar_file_expander, *stage.args, **stage.kw)
-        return [
-            partial(parts.url_opener, **handler),
-            checked,
-            expand,
-            partial(parts.group_by_keys, **handler),
-        ]
-    return [] if name in _SPLITTERS else [checked, stage] if name == "tar_file_expander" else [stage]
+        return [partial(parts.url_opener, **handler), expand, partial(parts.group_by_keys, **handler)]
+    return [] if name in _SPLITTERS else [stage]
 
 
 def files_of(lane: Any) -> str:
