@@ -4,10 +4,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import cast
 
 import torch
 
 from ftkit.runtime.state.host_copy import HostCopy
+
+_SLICE = 1 << 20
+"""The number of elements that are converted at once, which take at most 8 MB."""
+
+
+def _norm_of(flat: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    """Return a tensor's norm in `dtype`. torch converts it by a copy, except to float32 on a GPU."""
+    if len(flat) > _SLICE and dtype != flat.dtype and (flat.is_cpu or dtype != torch.float32):
+        flat = torch.stack([_norm_of(part, dtype) for part in flat.split(_SLICE)])
+    return cast(torch.Tensor, torch.linalg.vector_norm(flat, dtype=dtype))
 
 
 class Norms:
@@ -48,7 +59,7 @@ class Norms:
             norm: float | HostCopy = math.sqrt(squares)
         else:  # A scaler would apply finite values whose squares overflow, so their norm must stay finite.
             least = torch.float64 if self.is_exact and self.loss_scale else torch.float32
-            measured = torch.linalg.vector_norm(flat, dtype=torch.promote_types(flat.dtype, least))
+            measured = _norm_of(flat, torch.promote_types(flat.dtype, least))
             norm = HostCopy(measured)
             if self.withholds and divided_by and not (flat.is_cpu and measured < math.inf):
                 gradients.masked_fill_(~(measured < math.inf), 0)
