@@ -290,10 +290,18 @@ class Batches(LoaderProxy):
                 lag=after.lag - 1,
                 skipped_before=after.num_skipped + (within.left(total) or 0),
             )
-        if self._epochs.source.is_shared:
-            self._feed.deal(start, after, owners[: len(positions)], positions, count)
+        is_shared, takers = self._epochs.source.is_shared, self._feed.takers()
+
+        def label(share: int) -> str:
+            position = positions[share if is_shared else 0]
+            if isinstance(epoch, IndexedEpoch) and (is_shared or takers[share] == me):
+                return f"dataset indices {epoch.order.indices(position)}"
+            return f"batch {position} of epoch {start.epoch}" + ("" if is_shared else f" on {takers[share]}")
+
+        if is_shared:
+            self._feed.deal(start, after, owners[: len(positions)], positions, count, label=label)
         else:
-            self._ledger.draw(after, Deal(start.epoch, self._feed.takers(), lambda _: spans, can_move=False))
+            self._ledger.draw(after, Deal(start.epoch, takers, lambda _: spans, can_move=False, label=label))
         self._index = start.index
         slot = owners.index((me, self._feed.rank))
         self._stands_in = slot >= len(positions)
@@ -314,9 +322,9 @@ class Batches(LoaderProxy):
     def _draw_from(self, lanes: LanedSource) -> Any:
         """Draw from lanes. They decide which ranks have a batch, so the ledger's positions only count."""
         start = self._ledger.head
-        owners = self._feed.owners()
+        owners = self._feed.owners(is_moved=False)
         with self._runtime.spend(Use.DATA):
-            draw = lanes.deal(start, owners, (self._manager.replica_id, self._feed.rank))
+            draw = lanes.deal(start, owners, (self._manager.replica_id, self._feed.rank), self._feed.owners())
         if self._loop is None:
             self._loop = max(start.loop, self._next_loop)
         if not draw.served:  # The lanes are empty, or their last batches were skipped.
@@ -330,7 +338,8 @@ class Batches(LoaderProxy):
             draw.served,
             [at for span in spans for at in range(*span)],
             len(owners),
-            in_lanes=True,
+            label=lambda share: lanes.label(start.epoch, draw.spots[share : share + 1]),
+            skipped_in_lane=draw.num_skipped,
         )
         self._index = start.index
         self._stands_in = (self._runtime.acts_for, self._feed.rank) not in draw.served

@@ -278,7 +278,9 @@ class Cursor(Feed):
         self.draws.append(drawn)
         self._read_ahead.note_draw(self._name, ends=self._loop is not None or self.stream.total is not None)
         key = self._passes.step, len(self.draws)
-        self.ledger.draw(start.drawn(drawn.after), Deal(0, takers, drawn.of_replica))
+        share, indices = drawn.of_replica, self.stream.indices
+        deal = Deal(0, takers, share, label=lambda i: f"dataset indices {indices(share(i))}")
+        self.ledger.draw(start.drawn(drawn.after), deal)
         if (drawn.short or self._global_batch_size is not None) and key != self._weighed:
             self._weighed = key
             # All replicas see the same batch, so all of them set a weight in this step.

@@ -42,13 +42,13 @@ class Dealer(Feed):
         self._ranks: dict[str, int] = {}
         """The number of ranks of each replica. Empty if all replicas have the same number."""
         self._num_failed = 0
+        self._failed_deals: list[Deal] = []
         self.has_committed = False
 
-    def owners(self) -> list[tuple[str, int]]:
-        """Return the replica and the rank that take each batch of a draw."""
-        return [
-            (taker, rank) for taker in self.takers() for rank in range(self._ranks.get(taker, self.num_ranks))
-        ]
+    def owners(self, *, is_moved: bool = True) -> list[tuple[str, int]]:
+        """Return the replica and the rank that take each batch of a draw, or that would without a repeat."""
+        takers = self.takers() if is_moved else self._runtime.step_members()
+        return [(taker, rank) for taker in takers for rank in range(self._ranks.get(taker, self.num_ranks))]
 
     def is_new(self, kind: str, start: Place) -> bool:
         """Record a collective of the draw at `start`, and return whether this step has yet to run it."""
@@ -65,14 +65,23 @@ class Dealer(Feed):
         positions: list[int],
         count: int,
         *,
-        in_lanes: bool = False,
+        label: Callable[[int], str],
+        skipped_in_lane: int | None = None,
     ) -> None:
         """Record that the ranks `served` take these positions, while the others of `count` ranks stand in."""
         if not self.ledger.deals:
             self._own_ranks = []
             self._first_hash = 0
         takers = [taker for taker, _ in served]
-        deal = Deal(start.epoch, takers, lambda i: [(positions[i], positions[i] + 1)], can_move=not in_lanes)
+        in_lanes = skipped_in_lane is not None
+        deal = Deal(
+            start.epoch,
+            takers,
+            lambda i: [(positions[i], positions[i] + 1)],
+            not in_lanes,
+            label,
+            skipped_in_lane,
+        )
         self.ledger.draw(after, deal)
         self._own_ranks += [rank for taker, rank in served if taker == self._runtime.acts_for]
         own = self._own_ranks.count(self.rank) if self._runtime.copies > 1 else len(self._own_ranks)
@@ -143,11 +152,12 @@ class Dealer(Feed):
         """Advance past the batches of the committed step."""
         super().on_commit()
         self._asked.clear()
-        self._num_failed = 0
+        self._num_failed, self._failed_deals = 0, []
         self.has_committed = True
 
     def on_abort(self) -> None:
         """Put back the batches of a failed step."""
+        self._failed_deals = self.ledger.deals or self._failed_deals
         super().on_abort()
         self._asked.clear()
         self._num_failed += self._runtime.role is not Role.REHEARSING
@@ -177,12 +187,14 @@ class Dealer(Feed):
         far, near = highest(reached * has_failed), _FAR - highest((_FAR - reached) * has_failed)
         if place.within.position < near < far:
             skipped = (*place.within.holes, (place.within.position, near))
+            shares = [(deal, i) for deal in self._failed_deals for i in range(len(deal.takers))]
             logger.warning(
                 "%d batches of %r are skipped, because their training step failed %d times in a row: the "
-                "script discarded one of these batches on some replicas but not on the others",
+                "script discarded one of these batches on some replicas but not on the others (%s)",
                 num_positions(skipped),
                 self._name,
                 TRIES,
+                "; ".join(deal.label(i) for deal, i in shares if max(deal.share(i))[0] < near),
             )
             self._num_failed = 0
             self.ledger.move_to(replace(place, within=place.within.skipping(skipped)))

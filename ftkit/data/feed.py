@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Collection, Iterator
 
 from ftkit.core.role import Role
+from ftkit.core.triage import Data
 from ftkit.data.ledger import Entry, Ledger
 from ftkit.data.stream import num_positions
 from ftkit.manager import Manager, loader_interface, passes_of
@@ -43,19 +44,35 @@ class Feed(Feature):
         """
         return self._runtime.takers()
 
-    def can_move(self) -> bool | None:
-        """Return whether the replicas could swap the running step's batches, or None if it has none."""
-        if not self.ledger.deals:
-            return None
-        return all(deal.can_move for deal in self.ledger.deals) and not self._runtime.shardings_differ()
+    def mobility(self) -> Data:
+        """Return how the replicas could swap the running step's batches."""
+        deals = self.ledger.deals
+        if not deals:
+            return Data.UNKNOWN
+        if self._runtime.shardings_differ() or any(
+            not d.can_move and d.skipped_in_lane is None for d in deals
+        ):
+            return Data.FIXED
+        return Data.MOVABLE if all(deal.can_move for deal in deals) else Data.LENDABLE
+
+    def num_skipped_before(self) -> int:
+        """Return how many batches were skipped directly before this rank's, in the same lane."""
+        return max((deal.skipped_in_lane or 0 for deal in self.ledger.deals), default=0)
+
+    def describe_batches_of(self, replicas: Collection[str]) -> str:
+        """Name the samples that these replicas have drawn in the running step."""
+        deals = self.ledger.deals
+        labels = [deal.label(i) for deal in deals for i, taker in enumerate(deal.takers) if taker in replicas]
+        return f"the loader {self._name!r}: {'; '.join(labels)}" if labels else ""
 
     def skip_batches_of(self, replicas: Collection[str]) -> None:
         """Skip for good what these replicas have drawn in the running step, which the caller makes fail."""
         if entries := sorted(self.ledger.held_by(replicas)):
             self.ledger.propose(entries)
-            spans = [span for _, span in entries]
-            message = "skipping %d of the %s of the loader %r, in the ranges %s"
-            logger.warning(message, num_positions(spans), self._unit, self._name, spans)
+            number = num_positions(span for _, span in entries)
+            logger.warning(
+                "skipping %d of the %s of %s", number, self._unit, self.describe_batches_of(replicas)
+            )
 
     def on_quorum(self) -> None:
         """Tell the peers which positions this replica skips. A new quorum follows every failed step."""

@@ -84,6 +84,10 @@ class Deal(NamedTuple):
     """Returns the positions of the share with the given number."""
     can_move: bool = True
     """Whether another replica could take a share. That is not so if each replica reads its own data."""
+    label: Callable[[int], str] = "share {}".format
+    """Returns the words with which a user finds the samples of the share with the given number."""
+    skipped_in_lane: int | None = None
+    """How many batches were skipped directly before this rank's in its lane, or None without lanes."""
 
     def held_by(self, is_wanted: Callable[[str], bool]) -> Iterator[Span]:
         """Yield the positions of the wanted replicas."""

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from ftkit.core.model import Quorum, Record
+from ftkit.core.triage import Data
 
 
 class Numbers(msgspec.Struct, frozen=True):
@@ -74,9 +75,17 @@ class Feature:
         """Return whether a step that has passed the vote is committed. All ranks must answer alike."""
         return True
 
-    def can_move(self) -> bool | None:
-        """Return whether the replicas could swap this feature's current batches, or None without any."""
-        return None
+    def mobility(self) -> Data:
+        """Return how the replicas could swap this feature's current batches, or `UNKNOWN` without any."""
+        return Data.UNKNOWN
+
+    def num_skipped_before(self) -> int:
+        """Return how many batches were skipped directly before this rank's, in the same lane."""
+        return 0
+
+    def describe_batches_of(self, replicas: Collection[str]) -> str:
+        """Name the samples that these replicas have drawn in the step, or return "" without any."""
+        return ""
 
     def skip_batches_of(self, replicas: Collection[str]) -> None:
         """Skip for good the batches that these replicas have drawn in the step, which is not approved."""

@@ -8,6 +8,7 @@ import torch.distributed.checkpoint as dcp
 from torch.utils.data import DataLoader, DistributedSampler
 
 import ftkit
+from ftkit.core.triage import Data
 from tests.algorithms.conftest import replicas
 from tests.data.jobs import Script
 from tests.data.test_batches import CASES, case
@@ -36,7 +37,7 @@ def test_all_replicas_skip_the_batch_that_one_of_them_names(replicas, make):
                 if manager.current_step() == 1 and not suspect:
                     suspect = batch.tolist()
                     feed = loader._cursor if make is ftkits else loader._feed
-                    assert feed.can_move()
+                    assert feed.mobility() is Data.MOVABLE
                     feed.skip_batches_of(["r1"] if rank == 0 else [])
                 script.train(batch)
         return script.seen, suspect, loader.num_skipped

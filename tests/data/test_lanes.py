@@ -42,7 +42,7 @@ class Rank:
     def train(self, steps=10**6, epoch=0):
         try:
             for _ in range(steps):
-                _, owners, is_last, batch, _ = self.source.deal(Place(epoch), [ME], ME)
+                _, owners, is_last, batch, *_ = self.source.deal(Place(epoch), [ME], ME)
                 assert owners == [ME]
                 self.source.settle(Place(epoch, index=1), {"a"})
                 self.trained += (batch["cls"] if isinstance(batch, dict) else batch).tolist()

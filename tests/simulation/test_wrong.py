@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from ftkit.core import dispute, triage
 from ftkit.core.sequence import Predictor
 from ftkit.core.triage import Triage
 from tests.simulation.run import AILMENTS, draw_wrong, run
-from tests.simulation.wrong import HARMLESS
+from tests.simulation.wrong import HARMLESS, STRETCHES
 
 
 def seeds_of(kind, count):
@@ -50,6 +52,14 @@ def a_member_is_blamed_for_its_batch(patch):
     patch.setattr(Triage, "_is_sick", lambda *_: True)
 
 
+def a_fault_is_own_without_evidence(patch):
+    patch.setattr(Triage, "_own_faults", lambda self: [[*one.suspects] for one in self._attempts])
+
+
+def no_lane_is_lent(patch):
+    patch.setattr(Triage, "_move", lambda *_: None)
+
+
 def the_last_holder_is_excluded(patch):
     met = Triage.met
     patch.setattr(Triage, "met", lambda self, reduced, holders: met(self, reduced, [*holders, "nobody"]))
@@ -75,3 +85,30 @@ def every_overflow_is_suspect(patch):
 def test_each_check_catches_its_bug(plant, kind, invariant, monkeypatch):
     plant(monkeypatch)
     assert any(run(draw_wrong(seed)).invariant == invariant for seed in seeds_of(kind, 20))
+
+
+def with_stretch(kind, count):
+    return (run(replace(draw_wrong(seed), ailment=kind)) for seed in seeds_of("poison", count))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", STRETCHES)
+@pytest.mark.parametrize("count", [4, pytest.param(50, marks=pytest.mark.extended)])
+def test_a_bad_stretch_of_data_excludes_nobody_and_hides_no_sick_member(kind, count):
+    for outcome in with_stretch(kind, count):
+        assert not outcome.violation, run(outcome.schedule, keep_story=True)
+        assert outcome.checks.job.ailment.dismissed == kind.startswith("nan")
+        assert outcome.checks.job.ailment.skips
+
+
+@pytest.mark.parametrize(
+    ("plant", "kind"),
+    [
+        (a_fault_is_own_without_evidence, "stretch in lanes"),
+        (a_fault_is_own_without_evidence, "stretch with fixed batches"),
+        (no_lane_is_lent, "nan and a stretch in lanes"),
+    ],
+)
+def test_a_stretch_catches_blame_without_evidence(plant, kind, monkeypatch):
+    plant(monkeypatch)
+    assert any(outcome.invariant == "I20" for outcome in with_stretch(kind, 20))

@@ -24,7 +24,10 @@ MAX_RETRIES = 6
 DISAGREEMENTS = ("other rate", "other size")
 SICKNESSES = ("nan", "huge", "nan with fixed batches", "nan until its peers die")
 HARMLESS = ("poison", "spike", "overflow")
+STRETCHES = ("stretch", "stretch in lanes", "stretch with fixed batches", "nan and a stretch in lanes")
 CULPRIT, ONSET = "r0", 12
+STRETCH = 6
+"""The number of bad batches in a row that the last member draws at `ONSET`."""
 NAN, HUGE = 2**60, 10**6
 
 
@@ -35,6 +38,8 @@ class Ailment:
     kind: str
     skipped: set[int] = field(default_factory=set)
     """The steps whose poisoned batch is skipped."""
+    skips: set[int] = field(default_factory=set)
+    """The quorums in which a batch of the stretch was skipped."""
     sizes: dict[object, int] = field(default_factory=dict)
     """The size of each all-reduce that a member has started."""
     dismissed: bool = False
@@ -46,9 +51,10 @@ class WrongProcess(Process):
     def __init__(self, trainer: Trainer, place: int, version: Version, state: int) -> None:
         super().__init__(trainer, place, version, state)
         self.ailment = self.replica.job.ailment
-        self.triage = Triage(is_on=True, most_faults=30)
+        self.triage = Triage(is_on=True, most_faults=STRETCH + 2)
         self._predictor = Predictor()
         self._takers: tuple[str, ...] = ()
+        self._is_trial = False
 
     def _has(self, kind: str) -> bool:
         is_afflicted = self.name == CULPRIT and self.place == len(self.trainer.ranks) - 1
@@ -72,13 +78,14 @@ class WrongProcess(Process):
     def _after_meeting(self) -> None:
         rank, self._predictor = self.rank, Predictor()
         rank.settle_dispute(self._reduced[3:])
-        if sick := self.triage.met(self._reduced[:3], rank.plan.sources):
-            rank.dismiss(sick, Fault.SICK, "it is sick")
+        action, names, _ = self.triage.met(self._reduced[:3], rank.plan.sources)
+        if names:
+            rank.dismiss(names, Fault.SICK if action is Action.EXCLUDE else Fault.FAILS, action.value)
 
     def _give_up(self) -> None:
         rank, kind = self.rank, self.ailment.kind
         invariant = "I18" if kind in DISAGREEMENTS else "I20"
-        if self.name != CULPRIT or kind in HARMLESS:
+        if self.name != CULPRIT or kind in HARMLESS or kind.startswith("stretch"):
             raise Violation(invariant, f"the healthy {self.name} gives up: {rank.gave_up}")
         if rank.plan.sources == (self.name,):
             raise Violation(invariant, f"{self.name} is dismissed although only it holds the state")
@@ -89,6 +96,7 @@ class WrongProcess(Process):
 
     def _compute(self) -> None:
         self._takers = self.triage.takers(self._members())
+        self._is_trial = self.triage.is_trial(self._members())
         super()._compute()
 
     def _size(self) -> int:
@@ -131,6 +139,9 @@ class WrongProcess(Process):
             return HUGE
         if kind == "poison" and is_due and self._takers[0] == self.name and step not in self.ailment.skipped:
             return NAN
+        is_in_stretch = "stretch" in kind and step == ONSET and len(self.ailment.skips) < STRETCH
+        if is_in_stretch and self._takers[-1] == self.name:
+            return NAN
         if kind == "overflow" and is_due and self.name == CULPRIT:
             return NAN
         return random.Random(f"{step} {self.name}").randint(1, 4)
@@ -153,14 +164,16 @@ class WrongProcess(Process):
     def _approves(self, norms: list[int]) -> bool:
         assert self.rank.phase is Phase.VOTING
         kind, job = self.ailment.kind, self.replica.job
-        data = Data.FIXED if "fixed" in kind else Data.MOVABLE
+        data = Data.FIXED if "fixed" in kind else Data.LENDABLE if "lanes" in kind else Data.MOVABLE
         scale = 1024.0 if kind == "overflow" else None
         reports = {
             name: Report([math.nan if norm == NAN else norm], 4 * FACTOR, data, scale)
             for name, norm in zip(self._members(), norms, strict=True)
         }
-        action, names, _ = self.triage.judge(reports)
+        action, names, _ = self.triage.judge(reports, is_trial=self._is_trial)
         if action is Action.COMMIT:
+            if data is Data.LENDABLE and self._takers != self._members():
+                raise Violation("I20", f"{self.name} commits a step with borrowed batches")
             if scale is None and (NAN in norms or min(norms) < HUGE == max(norms)):
                 raise Violation("I20", f"{self.name} commits a step with the norms {norms}")
             return True
@@ -168,6 +181,9 @@ class WrongProcess(Process):
             raise Violation("I20", f"{self.name} refuses a step because of an ordinary {kind}")
         if action is Action.SKIP:
             self.ailment.skipped.add(self.rank.version.step)
+            self.ailment.skips.add(self.rank.quorum.id)
+        if action is Action.GIVE_UP and "stretch" in kind and len(reports) > 1:
+            raise Violation("I20", f"{self.name} stops the job because of a short stretch")
         if action is Action.EXCLUDE and "peers die" in kind and self.name == CULPRIT:
             self.ailment.kind = "nan"
             for name in sorted(set(reports) - set(names)):

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 from ftkit.data.lanes.dataset import Lanes
 from ftkit.data.lanes.reader import warn_once
-from ftkit.data.lanes.table import LaneTable, Offer, Owner, Report, Spot
+from ftkit.data.lanes.table import Cursor, LaneTable, Offer, Owner, Report, Spot
 from ftkit.data.lanes.workers import Pool
 from ftkit.data.ledger import Place
 from ftkit.data.positions import parts_of
@@ -73,6 +73,10 @@ class Draw(NamedTuple):
     batch: Any
     place: object
     """Identifies this rank's batch. It is None for a filler."""
+    spots: list[Spot]
+    """The batches of `served`, except those of the ranks that have died."""
+    num_skipped: int
+    """How many batches were skipped directly before this rank's, in the same lane."""
 
 
 class LanedSource:
@@ -102,11 +106,22 @@ class LanedSource:
         self._spots: dict[tuple[int, int], Spot] = {}
         """The batches of all ranks since the last commit, by their epoch and position in the ledger."""
 
-    def deal(self, start: Place, owners: Sequence[Owner], me: Owner) -> Draw:
-        """Make the draw at the ledger's place `start`. All ranks must call this together."""
+    def deal(self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner] = ()) -> Draw:
+        """Make the draw at the ledger's place `start`. All ranks must call this together.
+
+        In a trial of `check_gradients`, each of `takers` gets the batch of the owner at the same index.
+        """
         key = start.epoch, start.index
-        self._draws[key] = draw = self._draws.get(key) or self._draw(start, owners, me)
+        self._draws[key] = draw = self._draws.get(key) or self._draw(start, owners, me, takers or owners)
         return draw
+
+    def label(self, epoch: int, spots: Sequence[Spot]) -> str:
+        """Return the offsets and the files of these batches."""
+        lanes, size = self._lanes, self._loader.batch_size or 1
+        return "; ".join(
+            f"samples {at} to {at + size - 1} of {lanes.name_of(lanes.locate(epoch, number)[0])}"
+            for number, at in spots
+        )
 
     def _committed_table(self, epoch: int) -> LaneTable:
         """Return a copy of an epoch's table for this loader's batch size, which a resume may have changed."""
@@ -120,7 +135,7 @@ class LanedSource:
             raise JobMismatch(f"ranks share lanes, so this epoch needs a batch size of {table.batch_size}")
         return replace(table.copy(), batch_size=size)
 
-    def _draw(self, start: Place, owners: Sequence[Owner], me: Owner) -> Draw:
+    def _draw(self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner]) -> Draw:
         before = self._draws.get((start.epoch, start.index - 1))
         table = before.table.copy() if before else self._committed_table(start.epoch)
         self._pool.begin(start.epoch, table.block)
@@ -138,13 +153,33 @@ class LanedSource:
         spans, _ = start.within.take(len(offers), None)
         for at, offer in zip((at for span in spans for at in range(*span)), offers, strict=True):
             self._spots[start.epoch, at] = table.cursors[offer.key].spot
+        cursors = {offer.key: table.cursors[offer.key] for offer in offers}
+        num_skipped = max([table.skipped_before(one) for one in cursors.values() if one.owner == me] or [0])
         served = [table.take(offer) for offer in offers] + silent
+        is_filler = place is None
+        if takers != owners:
+            taker_of = dict(zip(owners, takers, strict=True))
+            served = [taker_of[owner] for owner in served]
+            lent = {
+                key: cursor for key, cursor in cursors.items() if taker_of[cursor.owner] == me != cursor.owner
+            }
+            batch = self._borrow(lent, batch)
+            is_filler = batch is None or me not in served
         if offers and all(offer.is_last for offer in offers):  # The remaining lanes may be empty.
             self._agree(table, owners, me, (), abstains=False)
-        if served and place is None:
+        if served and is_filler:
             batch = copy.deepcopy(self._pool.filler(me))
         is_last = table.has_ended or (not offers and len(self._draws) >= _MOST_LOST_DRAWS)
-        return Draw(table, served, is_last, batch, place)
+        spots = [cursor.spot for cursor in cursors.values()]
+        return Draw(table, served, is_last, batch, place, spots, num_skipped)
+
+    def _borrow(self, lent: dict[int, Cursor], own: Any) -> Any:
+        """Return the batch at another rank's cursor, or `own` without one. All ranks wait for the replays."""
+        self._pool.replace_filler()  # It may be the bad batch.
+        while True:
+            batch = self._pool.borrow(*next(iter(lent.items()))) if lent else own
+            if b"seeks" not in (self._exchange(b"seeks" if lent and batch is None else b"ready") or ()):
+                return batch
 
     def _agree(
         self, table: LaneTable, owners: Sequence[Owner], me: Owner, skips: tuple[Spot, ...], *, abstains: bool

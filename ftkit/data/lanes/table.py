@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
+from itertools import count, takewhile
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -187,6 +188,11 @@ class LaneTable(Struct):
     def following(self, cursor: Cursor) -> int:
         """Return the position of a cursor after its next batch."""
         return cursor.position + cursor.stride * self.batch_size
+
+    def skipped_before(self, cursor: Cursor) -> int:
+        """Return how many batches were skipped directly before a cursor's next one."""
+        earlier = ((cursor.number, cursor.position - n * cursor.stride * self.batch_size) for n in count(1))
+        return len([*takewhile(self.skipped.__contains__, earlier)])
 
     def owned_by(self, owner: Owner) -> dict[int, Cursor]:
         """Return the cursors of a rank."""

@@ -186,6 +186,7 @@ class Pool:
         self._lanes: dict[int, OpenLane] = {}
         self._owned: Mapping[int, Cursor] = {}
         self._spare = Loaded()
+        self._first_filler = 0
         self.epoch = self._block = -1
 
     def begin(self, epoch: int, block: int) -> None:
@@ -212,6 +213,28 @@ class Pool:
         if lane := self._lanes.pop(key, None):
             lane.worker.set_lanes([other for other in lane.worker.lanes if other is not lane])
 
+    def _is_open(self, key: int, cursor: Cursor) -> bool:
+        lane = self._lanes.get(key)
+        if lane is None or lane.start[1].number != cursor.number:
+            return False
+        return cursor.position in lane.loaded or cursor.position == lane.reached
+
+    def _report_replay(self, lane: OpenLane) -> None:
+        if lane.replayed:
+            self._on_progress(lane.replayed // self._block, lane.reached // self._block)
+            lane.replayed = 0
+
+    def borrow(self, key: int, cursor: Cursor) -> Any:
+        """Return the batch at another rank's cursor, or None after one slice of the replay to it."""
+        key = -1 - key  # The next commit closes the lane.
+        if not self._is_open(key, cursor):
+            self._open(key, cursor, seeks=True)
+        lane = self._lanes[key]
+        if lane.seeks:
+            lane.worker.seek(lane, waits=True)
+            self._report_replay(lane)
+        return None if lane.seeks else self.load(key, cursor.position, cursor.position)[0].batch
+
     def ready(self, cursors: Mapping[int, Cursor], moved: list[int], *, needs_all: bool) -> list[int]:
         """Open the rank's lanes, and return the keys of those that do not replay in the background.
 
@@ -219,16 +242,13 @@ class Pool:
         """
         self._owned = cursors
         for key, cursor in cursors.items():
-            lane = self._lanes.get(key)
-            is_open = lane and (cursor.position in lane.loaded or cursor.position == lane.reached)
-            if not (lane and is_open and lane.start[1].number == cursor.number):
+            if not self._is_open(key, cursor):
                 is_short = key in moved and cursor.replay <= 2 * POINT_EVERY * self._block
                 self._open(key, cursor, seeks=needs_all or (cursor.position > 0 and not is_short))
         if late := [self._lanes[key] for key in cursors if self._lanes[key].seeks]:
             late[0].worker.seek(late[0], waits=needs_all or len(late) == len(cursors))
-        for lane in [lane for lane in late if lane.replayed]:
-            self._on_progress(lane.replayed // self._block, lane.reached // self._block)
-            lane.replayed = 0
+        for lane in late:
+            self._report_replay(lane)
         found = [key for key in cursors if not self._lanes[key].seeks]
         return [] if needs_all and len(found) < len(cursors) else found
 
@@ -246,12 +266,17 @@ class Pool:
         """Use a committed batch as the filler from now on."""
         self._spare = Loaded(batch, Point())
 
+    def replace_filler(self) -> None:
+        """Take the next filler from another lane."""
+        self._spare = Loaded()
+        self._first_filler += 1
+
     def filler(self, me: Owner) -> Any:
         """Return this rank's latest committed batch, or else the first batch of any lane."""
         for number in range(self._stream.num_lanes + 1):
             if self._spare.point:
                 return self._spare.batch
-            self._open(-1, Cursor(number, me), seeks=False)
+            self._open(-1, Cursor((self._first_filler + number) % self._stream.num_lanes, me), seeks=False)
             self._spare, _ = self.load(-1, 0, 0)
             self._drop(-1)
         raise DataError("no lane of the stream has a batch")

@@ -388,10 +388,12 @@ class Peers(Feature):
         self._step.report_error(error)
         raise error
 
-    def leave_if_sick(self, num_dropped: int) -> None:
+    def leave_if_sick(self, num_dropped: int, *, shares_data: bool) -> None:
         """Raise GroupError if too many updates in a row were dropped, and a peer holds the state.
 
-        The next `join` then raises `ReplicaSick`. This does nothing without `check_gradients`.
+        The next `join` then raises `ReplicaSick` if the replicas share their data, so that this one has
+        failed with many different samples. Otherwise its data may be the cause, and it raises `StepFailed`.
+        This does nothing without `check_gradients`.
         """
         if (
             num_dropped >= _MOST_DROPS
@@ -399,7 +401,8 @@ class Peers(Feature):
             and self._step.quorums.settings.check_gradients
         ):
             why = f"{num_dropped} updates of {self.name} in a row were not finite (check_gradients)"
-            self._rank.give_up(Fault.SICK, why)
+            why += "" if shares_data else ". Either its data or its device is bad"
+            self._rank.give_up(Fault.SICK if shares_data else Fault.FAILS, why)
             raise GroupError(why)
 
     def settle(self, version: Version) -> bool:

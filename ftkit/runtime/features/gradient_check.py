@@ -5,16 +5,19 @@ A healthy step adds one number to the vote. The ranks exchange their norms only 
 
 from __future__ import annotations
 
+import json
 import logging
 import math
+import textwrap
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import msgspec
 
 from ftkit.core.model import Quorum, Record
 from ftkit.core.rank import OTHERS, Fault
-from ftkit.core.triage import Action, Data, Finding, Recent, Report, Triage, combine, suspects_of
+from ftkit.core.triage import WARM_UP, Action, Finding, Recent, Report, Triage, combine, suspects_of
 from ftkit.errors import FtkitError, GroupError
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.features.meter import Meter
@@ -24,7 +27,10 @@ logger = logging.getLogger(__name__)
 
 _SKIPS = 16
 """The number of skipped updates in a row that takes torch's initial loss scale down to 1."""
+_VERDICTS = 256
+"""How many excluded replicas the job remembers."""
 _CALM, _ALARM = Numbers(job=(0,)), Numbers(job=(1,))
+_TRIAL = "the replicas have tried each other's batches, so the step is repeated (check_gradients)"
 _ADVICE = "Set check_gradients to repeat such a step, and to exclude a sick replica or skip a bad batch"
 
 
@@ -42,7 +48,9 @@ class GradientCheck(Feature):
         self._triage = Triage(is_on=settings.check_gradients, most_faults=OTHERS * settings.max_retries)
         self._recent = Recent()
         self._own = Report(())
-        self._is_muted = False
+        self._is_muted = self._is_trial = False
+        self._probation: dict[str, int] = {}
+        """For each replica that was excluded, how many clean steps it still owes if it returns."""
         self._num_skips = 0
         self._logged: Counter[tuple[str, ...]] = Counter()
 
@@ -54,9 +62,29 @@ class GradientCheck(Feature):
         """Exclude the sick members, now that another member is known to hold the state."""
         rank = self._step.rank
         assert rank.plan is not None, "the rendezvous has made a plan"
-        if sick := self._triage.met(reduced, rank.plan.sources):
-            why = f"{', '.join(sick)} keeps computing bad gradients, and its peers do not (check_gradients)"
-            rank.dismiss(sick, Fault.SICK, why)
+        action, names, _ = self._triage.met(reduced, rank.plan.sources)
+        if names and action is Action.RETIRE:
+            rank.dismiss(names, Fault.FAILS, f"the gradients of {', '.join(names)} stay bad; {action.value}")
+        elif names:
+            why = f"{', '.join(names)} keeps computing bad gradients, and its peers do not (check_gradients)"
+            self._probation = dict(
+                [*self._probation.items(), *dict.fromkeys(names, WARM_UP).items()][-_VERDICTS:]
+            )
+            if self._name in names:
+                self._quorums.log_event("sick", why, replica=self._name)
+            rank.dismiss(names, Fault.SICK, why)
+
+    def save_entries(self) -> Mapping[str, object]:
+        """Return the recent norms and the verdicts, so that a resumed job judges as this one does."""
+        found = {"norms": [*self._recent.norms], "probation": self._probation}
+        return {"gradient_check": json.dumps(found)} if self._recent.norms or self._probation else {}
+
+    def load_entries(self, entries: Mapping[str, Any]) -> None:
+        """Adopt the verdicts, and the recent norms unless this rank has its own."""
+        found = json.loads(entries.get("gradient_check", "{}"))
+        self._probation = found.get("probation", {})
+        for norm in () if self._recent.norms else found.get("norms", ()):
+            self._recent.add([norm])
 
     def on_begin(self) -> None:
         """Move the batches if the step repeats a suspect one."""
@@ -67,6 +95,7 @@ class GradientCheck(Feature):
         # Only the averages show whether a muted replica still spoils its peers' passes.
         step.passes.norms.begin(is_exact=triage.is_on, withholds=triage.is_on and not muted)
         self._is_muted = self._name in muted
+        self._is_trial = triage.is_trial(step.begun_by)
         step.arrange(triage.takers(step.begun_by), is_muted=self._is_muted)
 
     def ballot(self) -> Numbers:
@@ -76,17 +105,23 @@ class GradientCheck(Feature):
             return _CALM
         is_finite = step.collectives.finite  # The vote waits for this copy anyway, and it is the last one.
         counts = step.rank.role.may_contribute and not (self._is_muted and is_finite)
-        limit = self._recent.limit if self._triage.is_on else math.inf
-        self._own = Report(step.passes.norms.read() if counts else (), limit)
-        return _ALARM if self._own.is_alarming else _CALM
+        self._own = Report(step.passes.norms.read() if counts else ())
+        if self._triage.is_on:
+            self._own = self._own._replace(
+                limit=self._recent.limit,
+                is_compared=self._recent.is_compared(step.current_step),
+                on_probation=self._name in self._probation,
+            )
+        return _ALARM if self._own.is_alarming or self._is_trial or self._triage.is_searching else _CALM
 
     def approves(self, reduced: Numbers) -> bool:
         """Return whether the step may be committed."""
         reports = self._exchange() if reduced.job[0] else {}
         if reports is None:
             return False
-        finding = self._triage.judge(reports, ends_iteration=not self._step.rank.loop.place)
-        why = self._announce(finding, reports) if finding.names else ""
+        is_last = not self._step.rank.loop.place
+        finding = self._triage.judge(reports, ends_iteration=is_last, is_trial=self._is_trial)
+        why = self._announce(finding, reports) if finding.names else _TRIAL
         if finding.action is Action.COMMIT:
             self._count_update(finding, reports)
             return True
@@ -99,11 +134,11 @@ class GradientCheck(Feature):
     def _exchange(self) -> dict[str, Report] | None:
         """Return the report of each member. After a failure, return None on all ranks of this group."""
         quorums, encode, decode = self._quorums, msgspec.msgpack.encode, msgspec.msgpack.decode
-        answers = {feature.can_move() for feature in quorums.features}
-        data = Data.FIXED if False in answers else Data.MOVABLE if True in answers else Data.UNKNOWN
+        data = max(feature.mobility() for feature in quorums.features)
+        num_skipped = max(feature.num_skipped_before() for feature in quorums.features)
         norms = self._step.passes.norms
         scale = None if norms.withholds else norms.loss_scale  # torch's scaler is noticed within a step.
-        own = self._own._replace(data=data, loss_scale=scale() if scale else None)
+        own = self._own._replace(data=data, loss_scale=scale() if scale else None, num_skipped=num_skipped)
         try:
             planes = [
                 quorums.connections.votes.all_gather(encode((self._name, quorums.settings.group_rank, own)))
@@ -137,8 +172,13 @@ class GradientCheck(Feature):
             self._logged[names] += 1
             if self._logged[names].bit_count() > 1:
                 return why
+        if action not in (Action.REPEAT, Action.EXCLUDE):
+            batches = (feature.describe_batches_of(names) for feature in self._quorums.features)
+            why += "".join(f". They come from {textwrap.shorten(one, 600)}" for one in batches if one)
         self._quorums.record("bad_gradients", members=list(names), action=action.name.lower())
         if self._quorums.settings.group_rank == 0:
+            if action is Action.SKIP and self._name == names[0]:
+                self._quorums.log_event("skipped", why)
             logger.warning("%s", why if self._triage.is_on else f"{why}. {_ADVICE}")
         return why
 
@@ -148,6 +188,8 @@ class GradientCheck(Feature):
         if not finding.overflows:
             if self._triage.is_on:
                 self._recent.add(self._own.norms)
+                owed = {name: left - (name in reports) for name, left in self._probation.items()}
+                self._probation = {name: left for name, left in owed.items() if left}
             return
         self._quorums.timer.discard()
         if self._num_skips >= _SKIPS and self._num_skips.bit_count() == 1:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import time
 from collections import defaultdict
@@ -39,6 +40,7 @@ class Result:
     num_failed: int = 0
     num_skipped: int = 0
     error: type | None = None
+    message: str = ""
     goodput: float = 1.0
 
 
@@ -55,6 +57,9 @@ def job(
         scaler = ftkit.GradScaler(manager, "cpu", enabled=scales)
         if data == "ftkit":
             loader = ftkit.DataLoader(manager, range(LENGTH), 2, epochs=1, shuffle=False)
+        elif data == "lanes":
+            lanes = ftkit.Lanes(lambda lane, _: range(24 * lane, 24 * lane + 24), 3, interleave=False)
+            loader = ftkit.prepare(manager, torch.utils.data.DataLoader(lanes, 2))
         elif data == "prepared":
             loader = ftkit.prepare(manager, torch.utils.data.DataLoader(range(LENGTH), 2))
         else:
@@ -70,11 +75,11 @@ def job(
                 scaler.step(optimizer)
                 scaler.update()
                 found.num_failed += not optimizer.committed
-                if optimizer.committed:
+                if optimizer.committed and not (data == "lanes" and loader.batches.stands_in):
                     found.batches[step] = ids.tolist()
             found.goodput = manager.goodput().ratio
         except (ReplicaSick, StepFailed) as error:
-            found.error = type(error)
+            found.error, found.message = type(error), str(error)
         found.num_skipped = getattr(loader, "num_skipped", 0)
         return found
 
@@ -122,18 +127,89 @@ def test_a_poisoned_batch_is_skipped_and_nobody_is_excluded(replicas: Replicas, 
     assert results[0].model.weight.isfinite().all()
     assert "which is skipped" in caplog.text
     if isinstance(data, str):
+        assert f"dataset indices [{POISON}, {POISON + 1}]" in caplog.text
         assert set(range(LENGTH)) - set(samples(results)) == {POISON, POISON + 1}
         assert data != "ftkit" or results[0].num_skipped == 2
 
 
 @pytest.mark.parametrize(
-    ("data", "scales", "value"), [(12, False, math.nan), ("ftkit", True, math.nan), (12, True, 1e20)]
+    ("data", "scales", "value"), [(20, False, math.nan), ("ftkit", True, math.nan), (20, True, 1e20)]
 )
 def test_own_data_or_a_scaler_does_not_hide_a_sick_replica(replicas: Replicas, data, scales, value) -> None:
     """A scaler finds nothing wrong with 1e20, although the square overflows."""
-    results = job(replicas, sick(value), num=2, data=data, scales=scales)
-    assert [one.error for one in results] == [ReplicaSick, None]
+    results = job(replicas, sick(value), num=2, data=data, scales=scales, max_retries=2)
+    assert [one.error for one in results] == [ReplicaSick if data == "ftkit" else StepFailed, None]
+    assert data == "ftkit" or "either that data or its device" in results[0].message
     assert results[1].model.weight.abs().max() < 2
+
+
+def stretch(first: int, stop: int):
+    return lambda i, step, ids: math.nan if any(first <= one < stop for one in ids) else 1.0
+
+
+@pytest.mark.parametrize("first", [0, 10])
+def test_a_bad_stretch_in_a_lane_is_skipped_and_named(replicas: Replicas, caplog, first) -> None:
+    results = job(replicas, stretch(first, first + 14), data="lanes")
+    assert not any(one.error for one in results)
+    assert samples(results) == sorted({*range(LENGTH)} - {*range(first, first + 14)})
+    assert f"samples {first + 12} to {first + 13} of lane 0 of 3" in caplog.text
+    assert results[0].model.weight.isfinite().all()
+
+
+def test_a_replica_without_a_lane_tries_the_batch_of_a_sick_one(replicas: Replicas) -> None:
+    """One of two replicas reads the third lane alone."""
+    results = job(replicas, lambda i, step, _: math.nan if i == 0 and step > 12 else 1.0, num=2, data="lanes")
+    assert [one.error for one in results] == [ReplicaSick, None]
+    assert samples(results) == list(range(LENGTH))
+
+
+@pytest.mark.parametrize("num", [3, 1])
+def test_a_long_stretch_stops_the_job_and_names_the_lane(replicas: Replicas, num) -> None:
+    results = job(replicas, stretch(4, 24), num=num, data="lanes", max_retries=2)
+    assert [one.error for one in results] == [StepFailed] * num
+    assert all("samples 16 to 17 of lane 0 of 3" in one.message for one in results)
+
+
+def test_a_bad_stretch_in_a_replicas_own_data_excludes_nobody(replicas: Replicas) -> None:
+    results = job(replicas, lambda i, step, _: math.nan if i == 1 and 2 <= step < 12 else 1.0, data=15)
+    assert not any(one.error for one in results)
+
+
+@pytest.mark.parametrize(("value", "data"), [(math.nan, "lanes"), (300.0, "lanes"), (300.0, "ftkit")])
+def test_a_replica_that_is_sick_from_the_first_step_costs_no_sample(replicas: Replicas, value, data) -> None:
+    results = job(replicas, lambda i, *_: value if i == 0 else 1.0, data=data)
+    assert [one.error for one in results] == [ReplicaSick, None, None]
+    assert not results[0].batches
+    assert samples(results) == list(range(LENGTH))
+
+
+@pytest.mark.parametrize(("factor", "error"), [(10.0, ReplicaSick), (1.0, None)])
+def test_a_resumed_job_is_stricter_with_a_replica_that_it_has_excluded(
+    replicas: Replicas, tmp_path, factor, error
+) -> None:
+    """Ten times the peers' norm would pass without the earlier verdict. A repaired replica stays."""
+
+    def run(steps: int, factor: float) -> list[type | None]:
+        def train(manager: ftkit.Manager, i: int) -> type | None:
+            model = net()
+            model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), 0.01))
+            batches = iter(ftkit.DataLoader(manager, range(LENGTH), 2))
+            try:
+                for _ in manager.steps(steps):
+                    next(batches)
+                    optimizer.zero_grad()
+                    (model(X).square().mean() * (factor if i == 2 else 1.0)).backward()
+                    optimizer.step()
+            except ReplicaSick:
+                return ReplicaSick
+            manager.shutdown()
+            return None
+
+        settings = {"min_replicas": 1, "expected_replicas": 3, "checkpoint_dir": str(tmp_path)}
+        return replicas(3, train, check_gradients=True, run_id=f"to-{steps}", **settings)
+
+    assert run(3, math.nan) == [None, None, ReplicaSick]
+    assert run(15, factor) == [None, None, error]
 
 
 def test_the_last_holder_saves_its_state_instead_of_being_excluded(replicas: Replicas, tmp_path) -> None:
@@ -155,17 +231,23 @@ def test_by_default_the_replica_is_named_and_the_result_is_ddps(replicas: Replic
     assert not scales or results[1].goodput < 0.6
 
 
-def test_a_replica_whose_local_updates_are_always_dropped_is_excluded(replicas: Replicas) -> None:
+@pytest.mark.parametrize("shares_data", [False, True])
+def test_a_replica_whose_local_updates_are_always_dropped_leaves(replicas: Replicas, shares_data) -> None:
+    """With its own data, nothing shows that its device is the cause."""
+
     def run(manager: ftkit.Manager, i: int) -> bool | None:
         model = net()
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
         try:
             with ftkit.DiLoCo(manager, model, optimizer, sync_every=2):
-                while manager.current_step() < 15:
+                for _ in ftkit.DataLoader(manager, range(LENGTH), 2) if shares_data else itertools.count():
+                    if manager.current_step() >= 15:
+                        break
                     optimizer.zero_grad()
                     (model(X).square().mean() * (1 if i else math.nan)).backward()
                     optimizer.step()
-        except ReplicaSick:
+        except (ReplicaSick, StepFailed) as error:
+            assert isinstance(error, ReplicaSick) == shares_data
             return None
         return bool(model.weight.isfinite().all())
 
