@@ -1,6 +1,7 @@
 """Name the replica whose own gradients are bad, and carry out the decisions of `core/triage.py`.
 
-A healthy step adds one number to the vote. The ranks exchange their norms only if that number is set.
+A healthy step adds one number to the vote. The ranks exchange their norms only if that number is set: after
+an alarming norm, in the first steps, and in every 50th.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from ftkit.core.model import Quorum, Record
+from ftkit.core.model import FRESH, Quorum, Record
 from ftkit.core.rank import OTHERS, Fault
 from ftkit.core.triage import WARM_UP, Action, Finding, Recent, Report, Triage, combine, suspects_of
 from ftkit.errors import FtkitError, GroupError
@@ -62,7 +63,9 @@ class GradientCheck(Feature):
         """Exclude the sick members, now that another member is known to hold the state."""
         rank = self._step.rank
         assert rank.plan is not None, "the rendezvous has made a plan"
-        action, names, _ = self._triage.met(reduced, rank.plan.sources)
+        # Before the first commit, the plan has one source although any member's state would do.
+        holders = self._quorums.members() if rank.plan.version == FRESH else rank.plan.sources
+        action, names, _ = self._triage.met(reduced, holders)
         if names and action is Action.RETIRE:
             rank.dismiss(names, Fault.FAILS, f"the gradients of {', '.join(names)} stay bad; {action.value}")
         elif names:
@@ -137,8 +140,10 @@ class GradientCheck(Feature):
         data = max(feature.mobility() for feature in quorums.features)
         num_skipped = max(feature.num_skipped_before() for feature in quorums.features)
         norms = self._step.passes.norms
-        scale = None if norms.withholds else norms.loss_scale  # torch's scaler is noticed within a step.
-        own = self._own._replace(data=data, loss_scale=scale() if scale else None, num_skipped=num_skipped)
+        read_scale = None if norms.withholds else norms.loss_scale  # torch's scaler is noticed within a step.
+        # Reading the scale waits for a GPU, and only an overflow needs it.
+        scale = None if read_scale is None else read_scale() if self._own.highest == math.inf else 0.0
+        own = self._own._replace(data=data, loss_scale=scale, num_skipped=num_skipped)
         try:
             planes = [
                 quorums.connections.votes.all_gather(encode((self._name, quorums.settings.group_rank, own)))

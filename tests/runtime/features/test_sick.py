@@ -234,8 +234,9 @@ def test_by_default_the_replica_is_named_and_the_result_is_ddps(replicas: Replic
 @pytest.mark.parametrize("shares_data", [False, True])
 def test_a_replica_whose_local_updates_are_always_dropped_leaves(replicas: Replicas, shares_data) -> None:
     """With its own data, nothing shows that its device is the cause."""
+    error = ReplicaSick if shares_data else StepFailed
 
-    def run(manager: ftkit.Manager, i: int) -> bool | None:
+    def run(manager: ftkit.Manager, i: int) -> bool | type:
         model = net()
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
         try:
@@ -247,11 +248,10 @@ def test_a_replica_whose_local_updates_are_always_dropped_leaves(replicas: Repli
                     (model(X).square().mean() * (1 if i else math.nan)).backward()
                     optimizer.step()
         except (ReplicaSick, StepFailed) as error:
-            assert isinstance(error, ReplicaSick) == shares_data
-            return None
+            return type(error)
         return bool(model.weight.isfinite().all())
 
-    assert replicas(2, run, min_replicas=1, expected_replicas=2, check_gradients=True) == [None, True]
+    assert replicas(2, run, min_replicas=1, expected_replicas=2, check_gradients=True) == [error, True]
 
 
 @pytest.mark.parametrize("value", [math.nan, 1e30])
