@@ -374,7 +374,7 @@ class Epochs:
                 "epoch; finish the epoch with the original loader"
             )
         if self.lanes:
-            self.lanes.load(state.get("lanes") or "{}")
+            self.lanes.load(state.get("lanes") or "{}", is_resume=state_of(self._manager).edits is not None)
         self._received = self.source, self.source.state_dict()
 
     def _released_place(self, state: Any) -> Place:

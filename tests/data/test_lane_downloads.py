@@ -3,6 +3,7 @@
 import gzip
 import http.server
 import threading
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,9 +11,10 @@ import webdataset as wds
 
 from ftkit import Lanes
 from ftkit.data.lanes import archives
+from ftkit.data.lanes.reader import CHECKED, POINT_EVERY
 from ftkit.errors import DataError
 from scripts.lanes import write_files
-from tests.data.test_lanes import Rank
+from tests.data.test_lanes import Counting, Rank
 
 
 class Dropping(http.server.BaseHTTPRequestHandler):
@@ -81,3 +83,31 @@ def test_a_pipe_may_decompress(tmp_path):
         gzip.compress(Path(*write_files(tmp_path, "tar", [9])).read_bytes())
     )
     assert Rank(lanes_of(f"pipe:gzip -dc {path}")).train().trained == [*range(9)]
+
+
+class Breaking(Counting):
+    """Raises each of `errors` once, in place of the sample after 300 others."""
+
+    def __init__(self, lane, num_lanes, errors):
+        super().__init__(lane, num_lanes)
+        self.errors = errors
+
+    def __iter__(self):
+        for sample in super().__iter__():
+            if self.at == 301 and self.errors:
+                raise self.errors.pop()
+            yield sample
+
+
+@pytest.mark.parametrize(("error", "most"), [(ConnectionResetError, len(archives.PAUSES_S)), (ValueError, 1)])
+def test_a_broken_read_is_retried_from_the_last_point(monkeypatch, error, most):
+    monkeypatch.setattr(archives, "PAUSES_S", [0.0] * len(archives.PAUSES_S))
+
+    def train(num_errors):
+        Counting.reads = 0
+        return Rank(Lanes(partial(Breaking, errors=[error] * num_errors), 1)).train(160).trained
+
+    assert train(0) == train(most)
+    assert Counting.reads <= 322 + most * 2 * (POINT_EVERY + CHECKED)
+    with pytest.raises(DataError, match="after 300 samples"):
+        train(most + 1)

@@ -33,10 +33,10 @@ def warn_again():
 class Rank:
     """The only rank of a job, which may continue from the state of an earlier one."""
 
-    def __init__(self, lanes, size=2, after=None, **options):
+    def __init__(self, lanes, size=2, after=None, resumes=False, **options):
         self.source = LanedSource(DataLoader(lanes, size, **options), lambda own: [own], lambda *_: None)
         if after is not None:
-            self.source.load(after.source.save())
+            self.source.load(after.source.save(), is_resume=resumes)
         self.trained = [*after.trained] if after else []
 
     def train(self, steps=10**6, epoch=0):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from torch.utils.data import IterableDataset, get_worker_info
 
@@ -33,6 +33,9 @@ class Lanes(IterableDataset[object]):
             worker finishes a lane before it begins another. The default is True only for a function.
         repeat: whether the lanes begin again with new seeds, so that the stream never ends.
         seed: the seed of the lanes' order and of their random numbers.
+        revision: raise it to resume a checkpoint with a stream that has changed, such as by other files or a
+            new filter. The job then reads the epoch's data from the start. New probabilities of
+            `interleave_datasets` do not need it, because each source continues where it was.
 
     Raises:
         ConfigError: the source cannot be divided into `num_lanes` lanes.
@@ -47,6 +50,7 @@ class Lanes(IterableDataset[object]):
         interleave: bool | None = None,
         repeat: bool = False,
         seed: int = 0,
+        revision: int = 0,
     ) -> None:
         self._division = division = libraries.divide(source)
         number = division.num_shards if num_lanes is None else num_lanes
@@ -60,6 +64,8 @@ class Lanes(IterableDataset[object]):
             ascii((number, self.interleave, self.repeat, seed, division.order)).encode()
         )
         """A hash of what determines the contents of the lanes. It leaves out paths, which may differ."""
+        self.revision = revision
+        self.mix = tuple(tuple(map(float, weights)) for weights in division.weights)
         self._transform = transform
         self._seed = seed
 
@@ -78,9 +84,10 @@ class Lanes(IterableDataset[object]):
         """Return the seed for a place in the stream."""
         return random.Random(ascii((self._seed, place))).getrandbits(40)
 
-    def open(self, lane: int, epoch: int) -> Iterable[object]:
-        """Return the samples of one lane."""
+    def open(self, lane: int, epoch: int, mix: Sequence[list[float]] = ()) -> Iterable[object]:
+        """Return the samples of one lane. The caller may change `mix` between two samples."""
         stream = self._division.open(lane, self.num_lanes)
+        libraries.use_weights(stream, dict(zip(map(id, self._division.weights), mix, strict=False)))
         stream = libraries.reproducible(stream, epoch, self.seed_of(lane, epoch))
         return stream if self._transform is None else self._transform(stream)
 

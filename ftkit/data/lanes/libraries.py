@@ -8,9 +8,15 @@ from __future__ import annotations
 import copy
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent import futures
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cache, partial
 from itertools import pairwise
+from os import PathLike
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from ftkit.data.lanes.archives import checked
@@ -21,7 +27,10 @@ _SPLITTERS = ("split_by_node", "single_node_only", "split_by_worker", "check_emp
 """The stages of WebDataset that divide the archives or check that division. Lanes replace them."""
 _SHUFFLES = ("_shuffle", "detshuffle")
 _THREADS = "InterleavedShardsExamplesIterable"
+_FILES = re.compile("file|path|url|shard")
+_CHAIN = "VerticallyConcatenatedMultiSourcesExamplesIterable"
 _BUFFER = "BufferShuffledExamplesIterable"
+_in_lane = ContextVar("in_lane", default=False)
 
 
 class Division(NamedTuple):
@@ -33,6 +42,8 @@ class Division(NamedTuple):
     repeats: bool = False
     order: object = None
     """A value that differs between two processes whose shards are in different orders."""
+    weights: Sequence[Any] = ()
+    """The lists of probabilities in a stream of `datasets`. Its lanes refer to the same objects."""
 
 
 def _is(stream: object, module: str, name: str) -> bool:
@@ -69,7 +80,13 @@ def divide(source: Any) -> Division:
         _refuse(is_endless, "a stream with repeat(None)", "pass repeat=True instead")
         seeds = [copy.deepcopy(stage.generator).random() for stage in stages if hasattr(stage, "generator")]
         order = source.num_shards, seeds
-        return Division(partial(_shard, source), source.num_shards, bool(seeds), order=order)
+        found = (getattr(stage, "probabilities", None) for stage in stages)
+        weights = {id(one): one for one in found if one is not None}
+        source = copy.copy(source)
+        source._ex_iterable = _flattened(source._ex_iterable)
+        return Division(
+            partial(_shard, source), source.num_shards, bool(seeds), False, order, [*weights.values()]
+        )
     if _is(source, "webdataset", "DataPipeline"):
         first = source.pipeline[0]
         resamples = _name(first).startswith("ResampledShard")
@@ -86,6 +103,31 @@ def divide(source: Any) -> Division:
         return Division(partial(_archives, source), len(first.urls), shuffles, repeats, ranks)
     _refuse(not callable(source), f"an object of type {type(source).__name__}", advice)
     return Division(source)
+
+
+def _flattened(stage: Any) -> Any:
+    """Copy a stage, and split its concatenations into shards. `datasets` would do that for every lane."""
+    stage = copy.copy(stage)
+    if hasattr(stage, "ex_iterable"):
+        stage.ex_iterable = _flattened(stage.ex_iterable)
+    if hasattr(stage, "ex_iterables"):
+        parts = [*map(_flattened, stage.ex_iterables)]
+        stage.ex_iterables = (
+            [one for part in parts for one in _shards_of(part)] if _name(stage) == _CHAIN else parts
+        )
+    return stage
+
+
+def _shards_of(stage: Any) -> list[Any]:
+    """Split a stage into single shards. Each split takes linear time, so it is halved where that is exact."""
+    number = stage.num_shards
+    if number < 4 or any(
+        hasattr(inner, "ex_iterables") and _name(inner) != _CHAIN for inner in _stages(stage)
+    ):
+        return (
+            [stage.shard_data_sources(number, index) for index in range(number)] if number != 1 else [stage]
+        )
+    return [one for half in range(2) for one in _shards_of(stage.shard_data_sources(2, half))]
 
 
 def _shard(stream: Any, lane: int, num_lanes: int) -> Any:
@@ -111,7 +153,7 @@ def reproducible(stream: Any, epoch: int, seed: int) -> Any:
             # After reading in threads, `datasets` sleeps for seconds. That would stall the job once per lane.
             stage._sleep_on_threads_shutdown = False
             if _name(stage) == _BUFFER and _name(stage.ex_iterable) == _THREADS and stage.num_shards == 1:
-                stage.ex_iterable = stage.ex_iterable.ex_iterable  # A thread would race with the seeding.
+                stage.ex_iterable = stage.ex_iterable.ex_iterable  # There is nothing to interleave.
         # The epoch shifts the seeds. With equal seeds, all ranks would draw from one source of a mixture.
         stream.set_epoch(seed if any(hasattr(stage, "generator") for stage in _stages(stream)) else epoch)
         if _BUFFER in map(_name, _stages(stream)):
@@ -119,6 +161,59 @@ def reproducible(stream: Any, epoch: int, seed: int) -> Any:
     elif hasattr(stream, "set_epoch"):
         stream.set_epoch(epoch)
     return stream
+
+
+def use_weights(lane: Any, by_id: Mapping[int, list[float]]) -> None:
+    """Give the mixtures of a lane other lists of probabilities, which the library's copies then share."""
+    for stage in _stages(lane) if by_id else ():
+        if id(getattr(stage, "probabilities", None)) in by_id:
+            stage.probabilities = by_id[id(stage.probabilities)]
+
+
+@contextmanager
+def in_order() -> Iterator[None]:
+    """Let `datasets` mix without threads in the context, because they would race with the seeding."""
+    if library := sys.modules.get("datasets.iterable_dataset"):
+        _adapt(library)
+    token = _in_lane.set(True)
+    try:
+        yield
+    finally:
+        _in_lane.reset(token)
+
+
+@cache
+def _adapt(library: Any) -> None:
+    """Prepare the mixtures of `datasets` for lanes. Its other streams yield what they did before."""
+    mixture = library.RandomlyCyclingMultiSourcesExamplesIterable
+    choose = mixture._get_indices_iterator
+
+    def follow(stage: Any) -> Iterator[int]:
+        """Follow a change of the probabilities at once. The library chooses 1,000 sources ahead."""
+        while True:
+            before, choices = copy.copy(stage.probabilities), choose(stage)
+            while not isinstance(before, list) or stage.probabilities == before:
+                yield next(choices)
+
+    def executor(*args: Any, **options: Any) -> Executor:
+        is_mixture = _in_lane.get() and "thread_name_prefix" not in options  # Decoding keeps its threads.
+        return _AtOnce() if is_mixture else ThreadPoolExecutor(*args, **options)
+
+    mixture._get_indices_iterator = follow
+    library.concurrent = SimpleNamespace(
+        futures=SimpleNamespace(**vars(futures) | {"ThreadPoolExecutor": executor})
+    )
+
+
+class _AtOnce(Executor):
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Call `fn` on this thread. An error waits until the result is needed."""
+        future: Future[Any] = Future()
+        try:
+            future.set_result(fn(*args, **kwargs))
+        except Exception as error:
+            future.set_exception(error)
+        return future
 
 
 def _replacements(stage: Any, seed: int) -> list[Any]:
@@ -140,7 +235,15 @@ def _replacements(stage: Any, seed: int) -> list[Any]:
 
 def files_of(lane: Any) -> str:
     """Return the names of a lane's first files. The rest of a URL is left out, as it may hold a secret."""
-    shards = [getattr(stage, "kwargs", {}).get("files", ()) for stage in _stages(lane)]
-    urls = lane.pipeline[0].urls if hasattr(lane, "pipeline") else [url for some in shards for url in some]
-    names = [name for url in urls for name in re.findall(r"/([\w.-]+\.\w+)", f"/{url}".split("?")[0])[-1:]]
-    return ", ".join(names[:4] + ["..."] * (len(names) > 4))
+    if hasattr(lane, "pipeline"):
+        urls = lane.pipeline[0].urls
+        names = [
+            name for url in urls for name in re.findall(r"/([\w.-]+\.\w+)", f"/{url}".split("?")[0])[-1:]
+        ]
+    else:  # Each format has its own names for its arguments.
+        arguments = [item for stage in _stages(lane) for item in getattr(stage, "kwargs", {}).items()]
+        lists = [value for key, value in arguments if isinstance(value, list) and _FILES.search(key)]
+        items = [item[0] if item and isinstance(item, tuple) else item for some in lists for item in some]
+        paths = [str(item).split("?")[0] for item in items if isinstance(item, str | PathLike)]
+        names = [*dict.fromkeys(re.split("[/@]", path)[-1] for path in paths)]
+    return ", ".join(names[:8] + ["..."] * (len(names) > 8))

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import logging
 import random
+import re
 import time
 import traceback
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -21,9 +22,12 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 import torch
+from msgspec.structs import replace
 
+from ftkit.data.lanes import archives
 from ftkit.data.lanes.dataset import Lanes
-from ftkit.data.lanes.table import Cursor, Point
+from ftkit.data.lanes.libraries import in_order
+from ftkit.data.lanes.table import Cursor, Mark, Point
 from ftkit.errors import DataError
 from transport.errors import UnsupportedState
 from transport.state.encoded import decode, encode
@@ -47,6 +51,16 @@ _UNSEEDED = (
     "a lane yields other samples than it did for its previous owner. Unless it only augments them at random, "
     "some samples are now repeated and others lost; seed its generators, and sort its files (docs/data.md)"
 )
+WAY_ON = (
+    "If the stream has changed on purpose, give ftkit.Lanes a higher `revision`: the job then keeps its "
+    "model and step, and reads the new stream from its start"
+)
+_CHANGED = (
+    "the lanes cannot continue, because the data has changed since the checkpoint: %s now has other samples "
+    f"before its position %d. Restore the stream and its files. {WAY_ON}"
+)
+_NETWORK = re.compile(r"(socket|ssl|http\w*|urllib\d?|requests|aiohttp|botocore|grpc)\b")
+"""The packages whose errors may pass with time."""
 warn_once = cache(logger.warning)
 
 
@@ -56,6 +70,9 @@ class Loaded(NamedTuple):
     batch: Any = None
     point: Point | None = None
     error: str = ""
+    mark: Mark = (0, 0)
+    has_changed: bool = False
+    """Whether the error says that the lane has other samples than at the checkpoint."""
 
 
 @dataclass(frozen=True)
@@ -68,36 +85,82 @@ class Reader:
     collate: Callable[[Any], Any]
 
     def read(self, epoch: int, cursor: Cursor, block: int) -> Iterator[Loaded | int]:
-        """Yield a lane's batches from the cursor on. Each slice of a replay yields its position."""
+        """Yield a lane's batches from the cursor on. Each slice of a replay or a pause yields its position.
+
+        After an error, the lane is opened again at its latest point.
+        """
         place = self.lanes.locate(epoch, cursor.number)
-        samples = self._samples(place, cursor.point, block)
+        reached = num_failed = 0
+        while True:
+            try:
+                for found in self._read(place, cursor, block):
+                    if isinstance(found, int):
+                        reached = found
+                    elif found.point:
+                        reached, num_failed = cursor.position + (self.batch_size or 1), 0
+                        cursor = Cursor(
+                            cursor.number,
+                            cursor.owner,
+                            reached,
+                            1,
+                            found.point,
+                            found.mark,
+                            mixes=cursor.mixes,
+                        )
+                    yield found
+                return
+            except Exception as error:
+                traceback.clear_frames(error.__traceback__)  # They keep the lane's files open.
+                name, pauses = self.lanes.name_of(place[0]), _pauses_after(error)
+                if num_failed >= len(pauses):
+                    yield Loaded(
+                        error=f"{name} cannot be read after {reached} samples. Check the connection, repair "
+                        "the data, or let the stream skip what is damaged; the job then continues at this "
+                        f"place.\n\n{traceback.format_exc()}"
+                    )
+                    return
+                logger.warning("%s has raised %s, and is opened again", name, type(error).__name__)
+            for _ in range(round(pauses[num_failed] / SLICE_S)):
+                time.sleep(SLICE_S)
+                yield max(reached, 1)
+            num_failed += 1
+
+    def _read(self, place: tuple[int, int], cursor: Cursor, block: int) -> Iterator[Loaded | int]:
+        samples = self._samples(place, cursor, block)
         size = self.batch_size or 1
-        reached = 0
-        try:
-            pause = time.monotonic() + SLICE_S
-            while reached < cursor.position and (found := next(samples, None)):
-                reached = found[0] + 1
-                if time.monotonic() > pause:
-                    yield reached
-                    pause = time.monotonic() + SLICE_S
-            if reached <= cursor.position - cursor.stride * size:
-                raise DataError(
-                    f"it ends there, but the job has trained on it up to sample {cursor.position}"
-                )
+        reached, mark, point = 0, (0, 0), cursor.point
+        pause = time.monotonic() + SLICE_S
+        while reached < cursor.position and (found := next(samples, None)):
+            reached, point = found[0] + 1, found[2]
+            if found[0] == cursor.mark[0]:
+                mark = _mark_of(*found[:2])
+            if time.monotonic() > pause:
+                yield reached
+                pause = time.monotonic() + SLICE_S
+        is_other = cursor.mark[1] and mark != cursor.mark
+        if is_other and cursor.point.state and point.state:
+            warn_once(_INEXACT)
+            yield from self._read(place, replace(cursor, point=Point()), block)
+        elif is_other and cursor.is_resumed and self._is_repeatable(place, cursor, block):
+            yield Loaded(error=_CHANGED % (self.lanes.name_of(place[0]), cursor.position), has_changed=True)
+        elif reached <= cursor.position - cursor.stride * size:
+            yield reached
+            raise DataError(f"it ends there, but the job has trained on it up to sample {cursor.position}")
+        else:
+            if is_other:
+                warn_once(_UNSEEDED)
             while len(rows := [*islice(samples, size)]) >= (size if self.drop_last else 1):
+                mark = _mark_of(*rows[-1][:2])
                 self._seed(*place, reached, "collate")
-                yield Loaded(
-                    self.collate([r[1] for r in rows] if self.batch_size else rows[0][1]), rows[-1][2]
-                )
+                batch = self.collate([row[1] for row in rows] if self.batch_size else rows[0][1])
+                yield Loaded(batch, rows[-1][2], mark=mark)
                 reached += size
             yield Loaded()
-        except Exception as error:
-            traceback.clear_frames(error.__traceback__)  # They keep the lane's files open.
-            yield Loaded(
-                error=f"{self.lanes.name_of(place[0])} cannot be read after {reached} samples. "
-                "Repair the data, or let the stream skip what is damaged; the job then continues at this "
-                f"place.\n\n{traceback.format_exc()}"
-            )
+
+    def _is_repeatable(self, place: tuple[int, int], cursor: Cursor, block: int) -> bool:
+        """Return whether two readings of a lane begin alike. Otherwise its hashes cannot show a change."""
+        readings = (self._samples(place, replace(cursor, point=Point()), block) for _ in range(2))
+        return len({_digest([row[1] for row in islice(rows, CHECKED * block)]) for rows in readings}) == 1
 
     def _seed(self, *place: object) -> None:
         random.seed(self.lanes.seed_of(*place))
@@ -105,15 +168,16 @@ class Reader:
         torch.default_generator.manual_seed(random.getrandbits(63))
 
     def _samples(
-        self, place: tuple[int, int], start: Point, block: int, *, trusts: bool = True
+        self, place: tuple[int, int], cursor: Cursor, block: int, *, trusts: bool = True
     ) -> Iterator[tuple[int, Any, Point]]:
-        """Yield each sample from `start` on, with its position and the latest point.
+        """Yield each sample from the cursor's point on, with its position and the latest point.
 
         A point is published only after the samples of its digest, so a cursor is always beyond those. If they
         differ now, none of them has been used, and the positions begin again at 0.
         """
         self._seed(*place, "open")
-        stream: Any = self.lanes.open(*place)
+        start, mix = cursor.point, [[*weights] for weights in self.lanes.mix]
+        stream: Any = self.lanes.open(*place, mix)
         has_state = trusts and hasattr(stream, "state_dict") and hasattr(stream, "load_state_dict")
         if start.state:
             with suppress(Exception):  # The digest decides.
@@ -128,7 +192,16 @@ class Reader:
                     pending = Point(position, state)
                     digests = []
             self._seed(*place, position)
-            rows = [*islice(iterator, block)]
+            due = next((earlier for end, earlier in cursor.mixes if position < end), self.lanes.mix)
+            for weights, wanted in zip(mix, due, strict=True):
+                weights[:] = wanted
+            try:
+                with in_order():
+                    rows = [*islice(iterator, block)]
+            except Exception as error:
+                if position > start.position or not start.state or _is_from_network(error):
+                    raise
+                rows = []  # `datasets` loads a state only now, and fails if the stream has other stages.
             if len(digests) < CHECKED:
                 digests.append(_digest(rows))
                 if len(digests) == CHECKED or len(rows) < block:
@@ -136,13 +209,36 @@ class Reader:
                     if pending.digest not in (0, digest):
                         warn_once(_INEXACT if pending.state else _UNSEEDED)
                         if pending.state:
-                            yield from self._samples(place, Point(), block, trusts=False)
+                            yield from self._samples(
+                                place, replace(cursor, point=Point()), block, trusts=False
+                            )
                             return
                     if all(digests):
                         point = Point(pending.position, pending.state, digest)
             yield from ((position + at, row, point) for at, row in enumerate(rows))
             if len(rows) < block:
                 return
+
+
+def _is_from_network(error: BaseException | None) -> bool:
+    """Return whether an error, or one that it wraps, comes from a connection."""
+    for _ in range(8):  # Causes may form a cycle.
+        if isinstance(error, ConnectionError | TimeoutError) or _NETWORK.match(type(error).__module__):
+            return True
+        error = error and (error.__cause__ or error.__context__)
+    return False
+
+
+def _pauses_after(error: Exception) -> Sequence[float]:
+    """Return the pauses before the retries of a read. An archive has had its retries already."""
+    if isinstance(error, archives.ArchiveError):
+        return ()
+    return archives.PAUSES_S[: None if _is_from_network(error) else 1]
+
+
+def _mark_of(position: int, sample: Any) -> Mark:
+    """Identify a sample. WebDataset's key does that however the sample is augmented."""
+    return position, _digest([sample.get("__key__", sample) if isinstance(sample, dict) else sample])
 
 
 def _state_of(stream: Any) -> bytes:
@@ -162,7 +258,7 @@ def _digest(samples: list[Any]) -> int:
     """Return a hash of samples that is equal in all processes, or 0 if they cannot be hashed."""
     paths = {"__url__": None, "__local_path__": None}  # WebDataset adds them, and they may differ by node.
     samples = [sample | paths if isinstance(sample, dict) else sample for sample in samples]
-    with suppress(TypeError, ValueError, OverflowError, RuntimeError):
+    with suppress(TypeError, ValueError, OverflowError, RuntimeError, OSError):
         return 1 + zlib.crc32(msgspec.msgpack.encode(samples, enc_hook=_contents, order="deterministic"))
     return 0
 

@@ -8,6 +8,7 @@ table, which replaces the table when the step commits.
 from __future__ import annotations
 
 import copy
+import zlib
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 from torch.utils.data import DataLoader
 
 from ftkit.data.lanes.dataset import Lanes
-from ftkit.data.lanes.reader import warn_once
+from ftkit.data.lanes.reader import WAY_ON, warn_once
 from ftkit.data.lanes.table import Cursor, LaneTable, Offer, Owner, Report, Spot
 from ftkit.data.lanes.workers import Pool
 from ftkit.data.ledger import Place
@@ -36,6 +37,9 @@ _DIFFERENT = (
     "the same order, the same batch size on all replicas, and the same arguments of ftkit.Lanes, and give "
     "shuffle() and interleave_datasets() a fixed seed"
 )
+_CHANGED = f"{_DIFFERENT}. {WAY_ON}"
+_REMIXED = "the stream's probabilities have changed from %s to %s; each source continues where it was"
+_REVISED = "the stream has the new revision %d, so the epoch's data begins again"
 
 
 def laned_loader(loader: Any) -> Any:
@@ -128,12 +132,21 @@ class LanedSource:
         lanes = self._lanes
         size = self._loader.batch_size or 1
         new = LaneTable(lanes.num_lanes, size, size, lanes.interleave, lanes.repeat, lanes.identity)
-        table = self._committed.get(epoch, new)
-        if table.identity != lanes.identity:
-            raise JobMismatch(_DIFFERENT)
+        new.mix, new.revision = lanes.mix, lanes.revision
+        table = self._committed.get(epoch, new).copy()
+        if table.revision < lanes.revision:
+            warn_once(_REVISED, lanes.revision)
+            table = new
+        has_other_sources = table.mix and [*map(len, table.mix)] != [*map(len, lanes.mix)]
+        if (table.identity, table.revision) != (lanes.identity, lanes.revision) or has_other_sources:
+            raise JobMismatch(_CHANGED)
+        if table.mix != lanes.mix:
+            if table.mix:
+                warn_once(_REMIXED, table.mix, lanes.mix)
+            table.remix(lanes.mix)
         if table.batch_size != size and any(cursor.stride > 1 for cursor in table.cursors.values()):
             raise JobMismatch(f"ranks share lanes, so this epoch needs a batch size of {table.batch_size}")
-        return replace(table.copy(), batch_size=size)
+        return replace(table, batch_size=size)
 
     def _draw(self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner]) -> Draw:
         before = self._draws.get((start.epoch, start.index - 1))
@@ -209,14 +222,13 @@ class LanedSource:
         cursors = table.owned_by(me)
         ready = self._pool.ready(cursors, moved, needs_all=not self._is_running)
         slot = table.owners.index(me) if me in table.owners else -1  # A replica that catches up only listens.
-        report = Report(
-            slot, table.identity + table.batch_size, self._loader.num_workers or 1, self._is_running
-        )
+        identity = zlib.crc32(ascii((table.identity, table.batch_size, table.mix, table.revision)).encode())
+        report = Report(slot, identity, self._loader.num_workers or 1, self._is_running)
         if abstains or not ready:
             return replace(report, seeks=bool(cursors)), (None, None)
         cursor = cursors[key := table.due(ready)]
         loaded, is_last = self._pool.load(key, cursor.position, table.following(cursor))
-        offer = Offer(key, is_last, None if loaded.point == cursor.point else loaded.point)
+        offer = Offer(key, is_last, None if loaded.point == cursor.point else loaded.point, loaded.mark)
         if not loaded.point or cursor.spot in table.skipped:
             return replace(report, offer=offer, is_void=True), (None, None)
         return replace(report, offer=offer), (loaded.batch, cursor.spot)
@@ -241,9 +253,11 @@ class LanedSource:
         """Return the committed cursors as JSON."""
         return msgspec.json.encode(self._committed).decode()
 
-    def load(self, saved: str) -> None:
+    def load(self, saved: str, *, is_resume: bool = False) -> None:
         """Continue from the cursors of a peer or of a checkpoint."""
         if saved != self.save():
             self._spots = {}
         self._committed = msgspec.json.decode(saved, type=dict[int, LaneTable])
+        for table in self._committed.values() if is_resume else ():
+            table.cursors = {key: replace(cursor, is_resumed=True) for key, cursor in table.cursors.items()}
         self._draws = {}

@@ -19,6 +19,10 @@ Owner = tuple[str, int]
 """A replica's id, and a rank within that replica."""
 Spot = tuple[int, int]
 """A batch of an epoch: the `number` and the `position` of its cursor."""
+Mark = tuple[int, int]
+"""The position of a sample in its lane, and its hash, which is 0 if unknown."""
+Mix = tuple[tuple[float, ...], ...]
+"""The probabilities of the sources in each mixture of a stream."""
 
 _TRAINED_PER_REPLAYED = 25
 """Without a membership change, lanes move only while this many batches were dealt for each replayed one."""
@@ -47,6 +51,12 @@ class Cursor(Struct, frozen=True, array_like=True):
     stride: int = 1
     """The cursor covers every `stride`-th batch. The others belong to further cursors of the same lane."""
     point: Point = Point()
+    mark: Mark = (0, 0)
+    """The latest sample that was drawn. A replay that finds another one there has read other data."""
+    is_resumed: bool = False
+    """Whether the cursor comes from a checkpoint, and has not advanced since."""
+    mixes: tuple[tuple[int, Mix], ...] = ()
+    """The lane's earlier probabilities, each with the position at which it has ended."""
 
     @property
     def spot(self) -> Spot:
@@ -66,6 +76,7 @@ class Offer(Struct, frozen=True, array_like=True):
     is_last: bool
     point: Point | None = None
     """A new point for the cursor."""
+    mark: Mark = (0, 0)
 
 
 class Report(Struct, frozen=True, array_like=True):
@@ -110,10 +121,21 @@ class LaneTable(Struct):
     """The earlier values of the cursors that have advanced in the running step."""
     skipped: tuple[Spot, ...] = ()
     """The batches that any owner passes over."""
+    mix: Mix = ()
+    revision: int = 0
 
     def copy(self) -> LaneTable:
         """Return a table that a step can change without changing this one."""
         return replace(self, cursors=dict(self.cursors), drawn=dict(self.drawn))
+
+    def remix(self, mix: Mix) -> None:
+        """Read each lane with these probabilities from its furthest cursor on."""
+        ends = {
+            one.number: one.position for one in sorted(self.cursors.values(), key=lambda one: one.position)
+        }
+        for key, cursor in self.cursors.items() if self.mix else ():  # Older releases stored none.
+            self.cursors[key] = replace(cursor, mixes=(*cursor.mixes, (ends[cursor.number], self.mix)))
+        self.mix = mix
 
     @property
     def has_ended(self) -> bool:
@@ -231,7 +253,9 @@ class LaneTable(Struct):
         self.num_dealt += 1
         if not offer.is_last:
             point = offer.point or cursor.point
-            self.cursors[offer.key] = replace(cursor, position=self.following(cursor), point=point)
+            self.cursors[offer.key] = replace(
+                cursor, position=self.following(cursor), point=point, mark=offer.mark, is_resumed=False
+            )
         return cursor.owner
 
     def settle(self, replicas: Collection[str]) -> None:

@@ -25,7 +25,7 @@ from ftkit.data.lanes.table import Cursor, Owner, Point
 from ftkit.data.prefetch import WorkerInit
 from ftkit.data.randomness import Randomness
 from ftkit.data.torch_inside import outside_of_worker
-from ftkit.errors import DataError
+from ftkit.errors import DataError, JobMismatch
 
 _OPTIONS = ("pin_memory", "pin_memory_device", "timeout", "multiprocessing_context")
 _CLOSE_S = 1.0
@@ -154,8 +154,8 @@ class Worker:
             with self._changed:
                 self._changed.wait_for(lambda: not lane.seeks, SLICE_S)
 
-    def get(self, lane: OpenLane, position: int) -> Loaded:
-        """Wait for the batch at `position`, or for the lane's end."""
+    def get(self, lane: OpenLane, position: int, on_replay: Callable[[OpenLane], None]) -> Loaded:
+        """Wait for the batch at `position`, or for the lane's end. A retry may replay the lane meanwhile."""
         with self._changed:
             lane.wanted = max(lane.wanted, position)
             self._changed.notify_all()
@@ -164,6 +164,7 @@ class Worker:
                     self._load(lane)
                 else:
                     self._changed.wait()
+                on_replay(lane)
             return lane.loaded.get(position) or lane.end or lane.loaded[position]
 
     def close(self) -> None:
@@ -255,11 +256,11 @@ class Pool:
     def load(self, key: int, position: int, following: int) -> tuple[Loaded, bool]:
         """Return a batch, and whether the lane ends before `following`. An error waits for its turn."""
         lane = self._lanes[key]
-        loaded = lane.worker.get(lane, position)
+        loaded = lane.worker.get(lane, position, self._report_replay)
         if loaded.error:
             self._drop(key)  # A script that catches the error reads the lane again.
-            raise DataError(loaded.error)
-        after = lane.worker.get(lane, following)
+            raise (JobMismatch if loaded.has_changed else DataError)(loaded.error)
+        after = lane.worker.get(lane, following, self._report_replay)
         return loaded, not (after.point or after.error)
 
     def keep(self, batch: Any) -> None:

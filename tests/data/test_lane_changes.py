@@ -1,0 +1,133 @@
+"""A stream that has changed since a checkpoint continues exactly or is refused."""
+
+import json
+import random
+import threading
+
+import datasets
+import pytest
+from torch.utils.data import DataLoader
+
+from ftkit import Lanes
+from ftkit.data.lanes.reader import warn_once
+from ftkit.errors import JobMismatch
+from scripts.lanes import write_files
+from tests.data.jobs import Script
+from tests.data.test_lanes import Rank
+
+
+def rows(files):
+    for file in files:
+        yield from ({"cls": 1000 * file + at} for at in range(200))
+
+
+def source(*files):
+    return datasets.IterableDataset.from_generator(rows, gen_kwargs={"files": [*files]})
+
+
+def mixture(share, first=None):
+    sources = [source(0, 1) if first is None else first, source(2, 3)]
+    return datasets.interleave_datasets(
+        sources, [share, 1 - share], 2, stopping_strategy="all_exhausted_without_replacement"
+    )
+
+
+@pytest.mark.parametrize("steps", [10, 80])
+@pytest.mark.parametrize("shuffles", [False, True])
+def test_each_source_continues_under_new_probabilities(steps, shuffles):
+    def lanes(share):
+        return Lanes(mixture(share).shuffle(0, buffer_size=8) if shuffles else mixture(share))
+
+    before = Rank(lanes(0.5)).train(steps)
+    edited = Rank(lanes(0.95), after=before, resumes=True).train(25)
+    assert sum(sample < 2000 for sample in edited.trained[-40:]) > 32
+    again = Rank(lanes(0.3), after=Rank(lanes(0.95), after=edited).train(5), resumes=True).train()
+    assert sorted(again.trained) == [row["cls"] for row in rows(range(4))]
+
+
+@pytest.mark.parametrize("steps", [10, 80])
+def test_a_new_filter_that_keeps_the_trained_samples_continues(steps):
+    before = Rank(Lanes(source(0))).train(steps)
+    after = Rank(Lanes(source(0).filter(lambda row: row["cls"] != 190)), after=before, resumes=True)
+    assert after.train().trained == [*range(190), *range(191, 200)]
+
+
+EDITS = {
+    "filter": lambda: source(0, 1).filter(lambda row: row["cls"] != 3),
+    "strong filter": lambda: source(0, 1).filter(lambda row: row["cls"] % 50 == 0),
+    "more files": lambda: source(0, 1, 2),
+    "other files": lambda: source(4, 5),
+}
+
+
+@pytest.mark.parametrize("steps", [3, 80])
+@pytest.mark.parametrize("edit", EDITS)
+def test_other_data_is_refused_until_the_revision_rises(edit, steps):
+    before = Rank(Lanes(source(0, 1))).train(steps)
+    with pytest.raises(JobMismatch, match=r"the stream has changed.*revision"):
+        Rank(Lanes(EDITS[edit]()), after=before, resumes=True).train(1)
+    revised = Rank(Lanes(EDITS[edit](), revision=1), after=before, resumes=True).train(2)
+    found = Rank(Lanes(EDITS[edit](), revision=1), after=revised, resumes=True).train().trained
+    assert found[2 * steps :] == [row["cls"] for row in EDITS[edit]()]
+
+
+def test_a_job_checks_the_lanes_of_its_checkpoint(tmp_path):
+    def run(first, stop=None, **options):
+        lanes = Lanes(lambda *_: range(first, 20), 1, **options)
+        return Script(DataLoader(lanes, 2), stop=stop, checkpoint_dir=str(tmp_path)).run(1)
+
+    run(0, stop=3)
+    with pytest.raises(JobMismatch, match="lane 0 of 1 now has other samples before its position 6"):
+        run(1)
+    assert run(1, revision=1) == [*range(1, 20)]
+
+
+def test_unseeded_augmentation_is_not_taken_for_a_change(caplog):
+    warn_once.cache_clear()
+    lanes = Lanes(lambda *_: (at + random.Random().random() for at in range(40)), 1)
+    found = Rank(lanes, after=Rank(lanes).train(9), resumes=True).train().trained
+    assert [*map(int, found)] == [*range(40)]
+    assert "other samples than it did" in caplog.text
+
+
+@pytest.mark.parametrize("mixes", [False, True])
+def test_a_random_filter_before_a_mixture_or_a_shuffle_is_reproducible(mixes):
+    threads = set()
+
+    def keeps(_):
+        threads.add(threading.current_thread())
+        return random.random() < 0.5
+
+    stream = source(0, 1).filter(keeps)
+    lanes = Lanes(mixture(0.5, stream) if mixes else stream.shuffle(0, buffer_size=8), 1)
+    threads.clear()
+    assert (
+        Rank(lanes, after=Rank(lanes).train(40), resumes=True).train().trained == Rank(lanes).train().trained
+    )
+    assert threads == {threading.current_thread()}
+
+
+def test_a_concatenation_is_split_once_into_the_librarys_shards(monkeypatch):
+    stream = datasets.concatenate_datasets([source(*range(37)), mixture(0.5), source(50)]).map(dict)
+    expected = [[*stream.shard(13, lane, contiguous=False)] for lane in (0, 11)]
+    lanes, split, sizes = Lanes(stream, 13), datasets.iterable_dataset._split_gen_kwargs, []
+    monkeypatch.setattr(
+        datasets.iterable_dataset,
+        "_split_gen_kwargs",
+        lambda kwargs, max_num_jobs: sizes.append(max_num_jobs) or split(kwargs, max_num_jobs),
+    )
+    assert [[*lanes._division.open(lane, 13)] for lane in (0, 11)] == expected
+    assert max(sizes) == 1
+
+
+@pytest.mark.parametrize("kind", ["json", "csv", "text", "parquet", "webdataset"])
+def test_the_file_of_a_lane_is_named_in_every_format(tmp_path, kind):
+    if kind in ("parquet", "webdataset"):
+        paths = write_files(tmp_path, "tar" if kind == "webdataset" else kind, [9, 9])
+    else:
+        paths = [str(tmp_path / f"part {number}.{kind}") for number in range(2)]
+        for path in paths:
+            (tmp_path / path).write_text(json.dumps({"a": 1}) + "\n")
+    builder = datasets.load_dataset_builder(kind, data_files=paths, cache_dir=str(tmp_path / "cache"))
+    name = Lanes(builder.as_streaming_dataset("train")).name_of(1)
+    assert name == f"lane 1 of 2 ({paths[1].rpartition('/')[2]})"
