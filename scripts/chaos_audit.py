@@ -25,8 +25,8 @@ NAMED = {
     "raise": ("exception",),
     "hang": ("hang",),
     "SIGTERM": ("left",),
-    "revoke-lease": ("lease",),
-    "revoke-all": ("lease",),
+    "revoke-lease": ("lease", "etcd"),
+    "revoke-all": ("lease", "etcd"),
     "net-silent": ("etcd",),
     "etcd-freeze": ("etcd",),
     "etcd-wipe": ("wipe",),
@@ -65,6 +65,10 @@ def injected(history: History) -> list[Injected]:
         together = [f for f in same if abs(f.monotonic - line.monotonic) < 0.5]
         if line.kind == "SIGCONT" or line is not together[0]:
             continue
+        if line.kind == "SIGKILL" and any(
+            (f.kind, f.pid) == ("raise", line.pid) for f in history.faults[:at]
+        ):
+            continue  # The process was already ending.
         hit = {f.pid in trainers for f in together}
         if line.kind == "SIGKILL" and len(hit) == 2 and together[-1].monotonic - line.monotonic > AT_ONCE_S:
             found.append(Injected(line, ("lost", "crash"), ("keeper",)))  # A new keeper may have started.

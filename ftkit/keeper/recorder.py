@@ -161,8 +161,10 @@ class Recorder:
                 self._use_directory()
             case ev.Leaving(asked=asked):
                 self._add_own("left" if asked else "ended")
-            case ev.Frozen(on=True, how=how):
-                self.trouble("hang" if how.startswith("hangs") else "frozen", how)
+            case ev.Frozen(on=True, how=how) if how.startswith("hangs"):
+                self.trouble("hang", how)
+            case ev.Frozen(on=True):
+                self.trouble("frozen", "a trainer's process was suspended")
             case ev.Silence(on=True):
                 self.trouble("etcd", "etcd has not renewed its lease in time")
             case ev.Changed(value=Departed() as gone) if self._leads:
