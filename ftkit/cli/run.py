@@ -94,7 +94,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "shell command that runs before each start of the ranks; if it fails or takes longer than --timeout, "
         "this node exits with code 76 (default: no check)"
     )
-    add("--health-check", type=argument(_command), metavar="COMMAND", help=text)
+    add("--health-check", type=_command, metavar="COMMAND", help=text)
     add_settings(parser, COMMON)
     restarts = parser.add_argument_group(
         "restarts in place",
@@ -170,7 +170,7 @@ def run(args: argparse.Namespace) -> int:
 
 def _command(text: str) -> str:
     if not text.strip():
-        raise ValueError("the command is empty")
+        raise argparse.ArgumentTypeError("the command is empty")
     return text
 
 

@@ -20,6 +20,7 @@ from ftkit.config import Settings
 from ftkit.errors import FtkitError
 from ftkit.etcd.keys import JobKeys, encode
 from ftkit.etcd.settings import etcd_settings
+from ftkit.keeper.sealing import seal, unseal
 from ftkit.launcher.restarts import Exit
 from transport.closing import Closing
 
@@ -35,7 +36,7 @@ class Place(NamedTuple):
 
 
 class _Entry(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The value of a key: the address of a node, or under `end` the exit of the whole group."""
+    """The value of a key: the address of a node, sealed with the token, or under `end` the group's exit."""
 
     host: str = ""
     code: int = 0
@@ -96,10 +97,15 @@ class Places(Closing):
                     self._look()
                 elif self.is_needed:
                     self._look()
-            except (FtkitError, msgspec.MsgspecError) as error:
+            except (FtkitError, ValueError) as error:
                 self.why = f"waiting for a node rank from etcd: {error}"
             if self._closed.wait(_POLL_S):
                 return
+
+    def _address_in(self, key: str, value: bytes) -> str:
+        """Return a node's address. Raise ValueError unless a holder of the job's token has written it."""
+        host, token = msgspec.json.decode(value, type=_Entry).host, self._settings.token
+        return unseal(token, host, key.encode()).decode() if token else host
 
     def _look(self) -> None:
         """Read the keys, and claim a vacant rank if this host has none."""
@@ -120,7 +126,7 @@ class Places(Closing):
         if own is not None:
             self._preferred = own
             first = found.get("0")
-            self.current = first and Place(own, msgspec.json.decode(first.value, type=_Entry).host)
+            self.current = first and Place(own, self._address_in(first.key, first.value))
             self.why = f"waiting for a host to become node 0 of {self._settings.replica_id}"
             return
         self.current = None
@@ -128,10 +134,9 @@ class Places(Closing):
         free = self._vacant & before if time.monotonic() >= self._others_after else set()
         node = self._preferred if self._preferred in self._vacant else min(free, default=None)
         if node is not None:
-            key = f"{self._prefix}{node}"
-            self._etcd.txn(
-                [Unchanged(key, 0)], [Put(key, encode(_Entry(self._settings.advertise)), self._lease)]
-            )
+            key, host, token = f"{self._prefix}{node}", self._settings.advertise, self._settings.token
+            host = seal(token, host.encode(), key.encode()) if token else host
+            self._etcd.txn([Unchanged(key, 0)], [Put(key, encode(_Entry(host)), self._lease)])
             self._look()
         elif self.is_spare:
             self.why = f"{self._settings.replica_id} has all its nodes, so this host waits as a spare"

@@ -257,9 +257,10 @@ def test_an_exception_in_training_blames_a_node_only_if_it_alone_raises(node, tm
 def slurm(task):
     """Return the variables of one of three tasks. Each has an address of its own."""
     step = {"SLURM_JOB_ID": "7", "SLURM_STEP_NUM_TASKS": "3", "SLURM_STEP_NODELIST": "n[0-2]"}
+    step |= {"FTKIT_TOKEN": "the-token-of-this-test"}
     return step | {
         "SLURM_PROCID": str(task),
-        "FTKIT_ADVERTISE": f"127.0.0.{task + 1}",
+        "FTKIT_BIND": f"127.0.0.{task + 1}",
         "FTKIT_LEASE_TTL": "3",
     }
 
