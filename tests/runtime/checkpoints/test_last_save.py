@@ -152,10 +152,10 @@ from ftkit.checkpoint import store
 
 folder, write = Path(sys.argv[-1]).parent, store.write_share
 
-def write_unless_full(storage, *arguments):
-    if (folder / "full").exists() and "training-2" not in storage.url:
+def write_unless_full(storage, name, *arguments):
+    if (folder / "full").exists() and store.step_of(name) == 2 and "training-2" not in storage.url:
         raise ftkit.errors.StorageError("No space left on device")
-    return write(storage, *arguments)
+    return write(storage, name, *arguments)
 
 store.write_share = write_unless_full
 """
@@ -209,8 +209,9 @@ transformers.Trainer(Model(2, 2), arguments, train_dataset=data, callbacks=[call
 def test_no_kind_of_script_finishes_without_its_final_state(run: Job, name: str) -> None:
     run.cluster.train_with(FULL_UNTIL_REPAIRED + SCRIPTS[name])
     (run.cluster.folder / "full").touch()
-    for code, steps in ((2, []), (0, [2])):
-        groups = run.start(1, run_id="one", heal_timeout=5)
+    for code, steps in ((2, [1]), (0, [2, 1])):
+        groups = run.start(1, run_id="one", heal_timeout=5, checkpoint_every=1)
+        run.cluster.wait(lambda groups=groups: not groups[0].alive, "the exit", timeout=140)
         assert (run.wait_exit(groups), run.steps()) == ([code], steps), groups[0].stderr()
         assert is_finished(run) == (not code)
         (run.cluster.folder / "full").unlink(missing_ok=True)
