@@ -19,7 +19,7 @@ from tests.runtime import warm
 
 PATIENCE_S = float(os.environ.get("GENERATED_PATIENCE", 100))
 """A job hangs if none of its processes records anything for this long."""
-_OWN = ("tests.generated.host", "ftkit.preparation")
+_OWN = ("tests.generated.host", "ftkit.preparation", "torch.distributed.pipelining", "encodings.idna")
 _LIGHTNING = (*_OWN, "lightning", "ftkit.lightning.strategy", "ftkit.lightning.fabric")
 _HUGGING_FACE = (*_OWN, "transformers.trainer", "ftkit.accelerate", "ftkit.transformers")
 IMPORTS = {
@@ -98,7 +98,7 @@ class _Processes:
             self._progress, self._deadline = progress, time.monotonic() + PATIENCE_S
         if time.monotonic() > self._deadline:
             raise Broken(otherwise)
-        time.sleep(0.03)
+        time.sleep(0.08)
 
 
 class Torchrun(_Processes):
