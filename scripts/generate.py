@@ -15,6 +15,7 @@ import shutil
 import sys
 import tempfile
 import time
+import traceback
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -90,7 +91,11 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
 
     def run(spec: Spec, name: str) -> tuple[Verdict, Path]:
         folder = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=output))
-        verdict = judge(spec, folder, etcd)
+        try:
+            verdict = judge(spec, folder, etcd)
+        except Exception as error:  # One unforeseen record must not end a run of hours.
+            traceback.print_exc()
+            verdict = Verdict("failed", f"judge: {error!r}")
         if verdict.outcome != "failed":
             shutil.rmtree(folder, ignore_errors=True)
         return verdict, folder

@@ -34,12 +34,10 @@ class Host:
         self.batches: list[list[int]] = []
         """The samples whose gradients the model holds."""
         self.update: dict = {}
-        self._depth = 0
 
     def run(self) -> None:
         register_module_forward_hook(self._after_forward)
-        register_optimizer_step_pre_hook(self._enter_update)
-        register_optimizer_step_post_hook(self._leave_update)
+        register_optimizer_step_post_hook(self.on_update)
         # Each process starts with other random numbers, as it does without a seed, but a failure repeats.
         for seed in (torch.manual_seed, random.seed, np.random.seed):
             seed(self.order["seed"])
@@ -61,21 +59,12 @@ class Host:
     def on_backward(self, gradient: torch.Tensor | None, rows: list[int]) -> None:
         self.batches = [*(self.batches if gradient is not None and gradient.any() else []), rows]
 
-    def _enter_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        self._depth += 1
-
-    def _leave_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        self._depth -= 1
-        if not self._depth:
-            self.update = {
-                "rate": optimizer.param_groups[0]["lr"],
-                "weights": sum(weight.norm().item() for weight in self.script["net"].parameters()),
-                "usage": [*self.script.get("usage", ())],
-            }
-            self.on_update(optimizer)
-
-    def on_update(self, optimizer: torch.optim.Optimizer) -> None:
-        """React to an update of the weights."""
+    def on_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        self.update = {
+            "rate": optimizer.param_groups[0]["lr"],
+            "weights": sum(weight.norm().item() for weight in self.script["net"].parameters()),
+            "usage": [*self.script.get("usage", ())],
+        }
 
 
 class Oracle(Host):
@@ -86,19 +75,20 @@ class Oracle(Host):
         self._step = 0
         self._groups: list[object] = []
         self._planned_rate = None
+        register_optimizer_step_pre_hook(self._impose_rate)
 
     def on_backward(self, gradient: torch.Tensor | None, rows: list[int]) -> None:
         super().on_backward(gradient, rows)
         # DDP's reducer can deadlock if it drops the last reference to a group that the script has destroyed.
         self._groups.append(dist.group.WORLD)
 
-    def _enter_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if not self._depth and self._step < len(self.order["rates"]):
+    def _impose_rate(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if self._step < len(self.order["rates"]):
             self._planned_rate = optimizer.param_groups[0]["lr"]
             optimizer.param_groups[0]["lr"] = self.order["rates"][self._step]
-        super()._enter_update(optimizer)
 
-    def on_update(self, optimizer: torch.optim.Optimizer) -> None:
+    def on_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        super().on_update(optimizer)
         self.note("update", batches=self.batches, planned_rate=self._planned_rate, **self.update)
         self._step += 1
 
