@@ -30,6 +30,7 @@ IMPORTS = {
     "lightning": _LIGHTNING,
 }
 """What the fork server of each front end imports."""
+_LEFT_ALONE = "the script has left its loop while this replica was joining"
 _starting = threading.Lock()
 
 
@@ -143,6 +144,10 @@ class Job(_Processes):
             if (self.folder / f"struck-{number}").exists():
                 self._carry_out(number)
                 number += 1
+            elif (index := self._left_loop_alone()) is not None:
+                for process in self._replicas[index]:
+                    process.kill()
+                self._replicas[index] = self._start(index, after=number - 1)
             elif has_ended:
                 return self._check_exits(self._replicas)
             else:
@@ -157,7 +162,7 @@ class Job(_Processes):
             env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port()}
             env |= {"WORLD_SIZE": spec.ranks, "LOCAL_WORLD_SIZE": spec.ranks}
         for rank in range(spec.ranks):
-            name = f"trainer-{index}-rank{rank}-life{after + 1}"
+            name = f"trainer-{index}-rank{rank}-process{len(self.processes)}"
             order = {"name": name, "script": "train.py", "seed": zlib.crc32(name.encode()), "after": after}
             order |= {"replica": index, "replicas": spec.replicas, "rank": rank}
             order |= {"is_last_rank": rank == spec.ranks - 1, "faults": [*map(asdict, spec.faults)]}
@@ -165,13 +170,20 @@ class Job(_Processes):
             self.processes.append(Process(spec, self.folder, env | ranks, **order))
         return self.processes[-spec.ranks :]
 
+    def _left_loop_alone(self) -> int | None:
+        """Return a joiner that has stopped early in its rehearsal, and asks for a restart as documented."""
+        for index, ranks in self._replicas.items() if self.spec.stops_early else ():
+            if any(one.child.poll() and _LEFT_ALONE in one.error() for one in ranks):
+                return index
+        return None
+
     def _has_exited(self, index: int) -> bool:
         return all(process.child.poll() is not None for process in self._replicas[index])
 
     def _check_exits(self, indices, unless: Path | None = None) -> None:
         """Raise if a process of these replicas has failed, unless that file announces a fault."""
         failed = [process for index in indices for process in self._replicas[index] if process.child.poll()]
-        if not failed or (unless and unless.exists()):
+        if not failed or (unless and (unless.exists() or self._left_loop_alone() is not None)):
             return
         error = failed[0].error()
         if error.startswith("ConfigError") and not any(one.notes("commit") for one in self.processes):

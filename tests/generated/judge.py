@@ -102,7 +102,7 @@ def _compare(job: Job, folder: Path) -> None:
 
 def _has_fixed_order(spec: Spec) -> bool:
     if spec.front in ("fabric", "lightning", "trainer"):
-        return True
+        return not spec.is_dealt
     return spec.loader == "sampler" or (spec.front == "accelerate" and spec.loader == "sequential")
 
 

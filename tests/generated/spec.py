@@ -104,6 +104,13 @@ class Spec:
         return (math.ceil(self.samples / self.world) if is_padded else self.samples // self.world) // BATCH
 
     @property
+    def is_dealt(self) -> bool:
+        """Whether the port's loader makes the batches of one rank, which ftkit deals out in turn."""
+        if self.loader == "sampler":
+            return self.front == "fabric"
+        return self.front == "plain"
+
+    @property
     def steps_per_epoch(self) -> int:
         return math.ceil(self.batches / self.accumulate)
 
@@ -132,9 +139,10 @@ def objection(spec: Spec) -> str:
         and spec.front in ("fabric", "lightning"),
         "a stream has no length, and each worker would read all of it": spec.loader == "stream"
         and (spec.planned_epochs or spec.workers or spec.accumulate > 1 or spec.drop_last),
-        "the batches that are dealt out must be whole": spec.front == "plain"
-        and spec.loader != "sampler"
-        and spec.samples % (spec.world * BATCH),
+        "the batches that are dealt out must be whole": spec.is_dealt and spec.samples % (spec.world * BATCH),
+        "Fabric's loader cannot tell the last batch of a longer epoch": spec.front == "fabric"
+        and spec.accumulate > 1
+        and not spec.planned_epochs,
         "a rate that the script computes needs planned epochs": spec.scheduler in ("count", "index")
         and not (spec.planned_epochs or spec.loader == "none"),
         "Trainer has one kind of schedule": spec.front == "trainer"
