@@ -17,7 +17,7 @@ _SLICE = 1 << 20
 def _norm_of(flat: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     """Return a tensor's norm in `dtype`. torch converts it by a copy, except to float32 on a GPU."""
     if len(flat) > _SLICE and dtype != flat.dtype and (flat.is_cpu or dtype != torch.float32):
-        flat = torch.stack([_norm_of(part, dtype) for part in flat.split(_SLICE)])
+        flat = torch.stack([_norm_of(part, dtype) for part in torch.split(flat, _SLICE)])
     return cast(torch.Tensor, torch.linalg.vector_norm(flat, dtype=dtype))
 
 
