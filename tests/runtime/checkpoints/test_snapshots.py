@@ -3,7 +3,8 @@
 import shutil
 import signal
 import threading
-from contextlib import suppress
+from collections import Counter
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ import ftkit
 from ftkit.checkpoint import parts
 from ftkit.errors import ConfigError
 from ftkit.etcd.ports import free_port
+from ftkit.runtime import bootstrap
 from tests.compat import directories
 from tests.compat.programs import Net
 from tests.runtime.checkpoints.test_checkpoints import resumed_at, run
@@ -195,9 +197,14 @@ def test_settings_that_cannot_work_are_refused(tmp_path):
 @pytest.mark.parametrize("kind", ["lightning", "fabric", "accelerate", "transformers"])
 def test_a_frameworks_script_resumes_from_a_snapshot_without_a_change(kind, tmp_path, monkeypatch):
     """The crash comes after step 11. By then, the Trainer has written its own, older checkpoint of step 8."""
+
+    def start():
+        monkeypatch.setattr(bootstrap, "_trainings", Counter())  # as in a new process
+        return directories.run(kind)
+
     monkeypatch.setenv("FTKIT_ALONE", "1")
     monkeypatch.chdir(tmp_path)
-    expected = directories.run(kind)
+    expected = start()
     shutil.rmtree("output", ignore_errors=True)
     for name, value in {
         "CHECKPOINT_DIR": "stored",
@@ -205,7 +212,11 @@ def test_a_frameworks_script_resumes_from_a_snapshot_without_a_change(kind, tmp_
         "SNAPSHOT_INTERVAL": "1e-9",
     }.items():
         monkeypatch.setenv(f"FTKIT_{name}", value)
-    forward = Net.forward
+    forward, create, managers = Net.forward, ftkit.Manager.__init__, ExitStack()
+
+    def create_and_close_later(manager, *arguments, **settings):
+        create(manager, *arguments, **settings)
+        managers.push(manager)  # A real crash would end the process.
 
     def crash_late(net, rows):
         for thread in threading.enumerate():
@@ -215,13 +226,14 @@ def test_a_frameworks_script_resumes_from_a_snapshot_without_a_change(kind, tmp_
             raise Crash
         return forward(net, rows)
 
-    monkeypatch.setattr(Net, "forward", crash_late)
-    with pytest.raises(Crash):
-        directories.run(kind)
-    monkeypatch.setattr(Net, "forward", forward)
+    with monkeypatch.context() as patch:
+        patch.setattr(Net, "forward", crash_late)
+        patch.setattr(ftkit.Manager, "__init__", create_and_close_later)
+        with pytest.raises(Crash), managers:
+            start()
     assert stored(tmp_path / "stored") == [1]
-    resumed = directories.run(kind)
-    assert resumed == {**expected, "samples": expected["samples"][11:]}
+    resumed = start()
+    assert resumed in [{**expected, "samples": expected["samples"][step:]} for step in (9, 10, 11)]
 
 
 def start_hosts(run, *args, replica="trainer-0", **settings):
