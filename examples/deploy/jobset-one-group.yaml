@@ -47,7 +47,7 @@ spec:
                       value: http://etcd-0.etcd:2379,http://etcd-1.etcd:2379,http://etcd-2.etcd:2379
                     - {name: FTKIT_JOB, value: llm-7}
                     - {name: FTKIT_CHECKPOINT_DIR, value: /checkpoints/llm-7}
-                    - {name: FTKIT_CHECKPOINT_INTERVAL, value: 2m}
+                    - {name: FTKIT_SNAPSHOT_DIR, value: /snapshots}
                     - {name: FTKIT_PROGRESS_TIMEOUT, value: 10m}  # longer than any pause between two steps
                     - name: FTKIT_RUN_ID  # the same in all pods; it changes when you create the JobSet again
                       valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
@@ -55,9 +55,12 @@ spec:
                       valueFrom: {secretKeyRef: {name: llm-7, key: token}}
                   volumeMounts:
                     - {name: shm, mountPath: /dev/shm}
+                    - {name: snapshots, mountPath: /snapshots}
                     - {name: checkpoints, mountPath: /checkpoints}
               volumes:
                 - name: shm  # NCCL and data loader workers need more than the default of 64 MB.
                   emptyDir: {medium: Memory, sizeLimit: 32Gi}
+                - name: snapshots  # four times the pod's state; it counts against the memory limit
+                  emptyDir: {medium: Memory, sizeLimit: 200Gi}
                 - name: checkpoints
                   persistentVolumeClaim: {claimName: checkpoints}

@@ -7,7 +7,7 @@ export FTKIT_ETCD=http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
 export FTKIT_JOB=llm-7  # Submit again with the same name to resume from the newest checkpoint.
 export FTKIT_RUN_ID=slurm-$SLURM_JOB_ID  # A job that is requeued after its end then exits at once.
 export FTKIT_CHECKPOINT_DIR=$PWD/checkpoints/$FTKIT_JOB  # All nodes must share this folder.
-export FTKIT_CHECKPOINT_INTERVAL=2m
+export FTKIT_SNAPSHOT_DIR=/dev/shm  # four times the node's state, which counts against --mem
 export FTKIT_PROGRESS_TIMEOUT=10m  # longer than any pause between two steps
 export FTKIT_QUORUM_TIMEOUT=10m  # If no spare is left, the job is requeued after this long.
 # On a shared cluster, export a random FTKIT_TOKEN before you submit (SECURITY.md).
