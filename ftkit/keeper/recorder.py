@@ -168,9 +168,11 @@ class Recorder:
             case ev.Silence(on=True):
                 self.trouble("etcd", "etcd has not renewed its lease in time")
             case ev.Changed(value=Departed() as gone) if self._leads:
-                who = {"replica": gone.replica_id, "incarnation": gone.incarnation[-ID_LENGTH:]}
+                name, start = gone.replica_id, gone.incarnation[-ID_LENGTH:]
                 kind = "ended" if gone.how == "left" else "exit"
-                self._add(kind, gone.how, host=gone.host, step=gone.version.step, **who)
+                self._add(
+                    kind, gone.how, replica=name, incarnation=start, host=gone.host, step=gone.version.step
+                )
             case ev.Changed(section="members") | ev.Listed(section="members"):
                 was, self._is_registered = self._is_registered, self._settings.replica_id in seen.members
                 if was and not self._is_registered:
