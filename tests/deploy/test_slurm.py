@@ -3,11 +3,13 @@
 The nodes claim the CPUs, memory and GPUs that the scripts ask for. Flags of sbatch make the jobs smaller.
 """
 
+import itertools
 import os
 import re
 
 import pytest
 
+from tests.deploy import train
 from tests.deploy.programs import from_debian
 from tests.deploy.recipes import RECIPES, Training, add_hosts, start_etcd_of_the_unit
 from tests.deploy.sandbox import Sandbox
@@ -140,6 +142,28 @@ def test_a_group_on_two_nodes_fails_and_returns_as_a_whole(slurm):
     training.finish(1)
     assert slurm.result(1) == ("COMPLETED", "0:0", 1)
     training.check_model(1)
+
+
+def test_a_lone_group_restarts_in_place_and_its_spare_host_replaces_a_lost_node(slurm):
+    training, sandbox = Training(slurm.sandbox, ranks=4), slurm.sandbox
+    (sandbox.folder / "nvidia-smi").symlink_to("/bin/true")
+    sandbox.env["PATH"] += f":{sandbox.folder}"
+    sandbox.env |= {"FTKIT_CHECKPOINT_EVERY": "2", "FTKIT_LEASE_TTL": "10"}
+    slurm.submit("slurm-one-group.sbatch", "--array=0", "--nodes=3", TWO_GPUS)
+    sandbox.wait_until(lambda: len(training.steps(0)) > 10, "the group trains")
+    training.fail(0, 1)
+    sandbox.wait_until(lambda: training.lives(0) == 2, "the ranks restart")
+    assert training.steps(0)[-1].is_standby
+    sandbox.run("scontrol", "update", "NodeName=node2", "State=DOWN", "Reason=lost")
+    sandbox.wait_until(lambda: training.lives(0) == 3, "the spare takes the lost node's place")
+    assert slurm.task(0)["Restarts"] == "0"
+    training.finish(0)
+    assert slurm.result(0)[:2] == ("COMPLETED", "0:0")
+    steps = training.steps(0)
+    assert [record.step for record in steps].count(1) == 1, "each restart has resumed from a checkpoint"
+    expected = list(itertools.islice(train.plain_weights(), steps[-1].step))
+    for record in steps:
+        assert record.weights == pytest.approx(expected[record.step - 1], abs=1e-12)
 
 
 def test_one_replica_per_gpu_restarts_in_its_standby_and_the_node_is_requeued_as_a_whole(slurm):
