@@ -128,7 +128,12 @@ class Epochs:
         """Return the number of steps of an epoch with the planned number of replicas."""
         if self._deals:
             return -(-len(self.loader) // self._world_size())
-        return self.source.num_steps(self._world_size())
+        size = self._world_size()
+        return -(-self.source.num_steps(size) * size // self._batches_per_step())
+
+    def _batches_per_step(self) -> int:
+        """Return how many batches a planned step takes. A script's sampler may be made for fewer ranks."""
+        return max(self._world_size(), self._planned_size() if self.source.is_shared else 1)
 
     def _world_size(self) -> int:
         return self._planned_size() if self._is_planned else self.source.world_size
@@ -145,7 +150,7 @@ class Epochs:
 
     def describe_left(self, planned: int) -> str:
         """Describe the data that loops of `planned` draws have left in the queue, if there is any."""
-        place, world_size = self._ledger.place, self._world_size()
+        place, world_size = self._ledger.place, self._batches_per_step()
         total = self._total or planned * world_size
         done = place.within.position - num_positions(place.within.holes)
         left, size = place.lag * total + place.index * world_size - done, batch_size_of(self.loader)

@@ -57,3 +57,12 @@ def test_training_on_a_loader_that_has_reported_its_whole_length_gets_a_warning(
         len(second)
     train(model, optimizer, second)
     assert "len(loader) was 8" in caplog.text
+
+
+@pytest.mark.parametrize("sampler_ranks", [1, 2, 4])
+def test_a_sampler_for_fewer_ranks_than_the_job_has_gives_ddps_length(sampler_ranks, monkeypatch):
+    """Under Fabric and Lightning, schedules and planned epochs were as long as one rank's whole pass."""
+    monkeypatch.setattr(ftkit.Manager, "planned_replicas", lambda _: 4)
+    with ftkit.Manager(alone=True) as manager:
+        loader = DataLoader(DATA, sampler=DistributedSampler(DATA, sampler_ranks, 0))
+        assert len(Prepared(manager).loader(loader)) == len(DATA) // 4
