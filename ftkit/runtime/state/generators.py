@@ -49,7 +49,7 @@ class RandomGenerator:
     def hash(self, start: int) -> int:
         """Continue a CRC-32 with the generator's state. This is several times faster than `state_dict`."""
         state = self.get()
-        data = state.numpy() if torch.is_tensor(state) else _ENCODER.encode(state)
+        data: Any = state.numpy() if torch.is_tensor(state) else _ENCODER.encode(state)
         return crc32(data, start)
 
     def state_dict(self) -> str:

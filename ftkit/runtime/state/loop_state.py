@@ -103,7 +103,7 @@ class LoopState:
 
     def export(self) -> dict[str, Any]:
         """Return a copy of the state that can be sent to a peer."""
-        return _copied(self._save(), None, set())
+        return dict(_copied(self._save(), None, set()))
 
     def adopt(self, state: dict[str, Any]) -> None:
         """Load a result of `export`, which stays usable. The script's tensors and arrays are reused."""

@@ -118,7 +118,7 @@ def _parts(value: Any) -> Collection[Any]:
         return value
     if isinstance(value, torch.Tensor):
         return [*plain_tensors([value])] if hasattr(value, "__tensor_flatten__") else ()
-    return [vars(value)] if not _is_array(value) and _has_attributes(type(value)) else ()
+    return [vars(value)] if not _is_array(value) and _has_attributes(value.__class__) else ()
 
 
 @cache
@@ -166,5 +166,5 @@ def _look_alike(before: Any, now: Any) -> bool:
         return set(before) == set(now) if isinstance(now, set) else [*before] == [*now]
     if _is_array(now):
         return has_same_bits(now, before)
-    is_plain = not (isinstance(now, (*_CONTAINERS, tuple, torch.Tensor)) or _has_attributes(type(now)))
+    is_plain = not (isinstance(now, (*_CONTAINERS, tuple, torch.Tensor)) or _has_attributes(now.__class__))
     return not is_plain or before is now or repr(before) == repr(now)  # NaN does not equal itself.

@@ -77,7 +77,7 @@ def ignored_by_ddp(module: nn.Module) -> Collection[str]:
 
 def step_hooks(optimizers: Iterable[Any]) -> list[Callable[..., object]]:
     """Return the hooks that run in the `step` of one of these optimizers of torch."""
-    found = [*_global_optimizer_pre_hooks.values(), *_global_optimizer_post_hooks.values()]
+    found: list[Any] = [*_global_optimizer_pre_hooks.values(), *_global_optimizer_post_hooks.values()]
     for one in optimizers:
         found += *one._optimizer_step_pre_hooks.values(), *one._optimizer_step_post_hooks.values()
     return found
@@ -86,6 +86,6 @@ def step_hooks(optimizers: Iterable[Any]) -> list[Callable[..., object]]:
 def surround_step(optimizer: Any, before: Callable[..., None], after: Callable[..., None]) -> None:
     """Make `before` the first of an optimizer's step hooks, and `after` the last. Calls may be repeated."""
     for name, hook in (("_optimizer_step_pre_hooks", before), ("_optimizer_step_post_hooks", after)):
-        hooks = getattr(optimizer, name, OrderedDict())  # A wrapper may not have called torch's constructor.
+        hooks: Any = getattr(optimizer, name, OrderedDict())  # A wrapper may skip torch's constructor.
         hooks[-1] = hook  # torch's handles count from 0.
         hooks.move_to_end(-1, last=hook is after)
