@@ -5,8 +5,9 @@ them at the end of every training step, so that an evaluation needs no collectiv
 forward pass may read are also sent before that forward pass.
 
 As under DDP, a replica keeps its own values after the step, so that the script can read or sum them. It
-adopts the received ones at its next forward pass or validation, or when the state is saved. BatchNorm's
-statistics are adopted right after the update, so that moving averages of a model stay equal on all replicas.
+adopts the received ones at its next forward pass or validation, or in the script's `state_dict()`.
+BatchNorm's statistics are adopted right after the update, so that moving averages of a model stay equal on
+all replicas.
 
 All replicas must agree on which buffers change. They find out by comparing checksums of all buffers, which is
 called a *review*. A review takes place in the first steps, periodically, and whenever a replica requests one.
@@ -19,8 +20,8 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence, Set
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import accumulate
@@ -43,10 +44,11 @@ from ftkit.algorithms.buffer_table import (
 from ftkit.algorithms.gradients import Flag
 from ftkit.algorithms.torch_inside import copy_all
 from ftkit.groups.ballots import BallotBox
-from ftkit.manager import Manager, passes_of, wrapper_interface
+from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.state.divergence import highest_of_many
+from ftkit.runtime.state.torch_inside import buffers_of
 
 logger = logging.getLogger(__name__)
 
@@ -152,6 +154,7 @@ class Buffers(Feature):
         self._is_updating = False
         """Whether the step in which those values have arrived is still running."""
         self._hooked: set[nn.Module] = set()
+        state_of(manager).around_save(self._showing_received)
 
     def follow(self, modules: Mapping[str, nn.Module], ignored: Set[str], device: torch.device) -> None:
         """Manage the buffers of `modules`, except the `ignored` ones, and broadcast them on `device`."""
@@ -178,13 +181,15 @@ class Buffers(Feature):
 
     def adopt(self, *, only_statistics: bool = False) -> None:
         """Take the first replica's values from the last vote, except where the script has written since."""
-        if not self._deferred or self._message is None:
-            return
-        slots, layouts = self._table.slots(), self._message.layouts
-        due = {n: m for n, m in self._deferred.items() if layouts[n].is_statistic or not only_statistics}
-        self._deferred = {name: mark for name, mark in self._deferred.items() if name not in due}
-        if buffers := {n: m.tensor for n, m in due.items() if n in slots and m.matches(slots[n].tensor)}:
-            self._message.merge(buffers)
+        if self._deferred and self._message is not None:
+            due = {n: s.tensor for n, s in self._unwritten().items() if s.is_statistic or not only_statistics}
+            self._message.merge(due)
+            self._deferred = {n: m for n, m in self._deferred.items() if only_statistics and n not in due}
+
+    def _unwritten(self) -> dict[str, Slot]:
+        """Return the buffers whose received values wait, unless a quick check shows a later write."""
+        slots = self._table.slots() if self._deferred else {}
+        return {n: slots[n] for n, m in self._deferred.items() if n in slots and m.matches(slots[n].tensor)}
 
     def before_forward(self, *, accumulates: bool) -> None:
         """Prepare for a forward pass: broadcast the buffers if that is due, and back the buffers up.
@@ -299,13 +304,29 @@ class Buffers(Feature):
 
     # -- healing -------------------------------------------------------------------------------------
 
+    @contextmanager
+    def _showing_received(self) -> Iterator[None]:
+        """Adopt into copies of the buffers, so that heals and checkpoints do not disturb the script."""
+        own, deferred = self._unwritten(), self._deferred
+        copies = {slot.tensor: slot.tensor.detach().clone() for slot in own.values()}  # Some may be tied.
+        if self._message is not None:
+            self._message.merge({name: copies[slot.tensor] for name, slot in own.items()})
+        self._deferred = {}
+        for module, key, tensor in own.values():
+            buffers_of(module)[key] = copies[tensor]
+        try:
+            yield
+        finally:
+            self._deferred = deferred
+            for module, key, tensor in own.values():
+                buffers_of(module)[key] = tensor
+
     def state_dict(self) -> dict[str, Any] | None:
         """Return the record of which buffers change during training, for a joining replica.
 
         The record has the names, shapes and dtypes of these buffers, but not their values. It is None if
         buffers are not broadcast.
         """
-        self.adopt()  # Buffers that are not persistent have no other occasion before a heal.
         if not self.broadcasts:
             return None
         changing = {name: tuple(layout) for name, layout in self._known.changing.items()}
@@ -319,7 +340,7 @@ class Buffers(Feature):
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
         """Load a peer's record of which buffers change, after receiving that peer's buffers."""
-        known = replace(self._known, marks=None)
+        known, self._deferred = replace(self._known, marks=None), {}
         if state is not None and self.broadcasts:
             changing = {name: _Layout(*layout) for name, layout in state["changing"].items()}
             known = _Knowledge(
@@ -509,6 +530,8 @@ class _Message:
 
         Only a comparison reveals a write through `.data`. The CPU does not wait for its result.
         """
+        if not buffers:
+            return
         now, owners = self._scratch
         views = [view for name, view in zip(self.layouts, now.views, strict=True) if name in buffers]
         copy_all(views, [*buffers.values()])

@@ -17,6 +17,8 @@ from ftkit.algorithms import buffer_table, buffers
 from ftkit.core.role import Role
 from ftkit.errors import StateDiffers
 from ftkit.manager import passes_of, state_of, wrapper_interface
+from ftkit.runtime.state.registry import STRUCTURE
+from ftkit.runtime.state.tree import tensors_in
 
 PATIENT = {"lease_ttl": 30}
 
@@ -443,6 +445,9 @@ def test_every_replica_saves_the_first_ones_buffers(replicas):
             optimizer.zero_grad()
             ddp(data(rank, step, rows=3 + rank)).backward()
             optimizer.step()
+        saved = state_of(manager).save()  # A heal or a checkpoint does not disturb the script.
+        assert saved["user"]["model"]["tokens"][-1] == 9
+        assert [tensor.tolist() for tensor in tensors_in(saved[STRUCTURE])] == [data(0, 2, 3)[0].tolist()]
         file = io.BytesIO()
         torch.save([*model._state_dict_pre_hooks.values()], file)
         assert b"ftkit" not in file.getvalue()

@@ -117,6 +117,9 @@ class StateRegistry:
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
         self.before_save: list[Callable[[], None]] = []
         """The callbacks that run before the training state is saved, to make its parts consistent."""
+        self._around_save: list[Context] = []
+        self.around_save = self._around_save.append
+        """Adds a context in which the parts are saved."""
         self.around_load: list[Context] = []
         """The contexts in which the parts are loaded."""
         self.after_load: list[Callable[[], None]] = []
@@ -210,14 +213,14 @@ class StateRegistry:
                 # and its first real update would be a quarter smaller.
                 with suppress(ConfigError):
                     self._create_state(optimizer)
-        with self._calling():
+        has_structure = (self._models or self._optimizers) and not self.beside_training
+        with self._calling(contexts=self._around_save):
             state = {name: self._parts[name][1]() for name in sorted(self._parts)}
+            structure = {STRUCTURE: self.structure()} if has_structure else {}
         if not self._has_looked:
             self._has_looked = True
             self._look_for_schedules(state)
-        if (self._models or self._optimizers) and not self.beside_training:
-            state[STRUCTURE] = self.structure()
-        return state
+        return state | structure
 
     def structure(self) -> dict[str, Any]:
         """Return the description of the models and optimizers that `save` adds to the state."""
