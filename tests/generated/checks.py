@@ -52,7 +52,8 @@ def check(port: Port, folder: Path) -> Result:
         finally:
             process.kill()
     runs = map(json.loads, (folder / "output.jsonl").read_text().splitlines())
-    first = next((found for run in runs for found in run.get("findings", ()) if found["fix"]), {})
+    failures = [run["findings"][0] for run in runs if run["verdict"] == "FAILED"]
+    first = failures[-1] if failures else {}  # The check ends at the first failure that has a fix.
     return Result(port.name, code, first.get("text", ""), first.get("fix", ""))
 
 

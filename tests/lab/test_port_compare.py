@@ -115,7 +115,7 @@ def test_a_value_that_differs_between_the_replicas_is_blamed_for_another_gradien
 
 
 @pytest.mark.parametrize(
-    ("framework", "call"), [("", "Manager(state"), ("ftkit.accelerate", "register_for_checkpointing")]
+    ("framework", "call"), [("", "Manager(state"), ("accelerate", "register_for_checkpointing")]
 )
 def test_a_fix_uses_the_calls_of_the_scripts_framework(framework, call):
     base = make(own=lambda s: {UNREGISTERED: tensor()}, framework=lambda s: framework)
@@ -124,7 +124,7 @@ def test_a_fix_uses_the_calls_of_the_scripts_framework(framework, call):
 
 def test_every_fix_can_be_worded():
     fixes = [text for name, text in vars(advice).items() if name.isupper() and isinstance(text, str)]
-    assert all("{" not in advice.worded(text, "ftkit.lightning") for text in fixes)
+    assert all("{" not in advice.worded(text, "lightning") for text in fixes)
 
 
 @pytest.mark.parametrize(
@@ -146,6 +146,11 @@ def test_a_crash_fails_and_gets_a_fix_only_if_one_fits(kind, error, expected):
 def test_a_resume_from_files_that_the_check_cannot_undo_is_named(fields):
     (finding,) = judge(make(), make(Kind.KILL, **fields))
     assert (finding.verdict, "own resume" in finding.text) == (Verdict.INCONCLUSIVE, True)
+
+
+def test_a_replica_that_has_hardly_trained_since_its_return_proves_nothing_about_the_seeds():
+    run = make(Kind.ABSENCE, each=lambda s, p: {"is_restart": p == 0 and s > 18})
+    assert verdict(make(), run) == "INCONCLUSIVE"
 
 
 def test_a_job_whose_end_was_not_seen_with_another_writer_is_inconclusive():

@@ -49,7 +49,7 @@ _TRAINER = {
     "state": "the state_dict of a callback",
 }
 _WORDS = {
-    "ftkit.accelerate": {
+    "accelerate": {
         "manager": "accelerator.manager",
         "prepare": "accelerator.prepare",
         "loader": "accelerator.prepare",
@@ -60,7 +60,7 @@ _WORDS = {
         "committed": "if optimizer.step() has increased accelerator.manager.current_step()",
         "collectives": "accelerator.reduce or accelerator.gather",
     },
-    "ftkit.lightning.fabric": {
+    "lightning/fabric": {
         "manager": "fabric.strategy.manager",
         "prepare": "fabric.setup",
         "loader": "fabric.setup_dataloaders",
@@ -71,7 +71,7 @@ _WORDS = {
         "committed": "if optimizer.step() has increased fabric.strategy.manager.current_step()",
         "collectives": "fabric.all_reduce or fabric.all_gather",
     },
-    "ftkit.lightning": _TRAINER
+    "lightning": _TRAINER
     | {
         "manager": "trainer.strategy.manager",
         "counters": "trainer.global_step",
@@ -79,7 +79,7 @@ _WORDS = {
         "committed": "in on_train_batch_end, which a failed step does not reach",
         "collectives": "self.all_gather",
     },
-    "ftkit.transformers": _TRAINER
+    "transformers": _TRAINER
     | {
         "manager": "callback.manager",
         "counters": "state.global_step",

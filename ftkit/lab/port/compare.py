@@ -45,7 +45,7 @@ _STATISTICS = re.compile(r".*\b(running_mean|running_var|num_batches_tracked)")
 _MISSING = re.compile(r"with (Name|UnboundLocal|Attribute|Key|Index|Type|FileNotFound)Error")
 _CRASHES = {
     r"variable (RANK|WORLD_SIZE)|group has not been init|KeyError: '\w*(RANK|WORLD_SIZE)": advice.UNPORTED,
-    r"OutOfMemoryError|memory ran out": advice.MEMORY,
+    r"OutOfMemoryError": advice.MEMORY,
 }
 
 
@@ -355,7 +355,7 @@ def _may_be_noise(name: str, usual: str, value: str, update: Update) -> bool:
 
 def _is_uncounted(update: Update) -> bool:
     """Return whether a script has a loop of its own that the job does not count."""
-    return not update.is_counted and update.framework not in ("ftkit.lightning", "ftkit.transformers")
+    return not update.is_counted and update.framework not in ("lightning", "transformers")
 
 
 def _lacks_scheduler(update: Update) -> bool:
@@ -399,7 +399,7 @@ def _with_absence(base: Run, run: Run) -> Iterator[Finding]:
         yield Finding(Verdict.NOT_COMPARED, "the rates without a replica, because they follow the loss")
     else:
         yield from _schedules(usual, survivor, fix)
-        yield Finding(Verdict.COMPARED, "absent replica: the rates, and the script's own seeds")
+        yield Finding(Verdict.COMPARED, "absent replica: the rates")
     may_stop_early = not (COMPLETE in base.signals and (COMPLETE in run.signals or run.length > base.length))
     # If optimizers take turns, ftkit undoes and repeats the updates of an interrupted iteration.
     may_repeat = run.length > base.length and len({tuple(update.rates) for update in usual}) > 1
@@ -408,8 +408,9 @@ def _with_absence(base: Run, run: Run) -> Iterator[Finding]:
     elif run.length != base.length:
         hint = " (planned_epochs=True keeps it)" * (not is_planned and run.length > base.length)
         yield Finding(Verdict.NOT_COMPARED, f"the number of steps without a replica{hint}")
-    if len(before) == len(victim):
-        yield Finding(Verdict.NOT_COMPARED, "the seeds of a restarted replica, which has returned too late")
+    if len(victim) < len(before) + 2 and not first.has_loader:
+        text = "the replica has returned too late to show whether it repeats its batches; use more steps"
+        yield Finding(Verdict.INCONCLUSIVE, text)
     if survivor_has_ended(run):
         yield from _idle_writer(base, run)
         yield Finding(

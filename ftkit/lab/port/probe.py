@@ -47,8 +47,8 @@ from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.library_check import LibraryCheck
 
-_ADAPTERS = ("ftkit.transformers", "ftkit.accelerate", "ftkit.lightning.fabric", "ftkit.lightning")
-"""The adapters, each before those that it imports."""
+_ADAPTERS = ("transformers", "accelerate", "lightning/fabric", "lightning")
+"""The paths of the adapters, each before those that it calls."""
 _STAY = 3
 """How many updates a restarted replica makes before it leaves for good, if the job is long enough."""
 _LONGEST_PAUSE_S = 4.0
@@ -70,6 +70,7 @@ class Probe(Recorder, Feature):
         """The state at the beginning of the running step."""
         self._is_after_fault = False
         self._num_unmanaged = self._num_updates = 0
+        self._framework = ""
         self._manager: Manager
 
     def install(self) -> None:
@@ -92,6 +93,8 @@ class Probe(Recorder, Feature):
             os._exit(0)
         original(manager, *args, **kwargs | {"replica_id": None})
         self._manager = manager
+        callers = " ".join(frame.filename for frame in traceback.extract_stack())
+        self._framework = next((name for name in _ADAPTERS if f"ftkit/{name}" in callers), "")
         if self.plan.shares_devices:
             keep_group(manager)
 
@@ -161,7 +164,7 @@ class Probe(Recorder, Feature):
         ):
             _wait((self._folder / "ready").exists)
             (self._folder / "return").touch()
-            time.sleep(min(0.25 * (overdue + 1), _LONGEST_PAUSE_S))
+            time.sleep(min(0.25 * 2 ** min(overdue, 9), _LONGEST_PAUSE_S))
 
     def before_exit(self, *, ended: bool) -> None:
         """Report a loop that has run to its end."""
@@ -179,8 +182,7 @@ class Probe(Recorder, Feature):
         if runtime.in_state_callback():
             return False
         self._num_updates += self._is_restart
-        has_framework = passes_of(self._manager).has_framework
-        saves = {} if has_framework else {SAVES: str(self.update.num_saves)}
+        saves = {} if self._framework else {SAVES: str(self.update.num_saves)}
         self.update = msgspec.structs.replace(
             self.update,
             is_restart=self._is_restart,
@@ -189,7 +191,7 @@ class Probe(Recorder, Feature):
             state=self._summary.state,
             # A process that repeats a step, or has missed the previous one, has run other code since then.
             own={} if self._is_after_fault else self._summary.own | saves,
-            framework=next((name for name in _ADAPTERS if has_framework and name in sys.modules), ""),
+            framework=self._framework,
             is_counted=loops_of(self._manager).is_running,
             has_loader=runtime.has_loader(),
             has_planned_epochs=self._manager.settings.planned_epochs,
@@ -240,6 +242,8 @@ def main() -> None:
     """Run the script that the command line names."""
     folder = Path(sys.argv[1])
     del sys.argv[:2]
+    if (folder / LEFT).exists():  # The launcher has taken the exit of a replica's ranks for a failure.
+        return
     plan = msgspec.json.decode((folder / PLAN).read_bytes(), type=Plan)
     environ = child_environment()
     process = int(environ.get(REPLICA_INDEX, 0)) * plan.ranks + int(environ.get("RANK", 0))

@@ -105,7 +105,7 @@ class Update(msgspec.Struct, kw_only=True):
     """The size of torch's default process group."""
     is_on_gpu: bool = False
     framework: str = ""
-    """The module of the adapter that the script uses."""
+    """The adapter that has created the manager."""
     is_counted: bool = False
     """Whether the script is in a loop that the job counts, such as `manager.epochs`."""
     has_scheduler: bool = False
