@@ -98,7 +98,8 @@ def test_the_table_of_a_thousand_ranks_stays_small_while_replicas_are_replaced()
         table.assign(owners_of(range(first, first + 125), 8))
         assert len(table.cursors) == 3000
     assert len(msgspec.json.encode(table)) < 200_000
-    assert len(msgspec.msgpack.encode(Report(999, 2**32 - 1, 8, offer=Offer(10**6, False)))) < 25
+    offer = Offer(10**6, False, mark=(10**9, 2**32 - 1))
+    assert len(msgspec.msgpack.encode(Report(999, 2**32 - 1, 8, offer=offer))) < 35
 
 
 def test_only_a_running_job_goes_on_without_a_rank_that_seeks():
