@@ -156,6 +156,15 @@ def test_the_exit_code_decides_whether_a_pod_returns_and_no_pod_affects_another(
     assert (status["failedIndexes"], status["completedIndexes"], status.get("conditions")) == ("0", "4", None)
 
 
+def test_a_lone_group_replaces_a_broken_pod_and_ends_after_a_wrong_setting(cluster):
+    cluster.create(job_of("jobset-one-group.yaml"))
+    cluster.exit(cluster.next_pod(0), 76)
+    replacement = cluster.next_pod(0)
+    assert len(cluster.pods(1)) == 1
+    cluster.exit(replacement, 2)
+    cluster.wait_for("wait", "--for=condition=FailureTarget", "job", "--all")
+
+
 @pytest.mark.parametrize(("recipe", "nodes"), [("job.yaml", 1), ("jobset.yaml", 2)])
 def test_the_pods_train_and_an_evicted_group_returns(cluster, recipe, nodes):
     """The containers' commands run as processes, with the pods' host names and variables."""
