@@ -114,7 +114,8 @@ def unversioned(loggers: Iterable[Any]) -> list[Any]:
 
 def close_runs(loggers: Iterable[Any]) -> None:
     """Finish each wandb run with a fixed id, which another replica continues. Its logger can reopen it."""
-    for known in map(vars, loggers):
+    for logger in loggers:
+        known = vars(logger)
         if known.get("_wandb_init", {}).get("id") and known.get("_experiment") is not None:
             known["_experiment"].finish()
             known["_experiment"] = None
