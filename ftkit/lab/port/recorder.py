@@ -45,6 +45,8 @@ class Recorder:
         self._delivered: list[torch.Tensor] = []
         """The latest batch of any loader, until a training forward pass follows."""
         self._has_optimizer = False
+        self._group: object = None
+        """Keeps the process group alive. DDP can deadlock if it drops the last reference to a gloo group."""
         self._seeded: dict[ModuleType, object] = {}
         """The states of `random` and `numpy.random` after their last seeds, or None if replaced since."""
 
@@ -164,6 +166,7 @@ class Recorder:
         gradients = (weight.grad for weight in weights if weight.grad is not None)
         update.trained = {GRADIENTS: describe(_whole(gradients)), WEIGHTS: describe(_whole(weights))}
         update.is_on_gpu = any(weight.is_cuda for weight in weights)
+        self._group = dist.group.WORLD
         update.world_size = dist.get_world_size() if dist.is_initialized() else 1
         update.streams, update.drawn = GENERATORS.report()
         self._write()
