@@ -16,6 +16,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 import ftkit
 from ftkit.manager import state_of
@@ -208,3 +211,36 @@ def test_a_dict_that_is_slow_to_copy_gets_one_warning(monkeypatch: Any, caplog: 
             stats["losses"].append(torch.zeros(()))
             manager.should_commit()
     assert caplog.text.count("each step copies the dicts") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_live", [False, True])
+def test_sharded_weights_and_their_moments_are_restored(is_live: bool, tmp_path: Path) -> None:
+    """A closure's step is undone in the live objects, and a repeated head in their state dicts."""
+    dist.init_process_group("gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)
+    try:
+        model = fully_shard(torch.nn.Linear(4, 4), mesh=init_device_mesh("cpu", (1,)))
+        optimizer = torch.optim.Adam(model.parameters())
+
+        def step() -> list[Any]:
+            optimizer.zero_grad()
+            model(torch.ones(1, 4)).square().sum().backward()
+            optimizer.step()
+            return [parameter.to_local().tolist() for parameter in model.parameters()]
+
+        def state() -> Any:
+            return (
+                (optimizer.state, optimizer.param_groups)
+                if is_live
+                else (model.state_dict(), optimizer.state_dict())
+            )
+
+        step()
+        savepoint = Savepoint(on_host=True).add(state())
+        wanted = step()
+        assert is_live or not savepoint.equals(state())
+        savepoint.restore()
+        assert savepoint.equals(state())
+        assert step() == wanted
+    finally:
+        dist.destroy_process_group()
