@@ -165,7 +165,7 @@ def _lost_average(base: Run, update: Update, text: str, noise: Noise) -> Iterato
     private = _private(base, update.index) - noise.too_large
     if names := {name for name in private if not _STATISTICS.fullmatch(name)}:
         is_tensor = any(base.updates[update.index, 0].state.get(name, "").startswith("#") for name in names)
-        text = f"{_names(names)} differs between the replicas, and then {text}"
+        text = f"the replicas differ in {_names(names)}, and then {text}"
         yield _failure(update, text, advice.ALL_REDUCE if is_tensor else advice.METRIC)
 
 
