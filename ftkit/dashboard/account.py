@@ -219,7 +219,7 @@ class _Story:
             self._miss(who, quorum, noticed_at)
         if is_start:
             self._start(quorum, before)
-        elif quorum.error and quorum.members == before.members and before.step is not None:
+        elif quorum.error and quorum.members == before.members and self._has_trained:
             self._retry(quorum, noticed_at)
         self._hosts |= quorum.hosts
         self._joining = (self._joining | (members - before.members.items())) if quorum.planned else set()
@@ -243,7 +243,10 @@ class _Story:
         )
 
     def _retry(self, quorum: Event, noticed_at: float) -> None:
-        """Record a failure after which the same members go on, unless another fault explains it."""
+        """Record a failure after which the same members go on, unless another fault explains it.
+
+        A run also changes its quorum on purpose before it trains, for example after it has resumed.
+        """
         is_recent = self.faults and self.faults[-1].time > noticed_at - _TOGETHER_S
         if not (is_recent or any(who in self._open for who in quorum.members.items())):
             self._add(Event(time=noticed_at, kind="", step=quorum.step, text=quorum.error), "failed step")

@@ -78,10 +78,16 @@ def test_a_trouble_explains_an_absence_only_while_it_lasts() -> None:
 
 
 def test_a_failure_without_a_death_is_a_fault_unless_another_one_explains_it() -> None:
-    resumed, again = quorum(11, 2, "a1 b1", error="it has resumed"), quorum(30, 3, "a1 b1", error="timeout")
-    (fault,) = told(resumed, again, quorum(31, 4, "a1 b1", error="timeout")).faults
+    again = quorum(30, 3, "a1 b1", error="timeout")
+    (fault,) = told(again, quorum(31, 4, "a1 b1", error="timeout")).faults
     assert (fault.kind, fault.cause) == ("failed step", "timeout")
-    assert faults(resumed, own(12, "frozen", "b1"), again) == [("b", "frozen")]
+    assert faults(own(12, "frozen", "b1"), again) == [("b", "frozen")]
+    resume = [
+        quorum(0, 1, "a1", None),
+        quorum(9, 2, "a1", error="resumed"),
+        quorum(19, 3, "a1", error="again"),
+    ]
+    assert not account(resume).faults
 
 
 def test_a_sick_replica_and_its_exit_are_one_fault() -> None:
