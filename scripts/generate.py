@@ -26,7 +26,7 @@ from ftkit.etcd.embedded import EtcdServer
 from ftkit.launcher.guardian import die_with_parent
 from tests.generated import render
 from tests.generated.judge import Verdict, judge
-from tests.generated.known import known_fault
+from tests.generated.known import known_faults
 from tests.generated.shrink import shrink
 from tests.generated.spec import FRONTS, Fault, Spec, draw, objection
 
@@ -119,7 +119,7 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
             return
         spec, begun = specs[name], time.monotonic()
         verdict, folder = run(spec, name)
-        known = verdict.outcome == "failed" and known_fault(spec)
+        known = verdict.outcome == "failed" and known_faults(spec).get(verdict.kind)
         outcome = "failed as known" if known else verdict.outcome
         counts.update([outcome] + ["faults"] * len(verdict.struck) + ["default"] * spec.has_default_settings)
         text = describe(spec, verdict, folder) if verdict.reason else f"{len(verdict.struck)} faults"

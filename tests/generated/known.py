@@ -9,14 +9,25 @@ from tests.generated.spec import Spec, draw
 from tests.simulation.seeds import commit
 
 
-def known_fault(spec: Spec) -> str:
-    """Return the unfixed fault that a spec may run into, or "" if it must pass."""
+def known_faults(spec: Spec) -> dict[str, str]:
+    """Return the unfixed faults that a spec may run into, by the kind of the verdict that shows them."""
+    has_absence = not spec.waits and any(f.kind in ("kill", "sigterm", "freeze") for f in spec.faults)
+    found = {}
     if spec.front == "lightning" and spec.buffers == "counter":
-        return (
+        found["usage"] = (
             "under Lightning, a pre-hook of the optimizer runs before the forward pass, and in the third "
             "step it reads the first replica's buffers instead of its own"
         )
-    return ""
+    if has_absence and spec.loader == "stream" and spec.scheduler == "step":
+        found["rate"] = "the epochs of a stream get longer, and the schedule runs past the end of its plan"
+    if has_absence and spec.accumulate > 1:
+        found["weights"] = (
+            "if a copied batch shares a step with real ones, it counts in its rank's gradient but not in "
+            "that rank's weight, which differs from DDP's padding"
+        )
+    if has_absence and spec.accumulate > 1 and spec.values:
+        found["stats"] = "a salvaged step keeps the metrics that were averaged with the dead replica"
+    return found
 
 
 def is_settled(spec: Spec) -> bool:
@@ -24,8 +35,8 @@ def is_settled(spec: Spec) -> bool:
 
     Widen this after a long run of `scripts/generate.py` without a failure.
     """
-    has_usual_faults = all(fault.kind in ("kill", "error") for fault in spec.faults)
-    return spec.front == "plain" and spec.ranks == 1 and has_usual_faults and not known_fault(spec)
+    is_simple = spec.front == "plain" and spec.ranks == 1 and not (spec.workers or spec.stops_early)
+    return is_simple and all(f.kind in ("kill", "error") for f in spec.faults) and not known_faults(spec)
 
 
 def fresh_seeds(number: int) -> list[int]:
