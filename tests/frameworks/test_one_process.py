@@ -117,9 +117,12 @@ def test_lightning_keeps_the_log_of_a_writer_that_died(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.filterwarnings("default")  # Lightning emits warnings
 def test_a_new_writer_keeps_the_log_version_that_the_script_has_chosen(tmp_path: Path) -> None:
-    from lightning.pytorch.loggers import TensorBoardLogger
+    from lightning.pytorch.loggers import CSVLogger
 
-    fit("trainer-1", logger=TensorBoardLogger(tmp_path, "run", version=3), log_every_n_steps=1)
+    class OwnLogger(CSVLogger):
+        """Stands for the loggers that, unlike `CSVLogger`, add to an existing version."""
+
+    fit("trainer-1", logger=OwnLogger(tmp_path, "run", version=3), log_every_n_steps=1)
     assert [path.name for path in (tmp_path / "run").iterdir()] == ["version_3"]
 
 

@@ -2,14 +2,39 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
-from importlib.util import find_spec
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.timeout(400)
+from tests.conftest import install_apart
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
+
+PACKAGES = (
+    *("tensorboard==2.22.0", "absl-py==2.5.1"),
+    *("wandb==0.32.0", "platformdirs==4.16.0", "distro==1.9.0", "cwevals==0.0.1b3"),
+    *("httpx==0.29.0", "httpcore==1.0.9", "sniffio==1.3.1"),
+    *("hydra-core==1.3.8", "omegaconf==2.3.1", "antlr4-python3-runtime==4.9.3"),
+)
+"""In the shared environment, TensorBoard would change Lightning's default logger."""
+
+LOGGED_STEPS = """
+import sys
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+board = EventAccumulator(sys.argv[1], {"scalars": 0}, purge_orphaned_data=False)
+print(*(event.step for event in board.Reload().Scalars("loss")))
+"""
+
+
+@pytest.fixture(scope="module")
+def packages(tmp_path_factory):
+    return install_apart(tmp_path_factory.mktemp("packages"), *PACKAGES)
 
 
 def logged(group, num_replicas=None):
@@ -21,26 +46,14 @@ def own_lines(group):
     return re.findall(r"\[(?:ftkit|transport)[\w.]*\]\[(\w+)\] - (?!still waiting)(.*)", group.stderr())
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [
-        pytest.param("accelerate", marks=pytest.mark.slow),
-        pytest.param("plain", marks=pytest.mark.extended),
-        pytest.param("lightning", marks=pytest.mark.extended),
-    ],
-)
-def test_the_writers_of_a_job_continue_one_run(cluster, etcd_url, tmp_path, kind):
+@pytest.mark.parametrize("kind", ["accelerate", "plain", "lightning"])
+def test_the_writers_of_a_job_continue_one_run(cluster, etcd_url, tmp_path, packages, monkeypatch, kind):
     """The writer dies and returns, and then all replicas are lost. Only the first writer sets the run up."""
-    for name in ("hydra", "tensorboard", "wandb"):
-        if not find_spec(name):  # Importing wandb here would do so without the variables below.
-            pytest.skip(f"needs {name}")
-    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-
+    monkeypatch.setenv("PYTHONPATH", packages, prepend=os.pathsep)
     folder = tmp_path / "work"
     folder.mkdir()
     job = cluster(etcd_url, expected_replicas=2, checkpoint_dir=tmp_path / "saved", checkpoint_every=4)
     job.trainer = Path(__file__).with_name("trackers_script.py")
-    job.loaded = ("torch.utils.tensorboard", "torchmetrics" if kind == "lightning" else "accelerate")
     job.env |= {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "WANDB_CONSOLE": "off"}
     job.env |= {f"WANDB_{name}_DIR": str(tmp_path / "wandb") for name in ("CACHE", "CONFIG", "DATA")}
 
@@ -64,8 +77,8 @@ def test_the_writers_of_a_job_continue_one_run(cluster, etcd_url, tmp_path, kind
     assert min(logged(last[0])) > 1, "the job has resumed"
     assert [path.name for path in (folder / "runs").iterdir()] == ["first"]
     assert {path.parent for path in folder.rglob("*tfevents*")} == {folder / "runs" / "first"}
-    board = EventAccumulator(str(folder / "runs" / "first"), {"scalars": 0}, purge_orphaned_data=False)
-    steps = {event.step for event in board.Reload().Scalars("loss")}
+    read = subprocess.check_output([sys.executable, "-c", LOGGED_STEPS, folder / "runs" / "first"])
+    steps = set(map(int, read.split()))
     assert len(set(range(1, max(logged(last[0])))) - steps) <= 2, (
         "a killed writer loses at most its last step"
     )
