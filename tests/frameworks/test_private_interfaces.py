@@ -34,7 +34,8 @@ USED = {
         "datasets/iterable_dataset.py": (
             "_distributed _sleep_on_threads_shutdown _ex_iterable ex_iterable ex_iterables generator "
             "kwargs num_times BufferShuffledExamplesIterable InterleavedShardsExamplesIterable "
-            "SkipExamplesIterable TakeExamplesIterable"
+            "SkipExamplesIterable TakeExamplesIterable RandomlyCyclingMultiSourcesExamplesIterable "
+            "_get_indices_iterator probabilities VerticallyConcatenatedMultiSourcesExamplesIterable"
         ),
         "webdataset/compat.py": "check_empty(source)",
         "webdataset/filters.py": "_shuffle(data,bufsize,initial,rng,seed) detshuffle args f kw",

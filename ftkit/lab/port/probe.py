@@ -134,7 +134,7 @@ class Probe(Recorder, Feature):
         if not self._is_victim or step < plan.fault_step:
             return
         if 0 <= plan.leave_step <= step and (self._num_updates >= _STAY or step >= max(plan.updates_before)):
-            self._announce(LEFT)
+            self._tell(LEFT)
             os._exit(0)  # The peers see a death, but the launcher restarts nothing.
         if not self._is_restart:
             if (
@@ -143,10 +143,10 @@ class Probe(Recorder, Feature):
                 _wait(lambda: checkpoint_of(self._folder, plan.fault_step))
                 if self.update.process == plan.ranks:
                     files.snapshot(self._folder)
-            self._announce("killed")
+            self._tell("killed")
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def _announce(self, name: str) -> None:
+    def _tell(self, name: str) -> None:
         """Create a file when all ranks of this replica have made this call."""
         (self._folder / f"{name}-{self.update.process}").touch()
         _wait(lambda: len([*self._folder.glob(f"{name}-*")]) == self.plan.ranks)
