@@ -73,7 +73,7 @@ class GradientCheck(Feature):
             self._probation = dict(
                 [*self._probation.items(), *dict.fromkeys(names, WARM_UP).items()][-_VERDICTS:]
             )
-            if self._name in names:
+            if self._name in names and self._quorums.settings.group_rank == 0:
                 self._quorums.log_event("sick", why, replica=self._name)
             rank.dismiss(names, Fault.SICK, why)
 
