@@ -22,6 +22,7 @@ from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
+from ftkit.core.role import Role
 from ftkit.data.batches import Batches, planned_world_size, real_loader
 from ftkit.data.counting import announce
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
@@ -42,6 +43,11 @@ _UNCOUNTED_OVERRUN = (
     "this epoch takes more steps than the planned %d, because replicas are or were absent. Outside of "
     "epochs(), ftkit does not know where the plan ends, so a scheduler may pass that end. Set "
     "planned_epochs=True (--planned-epochs) to end each epoch after len(loader) steps"
+)
+_NO_LENGTH = (
+    "replicas are absent, so this epoch takes more steps than planned. The loader has no length, so ftkit "
+    "cannot hold a scheduler at the end of its plan. If it steps with each batch, limit the loop with "
+    "manager.steps(n), or make the schedule constant after its end"
 )
 _NESTED = (
     "the script has begun another iteration over a prepared loader inside its training loop, which has ended "
@@ -328,8 +334,15 @@ class Prepared:
             self._loops.note_batch(Batch(batches.index + 1, planned, batches.is_at_end, later))
         elif planned and batches.index >= planned and not self._loops.is_running:
             self._loops.warn(_UNCOUNTED_OVERRUN, planned)
+        elif later is not None and self._loops.small.schedules() and self._lacks_replicas():
+            self._loops.warn(_NO_LENGTH)
         self.read_ahead.note_draw(name, ends=later is not None and self._lengths[name] is not None)
         return batch
+
+    def _lacks_replicas(self) -> bool:
+        runtime = adapter_interface(self.manager)
+        is_member = runtime.role is Role.MEMBER
+        return is_member and len(runtime.step_members()) < self.manager.planned_replicas()
 
     # -- a checkpoint ------------------------------------------------------------------------------------
 

@@ -83,6 +83,26 @@ def test_a_longer_epoch_in_a_loop_over_range_warns_once(is_planned, caplog):
     assert caplog.text.count("Set planned_epochs=True") == (not is_planned)
 
 
+@pytest.mark.parametrize(("planned", "has_schedule"), [(2, True), (2, False), (1, True)])
+def test_a_schedule_over_a_stream_warns_while_a_replica_is_absent(planned, has_schedule, monkeypatch, caplog):
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(DATA)
+
+    monkeypatch.setattr(ftkit.Manager, "planned_replicas", lambda _: planned)
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with ftkit.Manager(alone=True) as manager:
+        if has_schedule:
+            ftkit.prepare(manager, SCHEDULES["polynomial"](optimizer))
+        model, optimizer, loader = ftkit.prepare(manager, model, optimizer, DataLoader(Stream()))
+        for _ in manager.epochs(2):
+            for x in loader:
+                model(x).mean().backward()
+                optimizer.step()
+    assert caplog.text.count("cannot hold a scheduler") == (planned == 2 and has_schedule)
+
+
 def test_a_finished_job_says_why_the_variables_of_its_loop_are_missing(tmp_path, caplog):
     """The advice must work: a dict in the state has the values of the first run."""
     first = train("each epoch", checkpoint_dir=tmp_path)

@@ -19,7 +19,7 @@ def known_faults(spec: Spec) -> dict[str, str]:
             "step it reads the first replica's buffers instead of its own"
         )
     if has_absence and spec.loader == "stream" and spec.scheduler == "step":
-        found["rate"] = "the epochs of a stream get longer, and the schedule runs past the end of its plan"
+        found["rate"] = "the epochs of a stream get longer, and the schedule passes its end with a warning"
     if has_absence and spec.accumulate > 1:
         found["weights"] = (
             "if a copied batch shares a step with real ones, it counts in its rank's gradient but not in "
