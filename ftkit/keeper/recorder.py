@@ -51,7 +51,7 @@ class Recorder:
         """The last quorum that the ranks were offered."""
         self._quorum_at = self._asked_at = 0.0
         self._totals = Totals()
-        self._leads = self._is_registered = False
+        self._leads = self._is_registered = self._has_exited = False
         self._error = self._trouble = self._failure = ""
         self._lasting: dict[type, bool] = {}
         """Whether the last `Frozen` and the last `Silence` were on."""
@@ -187,6 +187,8 @@ class Recorder:
 
     def trouble(self, kind: str, text: str, *, since_s: float = 0.0) -> None:
         """Record that this group's trouble has begun, unless this is a symptom of a recorded one."""
+        if self._has_exited:  # The group gives up its lease on purpose.
+            return
         self._notice_suspension()
         if kind != self._trouble and not (self._trouble and kind in ("etcd", "lease")):
             self._trouble = kind
@@ -212,7 +214,7 @@ class Recorder:
         """Record this group's exit."""
         kind = "exit" if event.how != "left" else "finished" if finished else "left" if asked else "ended"
         self._add_own(kind, event.how, step=event.version.step, error=self._error)
-        self._trouble = "exit"  # The group is about to give up its lease.
+        self._has_exited = True
         if len(self._seen.members) <= 2:  # The log stays bounded even if no quorum ever forms.
             self._tidy_soon()
 
