@@ -70,6 +70,7 @@ def simulate_ddp(model, steps, passes, *, no_sync, broadcasts=True):
     return [m.state_dict() for m in models]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "passes", "no_sync", "broadcasts"),
     [(0, 2, False, True), (0, 2, True, True), (3, 1, False, True), (0, 1, False, False)],

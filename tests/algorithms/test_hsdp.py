@@ -109,6 +109,7 @@ def test_a_failed_step_leaves_the_groups_own_gradients_in_place(
         assert committed.count(False) == 1
 
 
+@pytest.mark.slow
 def test_the_step_in_which_a_group_dies_is_committed_by_the_others(tmp_path: Path, etcd_url: str) -> None:
     world = World(tmp_path, etcd_url, groups=2, ranks=2)
     try:
@@ -132,6 +133,7 @@ def test_an_interrupted_backward_pass_costs_one_step(tmp_path: Path, etcd_url: s
         world.close()
 
 
+@pytest.mark.slow
 def test_fully_shard_shards_each_block_and_averages(world: World) -> None:
     found = world.run(cases.shard_in_one_call)
     assert [sorted(sizes) for sizes, _ in found] == [[4, 4, 5]] * 4
@@ -208,6 +210,7 @@ def test_tensor_parallelism_under_fsdp_is_averaged_and_healed(tmp_path: Path, et
         world.close()
 
 
+@pytest.mark.slow
 def test_a_distributed_checkpoint_keeps_the_local_training_state_of_each_rank(
     tmp_path: Path, etcd_url: str
 ) -> None:

@@ -85,6 +85,7 @@ class Script:
         return self.trained, self.loader.num_trained, self.loader.num_skipped, bits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("clears", "by_hooks"), [("first", False), ("last", False), ("last", True)])
 def test_a_batch_that_one_replica_leaves_out_is_trained_on_later(
     replicas: Replicas, clears: str, by_hooks: bool
@@ -256,6 +257,7 @@ def test_an_infinity_in_accumulated_gradients_lowers_the_loss_scale_on_all_repli
     assert first[0] == 4.0
 
 
+@pytest.mark.slow
 def test_zero_grad_after_the_last_step_does_not_wait_for_peers(replicas: Replicas) -> None:
     """The peers may have left by then, and another step would need all of them."""
     gone = threading.Event()
@@ -278,6 +280,7 @@ def test_zero_grad_after_the_last_step_does_not_wait_for_peers(replicas: Replica
     assert first == second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [0, 1])
 def test_a_replica_that_begins_a_step_after_its_peers_have_finished_exits(
     replicas: Replicas, slow: int, etcd_url: str, job: str
@@ -328,6 +331,7 @@ def test_a_batch_left_out_after_a_failure_is_not_mistaken_for_accumulation(repli
     assert ends == others
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fails_at", ["forward 0", "after 0", "after 1"])
 def test_a_replica_that_restarts_its_accumulation_stays_at_the_position_of_its_peers(
     replicas: Replicas, fails_at: str

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 
+import pytest
 import torch
 
 import ftkit
@@ -42,6 +43,7 @@ def test_a_replica_joins_before_a_step_of_its_first_optimizer(replicas: Replicas
     assert seen == {(0, 0), (1, 1)}
 
 
+@pytest.mark.slow
 def test_a_replacement_replica_begins_at_the_same_position_as_its_peers(replicas: Replicas) -> None:
     """The survivor is in the middle of its loop and below min_replicas, so it first runs to the top."""
     gone = threading.Event()
@@ -71,6 +73,7 @@ def test_a_replacement_replica_begins_at_the_same_position_as_its_peers(replicas
     assert weights == others
 
 
+@pytest.mark.slow
 def test_a_replica_that_is_ahead_when_a_peer_is_lost_runs_to_the_top_of_its_loop(
     replicas: Replicas,
 ) -> None:

@@ -81,6 +81,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("earlier", [0, 2])
 def test_a_kill_during_any_write_or_deletion_leaves_a_usable_directory(store, tmp_path, monkeypatch, earlier):
     """The interrupted write leaves half of its file behind."""

@@ -158,6 +158,7 @@ def test_drain_with_wait_returns_after_the_group_has_left(
     assert json.loads(run.out[0])["outcome"] == "left"
 
 
+@pytest.mark.slow
 def test_a_rolling_restart_waits_until_the_group_trains_again(
     start: Start, put: Put, etcd: Etcd, job: str, where: tuple[str, ...]
 ) -> None:
@@ -209,6 +210,7 @@ def test_only_live_and_up_to_date_members_hold_the_state() -> None:
     assert holders_of_state(job) == ["ahead", "healed"]
 
 
+@pytest.mark.slow
 def test_the_last_group_that_trains_is_kept_until_another_one_does(
     start: Start, put: Put, etcd: Etcd, job: str, where: tuple[str, ...]
 ) -> None:
@@ -269,6 +271,7 @@ def test_without_etcd_a_command_says_so_in_one_line(start: Start) -> None:
         assert "ftkit doctor" in run.err[0]
 
 
+@pytest.mark.slow
 def test_without_any_etcd_the_error_explains_how_to_start_one() -> None:
     """A new user may never have heard of etcd, and `ftkit doctor` reports no problem in this case."""
     # The default port may be in use on this machine.
@@ -282,6 +285,7 @@ def test_without_any_etcd_the_error_explains_how_to_start_one() -> None:
     assert "`ftkit launch` start one" in run.stderr
 
 
+@pytest.mark.slow
 def test_an_invalid_setting_prints_one_line_and_exits_with_code_2(start: Start) -> None:
     run = start("status", "--etcd", "http://h:1", env={"FTKIT_LEASE_TTL": "soon"})
     assert run.wait() == 2
@@ -294,6 +298,7 @@ def test_an_invalid_setting_prints_one_line_and_exits_with_code_2(start: Start) 
     assert "Traceback" in run.text
 
 
+@pytest.mark.slow
 def test_a_mistyped_flag_or_path_gets_a_short_error(start: Start) -> None:
     run = start("launch", "--groups", 1, "--timout=3", "--", "true")
     assert run.wait() == 2

@@ -269,6 +269,7 @@ def test_a_script_that_the_job_refuses_is_not_restarted(start: Start, script: Pa
     assert "an error that a restart cannot fix" in run.text
 
 
+@pytest.mark.slow
 def test_a_dead_rank_restarts_only_its_own_group(start: Start, script: Path, tmp_path: Path) -> None:
     write(
         script,
@@ -338,6 +339,7 @@ def test_sigterm_during_imports_is_not_a_failure(start: Start, script: Path) -> 
     assert "ended well" not in run.text
 
 
+@pytest.mark.slow
 def test_launch_reports_an_etcd_outage_and_its_end(start: Start, script: Path, own_etcd: EtcdServer) -> None:
     """The groups would report the problem only after importing torch and building their model."""
     write(script, "time.sleep(300)")

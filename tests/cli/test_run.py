@@ -49,6 +49,7 @@ def pids(running):
     return [int(pid) for pid in re.findall(r"pid (\d+)", running.text)]
 
 
+@pytest.mark.slow
 def test_the_ranks_of_two_nodes_receive_their_places(node):
     names = "FTKIT_REPLICA_ID FTKIT_TIMEOUT RANK WORLD_SIZE LOCAL_RANK GROUP_RANK MASTER_ADDR MASTER_PORT"
     script = f"import os; os.write(1, ' '.join(os.environ[n] for n in {names.split()}).encode() + b'\\n')"

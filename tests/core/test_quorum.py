@@ -334,6 +334,7 @@ policies = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(views() | failed_quorums(), policies, st.integers(0, 80).map(float))
 @settings(max_examples=500)
 def test_the_reference_implementation_makes_the_same_decision(seen: View, policy: Policy, now: float) -> None:
@@ -362,6 +363,7 @@ def test_a_wait_with_a_deadline_is_over_at_that_deadline(seen: View, policy: Pol
     raise AssertionError(f"still waiting: {decision}")
 
 
+@pytest.mark.slow
 @given(views() | failed_quorums(), policies, st.integers(0, 80).map(float))
 @settings(max_examples=200)
 def test_every_proposal_is_valid(seen: View, policy: Policy, now: float) -> None:

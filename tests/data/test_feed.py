@@ -65,6 +65,7 @@ def test_planned_epochs_have_the_length_and_the_queue_of_ddp_through_an_absence(
     assert found == [batch for epoch in expected for step in epoch for batch in step][: len(found)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", [3, 4, 6, 8])
 @pytest.mark.parametrize("make", [torchs, ftkits])
 def test_half_of_the_replicas_train_two_passes_in_four_planned_epochs(

@@ -90,6 +90,7 @@ def test_unseeded_augmentation_is_not_taken_for_a_change(caplog):
     assert "other samples than it did" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mixes", [False, True])
 def test_a_random_filter_before_a_mixture_or_a_shuffle_is_reproducible(mixes):
     threads = set()

@@ -90,6 +90,7 @@ class Counting:
             yield torch.tensor([self.at, random.random(), np.random.rand(), torch.rand(())])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [3, 64, 71, 72, 400])
 def test_a_lane_with_a_state_replays_a_bounded_number_of_batches(steps):
     lanes = Lanes(partial(Counting, extra=(random.getstate(), torch.ones(2))), 1)

@@ -32,6 +32,7 @@ def test_one_shuffle_gives_the_batches_of_all_ranks(length, world_size, size, cu
     assert [*map(indices, range(total))] == in_turn(make(world_size, rank) for rank in range(world_size))
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=300)
 @given(st.lists(st.sampled_from([6, 6, 6, 1, 4]), min_size=1, max_size=12), st.integers(1, 3), st.data())
 def test_one_run_of_a_batch_sampler_gives_the_batches_of_accelerates_shards(sizes, world_size, data):

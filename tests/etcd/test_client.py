@@ -98,6 +98,7 @@ def test_ten_thousand_members_can_be_listed(etcd: Etcd, job: str):
     etcd.delete_prefix(f"/{job}/")
 
 
+@pytest.mark.slow
 def test_status_reports_every_server_including_unreachable_ones(etcd_url: str):
     away = f"http://127.0.0.1:{free_ports(1)[0]}"
     with Etcd(EtcdSettings(endpoints=(etcd_url, away), timeout_s=2.0)) as etcd:

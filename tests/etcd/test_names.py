@@ -42,6 +42,7 @@ def test_a_client_connects_to_the_last_known_address_while_dns_is_down(dns, etcd
         assert etcd.get(f"/{job}") is None
 
 
+@pytest.mark.slow
 def test_the_certificate_at_a_known_address_must_match_the_name(dns, certificates, tmp_path):
     def read(server, name):
         dns["fault"], url = None, server.url.replace("127.0.0.1", name)

@@ -198,6 +198,7 @@ def test_trl_counts_the_steps_and_epochs_of_sft(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_more_replicas_than_expected_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     """Without the warning, three epochs would silently make six passes over the data."""
     from ftkit.transformers.run import warn_of_passes

@@ -119,6 +119,7 @@ def test_abort_ends_the_vote_on_all_members(store: RendezvousStore, make: Make) 
         boxes[3].highest([1])
 
 
+@pytest.mark.slow
 def test_a_rank_whose_signal_handler_hangs_in_a_vote_is_not_reported_as_waiting(store, make):
     """Otherwise `progress_timeout` would never end the replica, and its peers would keep waiting."""
     boxes, main = make(2, 30), threading.get_ident()

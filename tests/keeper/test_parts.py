@@ -233,6 +233,7 @@ class TestProgress:
         writer.close()
         second.close()
 
+    @pytest.mark.slow
     def test_a_read_during_a_write_sees_the_fields_that_do_not_change(self, memory: str):
         """A hung rank's watchdog keeps writing, and any other value of `since` would count as progress."""
         code = (

@@ -5,6 +5,8 @@ import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from ftkit.cli.main import main
 from ftkit.cli.stack import _ask
 from ftkit.etcd.stacks import MOST_BYTES, pack, unpack
@@ -16,6 +18,7 @@ def stack(world, name, *words):
     return main(["stack", name, "--etcd", world.urls[0], "--job", world.job, *words])
 
 
+@pytest.mark.slow
 def test_stacks_come_from_all_nodes_even_if_the_gil_is_held(world, capsys):
     """Ranks 2 and 3 claim another pid namespace, so the keeper cannot send them a signal."""
     settings = {"group_world_size": 5, "incarnation": "i", "freeze_grace": 60}
@@ -49,6 +52,7 @@ def test_stacks_come_from_all_nodes_even_if_the_gil_is_held(world, capsys):
     assert left <= {world.keys.stats_of("a")}, "neither the request nor the answer stays"
 
 
+@pytest.mark.slow
 def test_a_new_keeper_answers_several_operators_at_once(world, capsys):
     (rank,) = world.train("a")
     os.kill(rank.keeper_pid(), signal.SIGKILL)

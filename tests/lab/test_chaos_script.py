@@ -98,6 +98,7 @@ def test_partitions_are_skipped_with_a_reason_without_network_namespaces(
     assert "part-data needs network namespaces" in refused.stderr
 
 
+@pytest.mark.slow
 def test_an_unknown_fault_exits_with_code_2_and_no_traceback() -> None:
     done = chaos("--faults", "earthquake")
     assert done.returncode == 2

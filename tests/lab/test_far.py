@@ -32,6 +32,7 @@ with socket.create_connection((sys.argv[1], 7000)) as one:
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing())
 
 
+@pytest.mark.slow
 def test_a_slow_link_adds_latency_and_limits_bandwidth() -> None:
     """The greeting arrives after two round trips, and then two megabytes are sent."""
     with Machines(("a", "b"), bytes_per_s=2e6, delay_s=0.1) as machines:

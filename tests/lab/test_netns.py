@@ -60,6 +60,7 @@ def test_a_partition_drops_packets_silently(machines: Machines) -> None:
             server.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize(("module", "unlisted"), [("lab.faults", "hello"), ("chaos", "TimeoutError")])
 def test_each_network_is_partitioned_alone(module: str, unlisted: str) -> None:

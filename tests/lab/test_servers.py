@@ -80,6 +80,7 @@ def test_a_client_replaces_an_invalidated_token(three: Servers) -> None:
         assert client.channel._token != token, "the old one was refused"
 
 
+@pytest.mark.slow
 def test_all_leases_are_revoked_and_a_full_database_is_restored(tmp_path: Path) -> None:
     servers = Servers(tmp_path, "j")
     try:
@@ -102,6 +103,7 @@ def test_all_leases_are_revoked_and_a_full_database_is_restored(tmp_path: Path) 
         servers.stop()
 
 
+@pytest.mark.slow
 def test_the_database_is_filled_even_if_etcd_updates_its_size_late(tmp_path: Path) -> None:
     """etcd updates its size only at a backend commit, and accepts all writes until the next one."""
     servers = Servers(tmp_path, "j")

@@ -43,6 +43,7 @@ def step(optimizer: torch.optim.Optimizer, gradient: Callable[[torch.Tensor], to
     optimizer.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("members", "parts", "delay"), [(2, 1, 0), (2, 3, 0), (3, 2, 1), (2, 1, 3)])
 def test_replicas_match_the_reference_formulas(
     replicas: Replicas, members: int, parts: int, delay: int
@@ -638,6 +639,7 @@ def test_a_leaving_replica_sends_its_updates_even_if_steps_are_long(
     assert min(first, second) > 1.0, "the mean of what both have learnt"
 
 
+@pytest.mark.slow
 def test_a_joiner_receives_the_script_state_of_a_peer(replicas: Replicas) -> None:
     """The callbacks run on both training threads before the first step. The weights are the global ones."""
     kept: dict[int, dict[str, Any]] = {}

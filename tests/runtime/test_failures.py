@@ -133,6 +133,7 @@ def test_sigterm_leaves_at_a_boundary_without_a_lost_step(cluster: MakeCluster, 
     c.check_versions()
 
 
+@pytest.mark.slow
 def test_a_join_costs_the_others_no_step(cluster: MakeCluster, etcd_url: str) -> None:
     """All replicas switch quorum at the same step boundary, which they agree on in a vote."""
     c = cluster(etcd_url)

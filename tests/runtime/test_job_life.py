@@ -84,6 +84,7 @@ def test_replicas_with_different_settings_size_their_epochs_alike(make, pool, ca
     assert caplog.text.count("set expected_replicas to the same value") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("joiner", "endless"),
     [("z", False), ("a", False), ("z", True)],
@@ -116,6 +117,7 @@ def test_a_rejoined_replica_commits_no_step_after_the_job_has_finished(
     assert caplog.text.count("another replica has finished the job") == 1
 
 
+@pytest.mark.slow
 def test_a_replica_with_more_data_trains_on_after_the_others_have_finished(replicas):
     def run(manager, i):
         loop = Loop(manager)
@@ -126,6 +128,7 @@ def test_a_replica_with_more_data_trains_on_after_the_others_have_finished(repli
     assert replicas(2, run, min_replicas=1, expected_replicas=2, lease_ttl=30) == [3, 5]
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_the_current_version_does_not_replace_the_heal(make, pool):
     """The survivor waits for a second replica, so its version stays that of the checkpoint."""
     checkpoint, has_left = {}, threading.Event()

@@ -48,6 +48,7 @@ def a_resumed_job_keeps_counting_its_quorums_from_one(patch):
     replace_in_request(patch, resumed=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "invariant", "seeds"),
     [

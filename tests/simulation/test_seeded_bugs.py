@@ -759,6 +759,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "invariant", "schedules"), BUGS, ids=[f"{b[1]}-{b[0].__name__}" for b in BUGS]
 )

@@ -161,6 +161,7 @@ def test_without_faults_there_are_as_few_quorums_as_arrivals_and_no_step_fails(n
         assert outcome.checks.num_failed == 0
 
 
+@pytest.mark.slow
 def test_a_join_delays_a_large_job_only_by_the_state_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next quorum forms while the members compute, regardless of their number."""
     monkeypatch.setattr(trainer, "COMPUTE_S", (4.9, 5.0))

@@ -17,6 +17,7 @@ def seeds_of(kind, count):
     return range(AILMENTS.index(kind), count * len(AILMENTS), len(AILMENTS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", AILMENTS)
 @pytest.mark.parametrize("count", [4, pytest.param(60, marks=pytest.mark.extended)])
 def test_only_a_member_that_is_wrong_leaves(kind, count):

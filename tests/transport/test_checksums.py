@@ -53,6 +53,7 @@ def test_each_checksum_is_computed_once(
     assert None not in publication._hashes
 
 
+@pytest.mark.slow
 def test_checksums_are_computed_only_on_request(make_transport: Make) -> None:
     """Only one of several sources supplies the checksums."""
     state, sources = make_state(40), [make_transport(chunk_bytes=MB) for _ in range(2)]

@@ -23,6 +23,7 @@ def small_state(fill: float) -> dict[str, Any]:
     return {"model": {f"p{i}": torch.full((13107,), fill) for i in range(20)}, "step": 7}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_sources", [1, 2])
 @pytest.mark.timing
 def test_a_small_state_is_fetched_within_milliseconds(make_transport: Make, num_sources: int) -> None:

@@ -309,6 +309,7 @@ def test_no_thread_writes_after_an_abort_in_mid_transfer(
     assert not [t for t in threading.enumerate() if t.name == "transport-fetch"]
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_withdraw_disconnects_a_client_that_stops_reading(
     make_transport: Make, make_proxy: Callable[..., Any], wait_until: Callable[..., None]
@@ -337,6 +338,7 @@ def test_withdraw_disconnects_a_client_that_stops_reading(
     assert caught
 
 
+@pytest.mark.slow
 def test_withdrawing_without_a_copy_fails_the_fetch_with_a_clear_error(
     make_transport: Make, make_proxy: Callable[..., Any]
 ) -> None:

@@ -101,6 +101,7 @@ def test_large_states_are_striped_over_all_sources(
     assert seen[-1].num_sources == num_sources
 
 
+@pytest.mark.slow
 def test_a_state_too_large_for_checksums_in_the_manifest_is_still_verified(make_transport: Make) -> None:
     state = {"w": torch.randint(0, 256, (40 << 20,), dtype=torch.uint8)}
     into = {"w": torch.zeros_like(state["w"])}

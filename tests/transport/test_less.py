@@ -64,6 +64,7 @@ def with_changes(state: dict[str, torch.Tensor], *changed: int) -> dict[str, tor
     return {name: tensor + (int(name[1:]) in changed) for name, tensor in state.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [8, 40])
 def test_only_chunks_that_differ_are_fetched(
     make_transport: Make, make_proxy: Callable[..., Any], count: int
@@ -80,6 +81,7 @@ def test_only_chunks_that_differ_are_fetched(
     assert seen[-1].bytes_done == count * MB
 
 
+@pytest.mark.slow
 def test_a_state_that_differs_everywhere_is_fetched_whole(make_transport: Make) -> None:
     state = new_state(40)
     into = with_changes(state, *range(40))
@@ -128,6 +130,7 @@ def test_a_fetch_that_failed_half_way_is_resumed(
     assert broken.bytes_sent + whole.bytes_sent < 44 * MB
 
 
+@pytest.mark.slow
 def test_a_source_that_vanishes_while_chunks_are_compared_is_an_error_at_once(
     make_transport: Make, make_proxy: Callable[..., Any]
 ) -> None:

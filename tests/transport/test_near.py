@@ -266,6 +266,7 @@ def test_data_from_memory_that_was_revoked_during_the_read_is_discarded(
     assert torch.equal(result["p3"], state["p3"])
 
 
+@pytest.mark.slow
 def test_a_local_joiner_gets_the_rest_although_training_continues(make_near: Make, assert_same: Any) -> None:
     state = make_state(64)
     right, into = {name: tensor.clone() for name, tensor in state.items()}, zeros(state)

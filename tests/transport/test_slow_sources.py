@@ -48,6 +48,7 @@ def test_the_rest_of_the_last_chunk_comes_from_a_source_that_is_idle(
     assert torch.equal(into["w"], state["w"])
 
 
+@pytest.mark.slow
 def test_a_quick_but_wrong_source_does_no_harm(make_transport: Make, make_proxy: Callable[..., Any]) -> None:
     """One source is slow but correct, and the other is fast but wrong."""
     state = {"w": torch.randint(0, 256, (4 * MB,), dtype=torch.uint8)}

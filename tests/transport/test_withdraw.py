@@ -146,6 +146,7 @@ def test_a_joiners_partial_publication_does_not_hide_a_later_whole_state(
     assert_same(got, right)
 
 
+@pytest.mark.slow
 def test_a_new_fetch_does_not_get_a_withdrawn_state(
     make_transport: Make, slow: Callable[[HTTPTransport], str]
 ) -> None:

@@ -308,6 +308,7 @@ def arrives(source: Path, target: Path, step: int, pattern: str = "step-*") -> H
     return hook
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("present", [0, 2])
 def test_checkpoints_that_arrive_after_the_start_stop_the_saving_and_are_kept(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, present: int

@@ -71,6 +71,7 @@ def test_a_leftover_sampler_is_reported_although_augmentation_makes_the_batches_
     assert caplog.text.count("Pass the loader to ftkit.prepare") == 2 * (not is_prepared)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("repeats", [True, False])
 def test_a_restarted_replica_that_repeats_its_data_is_reported(replicas, caplog, repeats):
     gone = threading.Event()

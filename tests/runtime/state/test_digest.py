@@ -36,6 +36,7 @@ def flip(tensor: torch.Tensor, bit: int) -> None:
     tensor.view(-1).view(torch.uint8)[bit // 8] ^= 1 << bit % 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
 def test_of_a_thousand_flipped_bits_at_most_one_goes_unnoticed(dtype: torch.dtype) -> None:
     """Bits flip in weights and moments, and every tensor is hit equally often, whatever its size."""

@@ -24,6 +24,7 @@ class Counter:
         self.value = state["value"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrappers", [False, True])
 def test_replicas_that_start_differently_receive_the_same_objects(replicas, wrappers):
     def run(manager, i):
