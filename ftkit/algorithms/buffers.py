@@ -272,7 +272,7 @@ class Buffers(Feature):
             self._review(forgets=False)
         self._known = replace(self._known, age=known.age + 1)
 
-    def on_commit(self) -> None:
+    def on_update(self) -> None:
         """Adopt the received statistics, and let `state_dict` adopt the other buffers."""
         self._is_updating = False
         self.adopt(only_statistics=True)

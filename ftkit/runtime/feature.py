@@ -93,6 +93,9 @@ class Feature:
     def read_ballot(self, reduced: Numbers) -> None:
         """Read the all-reduced result of `ballot`. The step is committed, but not applied yet."""
 
+    def on_update(self) -> None:
+        """Complete the state of a committed step, before any `on_commit` reads it."""
+
     def on_commit(self) -> None:
         """React to a committed step, after all optimizers have applied it."""
 

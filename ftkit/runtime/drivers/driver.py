@@ -188,6 +188,7 @@ class StepDriver:
     def _call_commit_hooks(self) -> None:
         self.in_commit_hooks = True
         try:
+            self._features.call(Feature.on_update)
             self._features.call(Feature.on_commit)
         finally:
             self.in_commit_hooks = False
