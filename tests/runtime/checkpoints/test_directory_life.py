@@ -77,13 +77,15 @@ def code_of(model: torch.nn.Module) -> tuple[bool, bool, float]:
 
 
 @contextmanager
-def warnings() -> Iterator[list[logging.LogRecord]]:
+def logged(level: int) -> Iterator[list[logging.LogRecord]]:
     handler, logger = BufferingHandler(10**6), logging.getLogger("ftkit")
-    handler.setLevel(logging.WARNING)
+    before = logger.level
+    logger.setLevel(level)
     logger.addHandler(handler)
     try:
         yield handler.buffer
     finally:
+        logger.setLevel(before)
         logger.removeHandler(handler)
 
 
@@ -168,8 +170,9 @@ class Life(RuleBasedStateMachine):
         for name in sorted(self.edits):
             EDITS[name](model, state)
         written, trained = code_of(model), [one for one in model.parameters() if one.requires_grad]
+        is_first = self.source is None and not self.directory.exists()
         with (
-            warnings() as said,
+            logged(logging.INFO if is_first else logging.WARNING) as said,
             suppress(Killed, CheckpointDirInUse, NoUsableCheckpoint),  # A refused start is not silent.
             ftkit.Manager(state=state, alone=True, job=self.job, **options) as manager,
         ):
