@@ -115,6 +115,7 @@ def over_steps():
 def over_epochs():
     first = torch.load("last.pt") if has("own-resume") else 0
     summary = {"title": "done"} if has("summary-of-first-writer") and manager.is_checkpoint_writer() else {}
+    is_own_first_epoch = True
     for epoch in range(EPOCHS) if has("original") or has("range") else manager.epochs(EPOCHS, start=first):
         if not has("no-set-epoch"):
             sampler.set_epoch(epoch)
@@ -129,11 +130,12 @@ def over_epochs():
             best["loss"] = min(best["loss"], manager.average_metrics({"loss": loss})["loss"])
             if has("rank-zero") or manager.is_checkpoint_writer():
                 torch.save(best, "best.pt")
-                if epoch == 0 or not has("logger-of-first-writer"):
+                if is_own_first_epoch or not has("logger-of-first-writer"):
                     log = print
                 log(best)
                 if has("own-resume"):
                     torch.save(epoch + 1, "last.pt")
+        is_own_first_epoch = False
     if has("summary-of-first-writer") and manager.is_checkpoint_writer():
         print(summary["title"])
 
