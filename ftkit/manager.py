@@ -30,9 +30,10 @@ from ftkit.errors import (
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.quantized import Quantize, codec_of
 from ftkit.keeper.messages import SetupStatus
+from ftkit.loop.driver import Loops
+from ftkit.loop.lone_exit import LoneExit
 from ftkit.runtime.activity.sections import section
 from ftkit.runtime.drivers.hooks import Hook
-from ftkit.runtime.drivers.loops import Loops
 from ftkit.runtime.drivers.peers import Peers, refuse_shared
 from ftkit.runtime.engine import Engine
 from ftkit.runtime.exit_code import install_exit_code
@@ -126,7 +127,8 @@ class Manager(DeprecatedManagerNames):
         """The name of this replica group."""
         own = None if isinstance(transport, str) else transport
         self._engine = Engine(self.settings, pg, own, dict(user_data or {}))
-        self._driver, self._loops = self._engine.driver, self._engine.loops
+        self._driver = self._engine.driver
+        self._loops = _follow_loops(self._engine)
         self._standing = self._engine.standing
         if state_dict is not None and load_state_dict is not None:
             self._engine.state.register("user", load_state_dict, state_dict)
@@ -629,6 +631,16 @@ class Manager(DeprecatedManagerNames):
         if isinstance(error, Exception) and isinstance(self._engine.mailbox.fatal, GroupOver):
             raise self._engine.mailbox.fatal from None  # It is the cause of the errors from the collectives.
         return isinstance(error, Overtaken) or self._engine.has_reached_end(error)
+
+
+def _follow_loops(engine: Engine) -> Loops:
+    """Connect the script's loops to the runtime. They hear of a step before any checkpoint does."""
+    lone_exit = LoneExit(engine.state, engine.copy_ahead, engine.confirm_end)
+    engine.opened.callback(lone_exit.close)
+    parts = engine.script, engine.driver, engine.step, engine.state, engine.writer
+    loops = Loops(*parts, engine.loaders.has_loader, engine.watch, engine.save_final_checkpoint, lone_exit)
+    engine.step.quorums.features.add(loops, after=engine.meter)
+    return loops
 
 
 def wrapper_interface(manager: Manager) -> WrapperInterface:

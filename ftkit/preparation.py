@@ -22,8 +22,8 @@ from ftkit.data.sharding import sharder_of
 from ftkit.errors import ConfigError
 from ftkit.frameworks.metrics import SharedMetric, metrics_in
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, holds_shards, is_sharded
+from ftkit.loop.small_state import is_scheduler
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
-from ftkit.runtime.state.loop_state import is_scheduler
 
 logger = logging.getLogger(__name__)
 

@@ -48,6 +48,7 @@ LAYERS = {
     "ftkit.runtime.drivers": 4.5,
     "ftkit.runtime.interfaces": 4.55,
     "ftkit.runtime": 4.6,
+    "ftkit.loop": 4.8,
     "ftkit.manager": 5,
     "ftkit.algorithms": 6,
     "ftkit.data": 6,
@@ -481,7 +482,7 @@ def test_the_checks_see_a_bypass(is_wrong, line):
     assert any(map(is_wrong, ast.walk(ast.parse(line))))
 
 
-def test_only_the_runtime_and_the_manager_see_the_driver():
+def test_only_the_runtime_the_loop_and_the_manager_see_the_driver():
     """The port check is the exception, because it intercepts the join of a script that it has not written."""
     hidden = re.compile(r"ftkit\.runtime\.(drivers\.driver|step\.(training_step|standing|writer))")
     found = {
@@ -490,7 +491,7 @@ def test_only_the_runtime_and_the_manager_see_the_driver():
         if any(hidden.fullmatch(one.module) for one in imports_of(path))
         or any(isinstance(node, ast.Attribute) and node.attr == "_driver" for node in nodes_of(path))
     }
-    assert found == {"ftkit.manager", "ftkit.lab.port.probe"}
+    assert found == {"ftkit.loop.driver", "ftkit.manager", "ftkit.lab.port.probe"}
 
 
 def test_the_driver_and_the_interfaces_stay_small_and_hand_out_no_part():

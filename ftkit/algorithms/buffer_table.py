@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from ftkit.algorithms.torch_inside import copy_all, keeps_running_statistics, versions
+from ftkit.loop.savepoint import Savepoint
 from ftkit.runtime.state.digest import checksums
-from ftkit.runtime.state.savepoint import Savepoint
 from ftkit.runtime.state.torch_inside import buffers_of
 
 _SMALL_BYTES = 4096

@@ -23,8 +23,9 @@ from ftkit.algorithms.combined import CombinedOptimizer
 from ftkit.algorithms.gradients import average_gradients
 from ftkit.algorithms.torch_inside import creates_state, unscales_gradients, versions
 from ftkit.errors import ConfigError, FtkitError
+from ftkit.loop.pace import steps_left
+from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
-from ftkit.runtime.drivers.pace import steps_left
 from ftkit.runtime.state.objects import load_object, save_object
 from ftkit.runtime.state.optimizer_state import (
     calls_closure_once,
@@ -36,7 +37,6 @@ from ftkit.runtime.state.optimizer_state import (
     prepare_optimizer_state,
 )
 from ftkit.runtime.state.registry import refuse_step_in_backward
-from ftkit.runtime.state.savepoint import Savepoint
 
 logger = logging.getLogger(__name__)
 

@@ -18,8 +18,8 @@ from ftkit.data.ledger import TRIES, Deal, Place
 from ftkit.data.read_ahead import ReadAhead
 from ftkit.data.stream import Draw, Part, Stream, StreamPosition, check_group_rank, least_of
 from ftkit.errors import ConfigError, FtkitError
+from ftkit.loop.pace import Batch
 from ftkit.manager import Manager, state_of
-from ftkit.runtime.drivers.pace import Batch
 from ftkit.runtime.feature import Numbers
 
 logger = logging.getLogger(__name__)

@@ -34,8 +34,8 @@ from ftkit.errors import ConfigError, JobMismatch, Overtaken
 from ftkit.frameworks.rounds import Round, part_of
 from ftkit.frameworks.torch_inside import device_of
 from ftkit.frameworks.unprepared import OptimizerCheck
+from ftkit.loop.pace import Batch
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, state_of
-from ftkit.runtime.drivers.pace import Batch
 from ftkit.runtime.state.objects import PlainDict
 from ftkit.runtime.state.optimizer_state import is_zero
 

@@ -14,10 +14,10 @@ from typing import Any
 
 import torch
 
+from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, adapter_interface, passes_of
 from ftkit.runtime.state.objects import load_object, save_object
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
-from ftkit.runtime.state.savepoint import Savepoint
 
 Part = tuple[Callable[[Any], None], Callable[[], Any]]
 """The functions that load and save one part of the state."""

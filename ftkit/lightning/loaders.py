@@ -17,8 +17,8 @@ from ftkit.data.sharding import has_indices
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.progress import set_num_batches
+from ftkit.loop.pace import Batch
 from ftkit.manager import Manager, loops_of
-from ftkit.runtime.drivers.pace import Batch
 
 logger = logging.getLogger(__name__)
 

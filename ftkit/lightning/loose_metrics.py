@@ -17,8 +17,8 @@ import torch
 from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import Prepared
 from ftkit.lightning.metrics import save_totals, wrap_all_metrics
+from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import adapter_interface
-from ftkit.runtime.state.savepoint import Savepoint
 
 _IS_DIVIDED = "_ftkit_is_divided"
 """The name of a flag that ftkit sets on a metric.

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from ftkit.runtime.state.savepoint import Savepoint
+from ftkit.loop.savepoint import Savepoint
 
 
 class SharedMetrics:

@@ -25,9 +25,9 @@ from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import metrics_of, save_totals
 from ftkit.lightning.progress import count_batches, count_updates
+from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
 from ftkit.runtime.state.optimizer_state import needs_closure, nested_optimizers
-from ftkit.runtime.state.savepoint import Savepoint
 
 logger = logging.getLogger(__name__)
 

@@ -20,6 +20,7 @@ import torch
 from ftkit.config import Settings
 from ftkit.config.addresses import Address
 from ftkit.core.role import Role
+from ftkit.core.script import Script
 from ftkit.errors import (
     AlreadyFinished,
     ConfigError,
@@ -38,7 +39,6 @@ from ftkit.runtime.checkpoints.contents import Reason
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.drivers.driver import StepDriver
-from ftkit.runtime.drivers.loops import Loops
 from ftkit.runtime.drivers.peers import Peers, refuse_shared
 from ftkit.runtime.exit_code import (
     before_thread_pools_close,
@@ -69,7 +69,6 @@ from ftkit.runtime.interfaces.wrappers import WrapperInterface
 from ftkit.runtime.joining.catch_up import CatchUp
 from ftkit.runtime.joining.copy_ahead import CopyAhead
 from ftkit.runtime.joining.copy_source import CopySource
-from ftkit.runtime.joining.lone_exit import LoneExit
 from ftkit.runtime.joining.rehearsal import Rehearsal
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.quorum.copies import Copies
@@ -150,7 +149,7 @@ class Engine:
 
         def trains() -> bool:
             return self.driver.joined and not (
-                self.driver.closed or self.mailbox.gone or self.loops.is_complete
+                self.driver.closed or self.mailbox.gone or self._has_completed_loop()
             )
 
         shared = SharedSignals(notify, save, trains)
@@ -191,7 +190,7 @@ class Engine:
         membership = Membership(quorums) if self.checkpoints is None else self.checkpoints.membership
         self.step = TrainingStep(quorums)
         self.state.register("ftkit", self.step.load_entries, self.step.save_entries)
-        loop = LoopWatch() if self.checkpoints is None else self.checkpoints.contents.loop
+        self.watch = LoopWatch() if self.checkpoints is None else self.checkpoints.contents.loop
         self._copies = Copies(settings, self.state, self.connections, self._connect_group)
         fall_back = (lambda: False) if self.checkpoints is None else self.checkpoints.replace_partial_copy
         self.copy_ahead = CopyAhead(quorums, self.state, fall_back)
@@ -199,30 +198,27 @@ class Engine:
         self.standing = Standing(self.step)
         self.writer = Writer(self.step, self.standing)
         self.driver = StepDriver(
-            self.step, self.standing, self.writer, self.rehearsal, self.state, loop, self._enter_job, opened
+            self.step,
+            self.standing,
+            self.writer,
+            self.rehearsal,
+            self.state,
+            self.watch,
+            self._enter_job,
+            opened,
         )
         parts = self.driver, self.step, self.state, self._copies
         self.loaders = LoaderInterface(*parts, opened)
         self.wrappers = WrapperInterface(*parts, self.standing, self.loaders.data_has_ended)
         self.adapters = AdapterInterface(*parts, self.standing, self.writer)
-        self.lone_exit = LoneExit(self.state, self.copy_ahead, self.confirm_end)
-        opened.callback(self.lone_exit.close)
-        self.loops = Loops(
-            self.driver,
-            self.step,
-            self.state,
-            self.writer,
-            self.loaders.has_loader,
-            loop,
-            self.save_final_checkpoint,
-            self.lone_exit,
-        )
+        self.script = Script()
+        """Where the script is in its loops. The runtime only reads this."""
         self.succession = Succession(
             self.driver,
             self.step,
             self.standing,
             self.writer,
-            self.loops,
+            self.script,
             membership,
             lambda: self.bootstrap.group_store,
         )
@@ -253,7 +249,6 @@ class Engine:
             Arbiter(step.rank),
             GradientCheck(step, self.meter),
             self.meter,
-            self.loops,
             self._compilations,
             UnusedGradients(step.passes),
         )
@@ -271,7 +266,7 @@ class Engine:
         self.catch_up = CatchUp(step, self.state, self.copy_ahead, lambda: source.step_s() if source else 0.0)
         if (live := self._healer.live) is not None:
             source = CopySource(
-                live, self.state, step.quorums, self.catch_up.shown_id, lambda: self.lone_exit.num_loops_left
+                live, self.state, step.quorums, self.catch_up.shown_id, lambda: self.script.num_loops_left
             )
             features.add(source)
         if self.checkpoints is not None:
@@ -464,7 +459,7 @@ class Engine:
                 self.driver.join(may_rehearse=False)
             quorum = self.step.quorums.quorum
             goes_on = quorum is not None and quorum.finished_at is None and self.step.communicates()
-            if goes_on and self.loops.has_left_alone and not self.driver.closed:
+            if goes_on and self.script.has_left_alone and not self.driver.closed:
                 raise FtkitError(_LEFT_ALONE)
         except BaseException:
             self.leave(ended=False)
@@ -477,12 +472,15 @@ class Engine:
         """
         return isinstance(error, AlreadyFinished) and self.step.rank.holds_result
 
+    def _has_completed_loop(self) -> bool:
+        return self.script.has_completed(self.driver.current_step())
+
     def exits_at_end(self) -> bool:
         """Return whether the script's `sys.exit()` call means that training is complete.
 
         That is assumed only if all data loaders are exhausted, or if `epochs` or `steps` has ended.
         """
-        if self.loaders.data_has_ended() or self.loops.is_complete:
+        if self.loaders.data_has_ended() or self._has_completed_loop():
             return True
         if self.writer.saves and not (self.driver.closed or self.mailbox.gone):
             logger.warning(
@@ -527,10 +525,10 @@ class Engine:
 
     def _forbids_new_start(self, *, ended: bool) -> bool:
         """Return whether a replica that restarts without a state must exit, should the writer fail."""
-        is_complete = self.loops.is_complete or self.loaders.data_has_ended()
+        is_complete = self._has_completed_loop() or self.loaders.data_has_ended()
         if self.checkpoints is not None:  # The writer resumes at the end, unless it needs its peers.
             return ended and is_complete and self.settings.min_replicas > 1
-        is_over = is_complete or (self.loops.has_stopped_early and not self.step.signalled)
+        is_over = is_complete or (self.script.has_stopped_early and not self.step.signalled)
         return self.writer.committed and (ended or (is_over and has_crashed()))
 
     def _before_exit(self, *, ended: bool) -> None:
@@ -566,7 +564,7 @@ def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None
         if engine.checkpoints is not None and not engine.step.rank.leaving:
             engine.checkpoints.contents.is_exit_unknown = True
     try:
-        if ended and (engine.loops.has_left_alone or engine.driver.keeps_failing):
+        if ended and (engine.script.has_left_alone or engine.driver.keeps_failing):
             with suppress(AlreadyFinished, Left):
                 engine.confirm_end()
     except FtkitError as error:

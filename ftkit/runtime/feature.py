@@ -183,9 +183,10 @@ class Features:
         self._idle: list[Feature] = []
         self._users: dict[object, tuple[Feature, ...]] = {}
 
-    def add(self, *features: Feature) -> None:
-        """Append features, which are called after all earlier ones."""
-        self._all, self._users = [*self._all, *features], {}
+    def add(self, *features: Feature, after: Feature | None = None) -> None:
+        """Add features, which are called directly after the feature `after`, or after all earlier ones."""
+        at = len(self._all) if after is None else self._all.index(after) + 1
+        self._all, self._users = [*self._all[:at], *features, *self._all[at:]], {}
 
     def add_idle(self, feature: Feature) -> None:
         """Save and load the entries of a feature that takes no part in this run's steps."""

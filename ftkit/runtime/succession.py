@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 
 from ftkit.core.judge import is_graceful_exit
 from ftkit.core.model import FRESH
+from ftkit.core.script import Script
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.drivers.driver import StepDriver
-from ftkit.runtime.drivers.loops import Loops
 from ftkit.runtime.step.standing import Standing
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.writer import Writer
@@ -27,7 +27,7 @@ class Succession:
         step: TrainingStep,
         standing: Standing,
         writer: Writer,
-        loops: Loops,
+        script: Script,
         membership: Membership,
         store: Callable[[], str],
     ) -> None:
@@ -36,7 +36,7 @@ class Succession:
         self._step = step
         self._standing = standing
         self._writer = writer
-        self._loops = loops
+        self._script = script
         self._membership, self._store = membership, store
         self._asked_in = self._missed_in = -1
         """The attempts at a step in which the script has last asked, and in which the ranks did not meet."""
@@ -45,7 +45,7 @@ class Succession:
     def includes_rank(self) -> bool:
         """Return whether this rank knows that the writer has died, and that its replica is next in line."""
         quorum = self._step.quorums.quorum
-        is_current = (self._writer.committed or self._loops.is_running) and self._step.rank.held >= FRESH
+        is_current = (self._writer.committed or self._script.is_running) and self._step.rank.held >= FRESH
         if (
             quorum is None
             or not is_current

@@ -23,9 +23,9 @@ from ftkit.frameworks.group import any_in_group, first_rank_folders
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.prepared import place_of, replicate_model
 from ftkit.frameworks.saving import LoadFailure
+from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, adapter_interface, passes_of
 from ftkit.runtime.state.registry import reshard
-from ftkit.runtime.state.savepoint import Savepoint
 from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.collectives import routed

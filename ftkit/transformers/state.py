@@ -21,10 +21,10 @@ from transformers.trainer_callback import ExportableState
 from ftkit.accelerate.options import warn_of_unsendable
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import JobMismatch
+from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
-from ftkit.runtime.state.savepoint import Savepoint
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.generations import LOCAL_TO_TRL
 from ftkit.transformers.limits import Limits

@@ -20,7 +20,7 @@ from ftkit.errors import GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.quantized import Codec, QuantizedWork
 from ftkit.groups.store import RendezvousStore
-from ftkit.runtime.drivers.pace import Pace
+from ftkit.loop.pace import Pace
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.collectives import Collective, Collectives
 from ftkit.runtime.step.passes import Passes

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 from ftkit.config import Settings
 from ftkit.core.role import Role
 from ftkit.errors import FtkitError
-from ftkit.runtime.drivers.pace import Pace
+from ftkit.loop.pace import Pace
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.passes import Passes

@@ -11,9 +11,9 @@ from torch.utils.data import DataLoader
 
 import ftkit
 from ftkit.errors import ConfigError, JobMismatch, Overtaken
+from ftkit.loop import repeats
 from ftkit.runtime.bootstrap import Bootstrap
 from ftkit.runtime.checkpoints.contents import Reason
-from ftkit.runtime.drivers import repeats
 from tests.algorithms.conftest import replicas
 from tests.frameworks.test_loops import DATA, Crash, fail, once, run, script
 

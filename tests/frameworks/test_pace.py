@@ -8,7 +8,7 @@ from torch.optim.lr_scheduler import LambdaLR, OneCycleLR, StepLR
 from torch.utils.data import DataLoader
 
 import ftkit
-from ftkit.runtime.drivers.pace import Batch, Pace
+from ftkit.loop.pace import Batch, Pace
 from tests.frameworks.test_loops import DATA, Crash, fail, once
 
 SCHEDULES = {

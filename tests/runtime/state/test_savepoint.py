@@ -21,11 +21,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import ftkit
+from ftkit.loop import repeats, small_state
+from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import state_of
 from ftkit.runtime.checkpoints.contents import Reason
-from ftkit.runtime.drivers import repeats
-from ftkit.runtime.state import loop_state
-from ftkit.runtime.state.savepoint import Savepoint
 
 Pair = namedtuple("Pair", "name value")
 
@@ -203,7 +202,7 @@ def test_any_change_after_save_checkpoint_gets_a_warning(changes: bool, tmp_path
 
 
 def test_a_dict_that_is_slow_to_copy_gets_one_warning(monkeypatch: Any, caplog: Any) -> None:
-    monkeypatch.setattr(loop_state, "_MANY_COPIES", 6)
+    monkeypatch.setattr(small_state, "_MANY_COPIES", 6)
     stats: dict[str, Any] = {"losses": []}
     with ftkit.Manager(state={"stats": stats}, alone=True) as manager:
         for step in manager.steps(8):

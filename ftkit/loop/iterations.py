@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from ftkit.loop.small_state import SmallState
 from ftkit.runtime.feature import Feature, Features, Numbers
-from ftkit.runtime.state.loop_state import LoopState
 
 
 class Iterations(Feature):
@@ -16,7 +16,7 @@ class Iterations(Feature):
     if the step fails.
     """
 
-    def __init__(self, small: LoopState) -> None:
+    def __init__(self, small: SmallState) -> None:
         self._small = small
         self.num_done: int | None = None
         """How many iterations the job has committed, or None if it has counted none. This is replicated."""

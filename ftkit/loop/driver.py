@@ -17,18 +17,19 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from ftkit.core.role import STALE_ROLES, Role, RoleEvent
+from ftkit.core.script import Script
 from ftkit.errors import FtkitError
+from ftkit.loop.iterations import Iterations
+from ftkit.loop.lone_exit import LoneExit
+from ftkit.loop.pace import Batch, Pace, steps_left
+from ftkit.loop.repeats import undone, without_new_groups
+from ftkit.loop.savepoint import Savepoint
+from ftkit.loop.small_state import SmallState
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.drivers.driver import StepDriver
-from ftkit.runtime.drivers.iterations import Iterations
-from ftkit.runtime.drivers.pace import Batch, Pace, steps_left
-from ftkit.runtime.drivers.repeats import undone, without_new_groups
 from ftkit.runtime.exit_code import has_crashed
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.joining.lone_exit import LoneExit
-from ftkit.runtime.state.loop_state import LoopState
 from ftkit.runtime.state.registry import StateRegistry
-from ftkit.runtime.state.savepoint import Savepoint
 from ftkit.runtime.step.training_step import TrainingStep
 from ftkit.runtime.step.writer import Writer
 
@@ -94,6 +95,7 @@ class Loops(Feature):
 
     def __init__(
         self,
+        script: Script,
         driver: StepDriver,
         step: TrainingStep,
         state: StateRegistry,
@@ -103,13 +105,14 @@ class Loops(Feature):
         save_final: Callable[[], None],
         lone_exit: LoneExit,
     ) -> None:
+        self._script = script
         self._step = step
         self._state = state
         self._writer = writer
         self._has_loader = has_loader
         self._lone_exit = lone_exit
         self._driver, self._watch, self._save_final = driver, watch, save_final
-        self.small = LoopState(self._state.objects, self._step.passes.updates)
+        self.small = SmallState(self._state.objects, self._step.passes.updates)
         self.on_epoch: list[Callable[[], None]] = []
         """The callbacks that run when the body of an epoch has ended."""
         self.on_step: list[Callable[[], None]] = []
@@ -127,9 +130,7 @@ class Loops(Feature):
         self._finished = 0
         """If the state comes from a finished run, the limit of that run's last loop. Otherwise 0."""
         # Local to this process.
-        self._running: list[str] = []
-        """The kinds of the running loops, from the outermost to the innermost."""
-        self._limit = self._num_commits = 0
+        self._limit = 0
         self._skips: set[str] = set()
         """The data loops that had ended in the received state, and that the script has yet to pass."""
         self._dismissed: set[str] = set()
@@ -143,55 +144,36 @@ class Loops(Feature):
         self._saved: Savepoint | None = None
         """The small state that `save_checkpoint` has written at the end of this epoch."""
         self._has_steps = self._read_early = self._has_left_data = self._saved_after_break = False
-        self._left_alone_at: int | None = None
-        self._completed_at: int | None = None
         self._left_at: int | None = None
-        self._stopped_at: int | None = None
         self._warned: set[str] = set()
         self._dry_loop = ""
         """The name of the data loop whose body runs without any effect; see `runs_dry`."""
         self._repeats = ExitStack()
         """Closing it undoes the effects of repeated code on the models and optimizers."""
         watch.is_own = lambda: not (watch.is_managed or self._step.passes.has_framework)
-        self._state.before_save.append(self.take_back)
+        self._state.before_save.insert(0, self.take_back)
         self._state.after_load.append(self._keep_received)
 
     @property
     def is_running(self) -> bool:
         """Whether the script is inside `epochs` or `steps`."""
-        return bool(self._running)
+        return bool(self._script.running)
 
     @property
     def is_in_epoch(self) -> bool:
         """Whether the innermost running loop is `epochs`."""
-        return self._running[-1:] == ["epochs"]
+        return self._script.running[-1:] == ["epochs"]
 
     @property
     def is_complete(self) -> bool:
         """Whether a loop has run to its end, and the script has not trained since."""
-        return not self._running and self._completed_at == self._driver.current_step()
-
-    @property
-    def has_stopped_early(self) -> bool:
-        """Whether the script has left its loop, has asked whether it should save, and has not trained since.
-
-        An exception closes the loop just as a `break` does, so only that question tells them apart.
-        """
-        return not self._running and self._stopped_at == self._num_commits
+        return self._script.has_completed(self._driver.current_step())
 
     def note_writer_query(self) -> None:
         """Record that the script asks whether it should save, and stop it if it has left its loop alone."""
         self._lone_exit.check()
-        if not (self._running or has_crashed()):
-            self._stopped_at = self._left_at
-
-    @property
-    def has_left_alone(self) -> bool:
-        """Whether the script has left its loop in a rehearsal or a stale epoch, and has not trained since.
-
-        The peers did not run that iteration, so they have not made the same decision.
-        """
-        return self._left_alone_at == self._num_commits
+        if not (self._script.running or has_crashed()):
+            self._script.stopped_at = self._left_at
 
     @property
     def num_ended(self) -> int:
@@ -218,7 +200,7 @@ class Loops(Feature):
                 if self._rewind is not None:
                     logger.warning(_REPEATS_END, self.epoch)
                 self._writer.choose()
-                before = self._num_commits
+                before = self._script.num_commits
                 with ExitStack() as body:
                     if self._stage > Stage.START:  # The head may go on after it has looked at a batch.
                         body.enter_context(without_new_groups(self._state, only_known=True))
@@ -226,7 +208,7 @@ class Loops(Feature):
                     body.callback(self._repeats.close)
                     yield self.epoch
                 has_position = self._has_loader() or self._has_steps or self._step.passes.has_framework
-                if self._num_commits > before and not has_position:
+                if self._script.num_commits > before and not has_position:
                     self.warn(_NO_POSITION)
                 if self._step.rank.role in STALE_ROLES:
                     self.take_back()
@@ -262,15 +244,15 @@ class Loops(Feature):
             if self.runs_dry("steps"):
                 yield number - 1
             while runs and self.begin_step("steps", lambda: self._driver.current_step() >= number):
-                begun, before = self._step.passes.step, self._num_commits
+                begun, before = self._step.passes.step, self._script.num_commits
                 yield self._driver.current_step()
                 for callback in self.on_step:
                     callback()
                 num_idle = num_idle + 1 if self._step.started and self._step.passes.step == begun else 0
                 if num_idle == _IDLE_LIMIT:
                     raise FtkitError(_NO_UPDATE % num_idle)
-                if self._num_commits > before + 1:
-                    self.warn(_SEVERAL_UPDATES, self._num_commits - before)
+                if self._script.num_commits > before + 1:
+                    self.warn(_SEVERAL_UPDATES, self._script.num_commits - before)
 
     def count_iterations(self, number: int) -> Iterator[int]:
         """Join the job, and yield the number of each iteration until `number` iterations are committed."""
@@ -301,11 +283,11 @@ class Loops(Feature):
     @contextmanager
     def _loop(self, kind: str, limit: int, position: Callable[[], int]) -> Iterator[bool]:
         """Enter a loop, and yield whether it may run. The outermost loop joins, and saves at its end."""
-        driver, is_outermost = self._driver, not self._running
+        driver, is_outermost = self._driver, not self._script.running
         self._step.passes.note_loop()
         self._watch.is_managed = True
         if is_outermost:
-            self._completed_at = self._left_alone_at = self._stopped_at = None
+            self._script.completed_at = self._script.left_alone_at = self._script.stopped_at = None
             self._lone_exit.close()
             if self._limit and self._stage is Stage.END:  # The script has broken out of an earlier loop.
                 self._end_epoch()
@@ -315,29 +297,34 @@ class Loops(Feature):
                 self._finished = 0
             elif position() < limit:
                 logger.warning(_FINISHED, self._finished)
-            if 0 < limit <= position() and not self._num_commits:
+            if 0 < limit <= position() and not self._script.num_commits:
                 self.warn(_COMPLETE, limit, kind)
-        self._running.append(kind)
+        self._script.running.append(kind)
         try:
             yield not self._finished
         except GeneratorExit:
-            self._left_at = self._num_commits if is_outermost and self._step.rank.role.may_decide else None
+            self._left_at = (
+                self._script.num_commits if is_outermost and self._step.rank.role.may_decide else None
+            )
             if is_outermost and not self._step.rank.role.may_decide:
-                self._left_alone_at = self._num_commits
+                self._script.left_alone_at = self._script.num_commits
             elif self._step.lacks_averages and not driver.closed:
                 self.warn(_BREAK_IN_FAILED_STEP)
             raise
         finally:
-            self._running.pop()
+            self._script.running.pop()
             if is_outermost:
-                self._lone_exit.note_exit(is_alone=self.has_left_alone and not driver.closed)
+                self._script.num_loops_left += 1
+                self._lone_exit.note_exit(
+                    self._script.num_loops_left, is_alone=self._script.has_left_alone and not driver.closed
+                )
                 self._step.rank.change_role(RoleEvent.STALE_EPOCH_ENDED)
         if is_outermost:
             if self._step.rank.role is Role.REHEARSING:  # The rest of the script must not run on a copy.
                 self._join(lambda: driver.join(may_rehearse=False))
             with driver.channel() as channel:  # If the checkpoint writer has died, this elects another one.
                 channel.average({"ended": 1.0}, 1.0, by_all_ranks=True)
-            self._completed_at = driver.current_step()
+            self._script.completed_at = driver.current_step()
             self._save_final()  # The rest of the script may fail or change the model. A resume repeats it.
 
     def _join(self, enter: Callable[[], object]) -> None:
@@ -357,7 +344,7 @@ class Loops(Feature):
         """
         if self._dry_loop:
             return self._step.is_dry and name != self._dry_loop
-        if name not in self._skips or not self._running or self._step.started:
+        if name not in self._skips or not self._script.running or self._step.started:
             return False
         self._dry_loop = name
         self._repeats.enter_context(self._driver.dry_run())
@@ -377,7 +364,7 @@ class Loops(Feature):
             if self._step.rank.role in STALE_ROLES or name in self._skips or has_ended():
                 self.end_data(name)
                 return False
-            if "epochs" in self._running:
+            if "epochs" in self._script.running:
                 self._stage, self._rewind, self._saved = Stage.DATA, None, None
                 self._ended.discard(name)
             if enter is not None:
@@ -393,7 +380,7 @@ class Loops(Feature):
     @property
     def later_epochs(self) -> int | None:
         """How many epochs follow the running one, or None if the script counts in another way."""
-        return self._limit - self.epoch - 1 if self._running == ["epochs"] else None
+        return self._limit - self.epoch - 1 if self._script.running == ["epochs"] else None
 
     def note_batch(self, batch: Batch) -> None:
         """Record the place of a batch that the script is about to receive."""
@@ -409,11 +396,11 @@ class Loops(Feature):
 
     def has_yet_to_pass(self, name: str) -> bool:
         """Return whether the data loop `name` has ended in an epoch that the script has not entered yet."""
-        return name in self._skips and not self._running
+        return name in self._skips and not self._script.running
 
     def note_last_batch(self, name: str) -> None:
         """Record that the last step of the data loop `name` is committed."""
-        if "epochs" in self._running:
+        if "epochs" in self._script.running:
             self._stage = Stage.END
             self._ended.add(name)
 
@@ -425,12 +412,12 @@ class Loops(Feature):
             self._dismissed.add(name)
             self._begin_repeat()
             return
-        if self._running:  # Otherwise the script only looks at a batch before its loop.
+        if self._script.running:  # Otherwise the script only looks at a batch before its loop.
             self._skips.discard(name)
         self._begun = None  # A step that spans two epochs must not undo the code between them.
         if not self._skips and (self._stage is Stage.END or not self._ended):
             self._undo = None
-        if "epochs" in self._running and self._undo is None:
+        if "epochs" in self._script.running and self._undo is None:
             self.note_last_batch(name)
             self._rewind = self.small.export()
 
@@ -480,12 +467,12 @@ class Loops(Feature):
     def on_commit(self) -> None:
         """Keep the small state, and warn if the script counts steps from an outdated number."""
         self.pace.commit()
-        if not self._running:
+        if not self._script.running:
             self._skips.clear()
         self.keep()
-        self._rewind, self._num_commits = None, self._num_commits + 1
+        self._rewind, self._script.num_commits = None, self._script.num_commits + 1
         self._has_left_data = self._saved_after_break = False
-        is_outdated = self._read_early and self._num_commits == 2 < self._driver.current_step()
+        is_outdated = self._read_early and self._script.num_commits == 2 < self._driver.current_step()
         if is_outdated and self._watch.is_own() and not self._driver.is_local:
             logger.warning(_READ_EARLY, self._driver.current_step() - 2)
 
@@ -527,7 +514,7 @@ class Loops(Feature):
         """Continue at a position from a peer or a checkpoint."""
         epoch, stage = int(state["epoch"]), Stage(state.get("stage", Stage.START))
         has_moved = epoch != self.epoch or stage < self._stage or self._stage is Stage.END
-        if has_moved and "epochs" in self._running:
+        if has_moved and "epochs" in self._script.running:
             self._step.rank.change_role(RoleEvent.STALE_EPOCH_BEGAN)
             self._writer.follow_vote(committed=False)  # A `break` must not end the training.
         self.epoch, self._stage, self._finished = epoch, stage, int(state.get("finished", 0))
@@ -540,7 +527,7 @@ class Loops(Feature):
     def _keep_received(self) -> None:
         if self._rewind is not None:
             self.small.adopt(self._rewind)
-        if self._running and (
+        if self._script.running and (
             self._step.rank.role in STALE_ROLES or self._stage > Stage.START or not self.is_in_epoch
         ):
             self._undo = self.small.savepoint()

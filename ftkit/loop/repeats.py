@@ -16,10 +16,10 @@ from typing import Any
 
 import torch
 
+from ftkit.loop.savepoint import Savepoint
 from ftkit.runtime.state.digest import checksums, plain_tensors
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.registry import StateRegistry
-from ftkit.runtime.state.savepoint import Savepoint
 from ftkit.runtime.state.tree import tensors_in
 
 logger = logging.getLogger(__name__)

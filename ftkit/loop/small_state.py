@@ -15,8 +15,8 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
+from ftkit.loop.savepoint import Savepoint, overwrite
 from ftkit.runtime.state.objects import PlainDict, StateObjects, load_object, save_object
-from ftkit.runtime.state.savepoint import Savepoint, overwrite
 from transport.state.subclasses import clone
 
 logger = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ def is_scheduler(item: object) -> bool:
     return hasattr(optimizer, "param_groups") and hasattr(item, "step") and not is_larger
 
 
-class LoopState:
+class SmallState:
     """The schedulers, learning rates and plain dicts of a script."""
 
     def __init__(self, objects: StateObjects, updates: _HasWrappers) -> None:

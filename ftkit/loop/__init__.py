@@ -1,0 +1,1 @@
+"""Follow the script through its loops over epochs, batches and steps, and undo the work that it repeats."""
