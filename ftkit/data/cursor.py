@@ -12,7 +12,6 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from ftkit.core.role import Role
 from ftkit.data.feed import Feed
 from ftkit.data.ledger import TRIES, Deal, Place
 from ftkit.data.read_ahead import ReadAhead
@@ -221,11 +220,11 @@ class Cursor(Feed):
 
     @property
     def finished(self) -> bool:
-        """Whether the committed steps have used up all samples of all epochs. A rehearsal cannot tell."""
+        """Whether the committed steps have used up all samples of all epochs, for certain."""
         total = self.stream.total
         is_planned = total is not None and self._loop is None and self._manager.settings.planned_epochs
         is_due = is_planned and self.ledger.place.index * self._planned_size >= (total or 0)
-        return (is_due or self.place.ended(total)) and self._runtime.role is not Role.REHEARSING
+        return (is_due or self.place.ended(total)) and self._runtime.counts
 
     def draw(self, loop: int | None = None) -> Draw | None:
         """Return this rank's samples from the next global batch, and begin a step if none is in progress.
@@ -404,7 +403,7 @@ class Cursor(Feed):
             return True
         if not (self._gives_up and self._passes.watched):
             return self.lost
-        if self._passes.by_hand or self._accumulates or self._runtime.role is Role.REHEARSING:
+        if self._passes.by_hand or self._accumulates or not self._runtime.counts:
             return False  # the script continues to the end of its step, where the vote checks it
         # Without a forward pass the script may be reading ahead, unless it took one batch per step before.
         return self.lost or self._passes.num_forwards > self._num_forwards or self._habit == _ONE
@@ -557,7 +556,7 @@ class Cursor(Feed):
     def on_abort(self) -> None:
         """Forget the draws of a failed step, so that its samples are drawn again."""
         self._note_habit()
-        if self._runtime.role is Role.REHEARSING:  # The peers must not adopt anything from it.
+        if not self._runtime.counts:  # The peers must not adopt anything from it.
             self._habit, self._together, self._num_failed = 0, _ANY, 0
         super().on_abort()
         self._voted, self.lost = True, False

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterator
 
-from ftkit.core.role import Role
 from ftkit.core.triage import Data
 from ftkit.data.ledger import Entry, Ledger
 from ftkit.data.stream import num_positions
@@ -100,8 +99,8 @@ class Feed(Feature):
             self.ledger.commit(self._manager.members())
 
     def on_abort(self) -> None:
-        """Put back the positions of a failed step. The peers must not adopt anything from a rehearsal."""
-        self.ledger.abort(withdraws=self._runtime.role is Role.REHEARSING)
+        """Put back the positions of a failed step. The peers must adopt nothing from an uncounted one."""
+        self.ledger.abort(withdraws=not self._runtime.counts)
 
     def before_exit(self, *, ended: bool) -> None:
         """Say how much data the planned epochs have left untrained."""

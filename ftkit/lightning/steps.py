@@ -17,7 +17,6 @@ import torch
 
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
-from ftkit.core.role import Role
 from ftkit.errors import ConfigError
 from ftkit.frameworks.rounds import Round
 from ftkit.lightning import lightning_inside as inside
@@ -39,8 +38,8 @@ class _NotCommitted(BaseException):
     """
 
 
-class _Rehearsed(BaseException):
-    """Raised to end the batch with which a replica has rehearsed, before Lightning counts and logs it."""
+class _Uncounted(BaseException):
+    """Raised to end a batch that does not count, before Lightning counts and logs it."""
 
 
 class Steps(CommonStrategy):
@@ -158,11 +157,11 @@ class Steps(CommonStrategy):
             try:
                 output = self._vote_and_update(optimizer, closure, update)
             except _NotCommitted:
-                if runtime.role is Role.REHEARSING and automatic:
-                    raise _Rehearsed from None
-                if runtime.role is Role.REHEARSING and self._in_training_step:
+                if not runtime.counts and automatic:
+                    raise _Uncounted from None
+                if not runtime.counts and self._in_training_step:
                     if runtime.awaits_optimizer:
-                        return None  # the other optimizers rehearse too
+                        return None  # The other optimizers get their turns too.
                     raise
                 if automatic:
                     self._repeat_accumulation(optimizer, closure)
@@ -230,13 +229,13 @@ class Steps(CommonStrategy):
         return output
 
     def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
-        """Call Lightning's method that runs a batch. After a rehearsal, call it again for a real batch.
+        """Call Lightning's method that runs a batch. Call it again if that batch did not count.
 
         That call joins the job, and so replaces the counters. Its hooks then run as on the other replicas.
         """
         try:
             return advance(fetcher)
-        except _Rehearsed:
+        except _Uncounted:
             fetcher.done = False
         self._metrics_before.restore()
         for optimizer in self.optimizers:
@@ -307,14 +306,14 @@ class Steps(CommonStrategy):
             except _NotCommitted:
                 trainer.profiler.stop("optimizer_step")
                 inside.untoggle(module)
-                if runtime.role is Role.REHEARSING:
-                    raise _Rehearsed from None
+                if not runtime.counts:
+                    raise _Uncounted from None
                 self._undo_updates()
                 owed += self._num_batches
                 self._begin_again()
             else:
-                if runtime.role is Role.REHEARSING and not runtime.in_step:
-                    raise _Rehearsed
+                if not (runtime.counts or runtime.in_step):
+                    raise _Uncounted
                 while self._failed:
                     self._failed.pop().restore()
                 if not owed or trainer.is_last_batch:

@@ -10,7 +10,6 @@ from typing import Any
 
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.replica import Replica
-from ftkit.core.role import Role
 from ftkit.data.proxy import patched
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.numbers import gather
@@ -236,9 +235,10 @@ class ReplicaStrategy(Steps, Collectives):
             self._shared.attributes.observe()
             runtime = adapter_interface(self.manager)
             runtime.join()
-            if runtime.role is Role.REHEARSING:
+            if not runtime.counts:
                 self._update_rank()
-                runtime.join(may_rehearse=not self._trainer.fit_loop.done)
+                if self._trainer.fit_loop.done:  # The rest of the script needs the job's own result.
+                    self.manager.join()
                 loop = self._trainer.fit_loop.epoch_loop
                 self._until_teardown.enter_context(
                     patched(loop, advance=partial(self._advance, loop.advance))

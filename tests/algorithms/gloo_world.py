@@ -109,6 +109,8 @@ class GlooManager:
         """All replicas hold whole models here."""
         return False
 
+    counts = True
+
     @property
     def role(self) -> Role:
         return Role.MEMBER

@@ -49,6 +49,7 @@ class ScriptedManager:
         self.around_load = self.state.around_load.append
         self._loops = SimpleNamespace(pace=Pace(), later_epochs=None, note_batch=lambda _: None)
         self.role = Role.MEMBER
+        self.counts = True
         self.weight: float | None = None
         self.no_weight = False
         self.errors: list[Exception] = []

@@ -40,6 +40,15 @@ class StepInterface:
         return self._step.rank.role
 
     @property
+    def counts(self) -> bool:
+        """Whether this iteration of the script's loop can be committed.
+
+        Otherwise it runs without peers and is undone, so nothing may be learned from it, and repeating it
+        does not help.
+        """
+        return not (self._step.is_dry or self._step.rank.role is Role.REHEARSING)
+
+    @property
     def copies(self) -> int:
         """The size of this group if each of its ranks holds a copy of the model, and otherwise 1."""
         return self._copies.number
