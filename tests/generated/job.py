@@ -19,7 +19,7 @@ from tests.runtime import warm
 
 PATIENCE_S = float(os.environ.get("GENERATED_PATIENCE", 100))
 """A job hangs if none of its processes records anything for this long."""
-_OWN = ("tests.generated.host", "ftkit.preparation", "torch.distributed.pipelining", "encodings.idna")
+_OWN = ("tests.generated.host",)
 _LIGHTNING = (*_OWN, "lightning", "ftkit.lightning.strategy", "ftkit.lightning.fabric")
 _HUGGING_FACE = (*_OWN, "transformers.trainer", "ftkit.accelerate", "ftkit.transformers")
 IMPORTS = {

@@ -22,6 +22,12 @@ place = [os.getppid(), os.getsid(0) == os.getpid(), os.getcwd(), os.environ["WOR
 print(json.dumps([__name__, sys.argv, input(), place, proc, sorted(os.listdir("/proc/self/fd"))]))
 print("torch" in sys.modules, file=sys.stderr)
 atexit.register(print, "at exit")
+unflushed = open("unflushed", "w")
+unflushed.write("written")
+class Last:
+    def __del__(self, write=os.write, dumps=json.dumps):
+        write(1, dumps("destroyed").encode())
+last = Last()
 sys.exit(7)
 """
 TRAINER = """
@@ -57,8 +63,11 @@ def test_a_forked_process_has_the_same_environment_as_a_fresh_process(
         )
 
     cold = run()
+    (tmp_path / "unflushed").unlink()
     with warm.forking():
         forked = run()
+    assert (tmp_path / "unflushed").read_text() == "written"
+    assert cold.stdout.endswith('"destroyed"')
     assert (forked.returncode, forked.stdout) == (7, cold.stdout)
     assert (cold.stderr, forked.stderr) == ("False\n", "True\n")
 

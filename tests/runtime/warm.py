@@ -34,12 +34,15 @@ import tempfile
 import threading
 import time
 import types
+import weakref
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-KEEPER = ("ftkit.keeper.keeper", "ftkit.etcd.embedded", "ftkit.etcd.settings")
-TORCH = ("numpy", "torch._dynamo", "ftkit.manager", *KEEPER)  # optimizers import torch._dynamo
+_FIRST_USE = ("cryptography.hazmat.primitives.ciphers.aead", "encodings.ascii", "encodings.idna")
+KEEPER = ("ftkit.keeper.keeper", "ftkit.etcd.embedded", "ftkit.etcd.settings", *_FIRST_USE)
+TORCH = ("numpy", "torch._dynamo", "torch.distributed.pipelining", "ftkit.preparation", *KEEPER)
+"""Optimizers import `torch._dynamo`, and the first replicated model imports the pipeline schedules."""
 LAUNCHERS = ("ftkit", "ftkit.cli.main", "torch.distributed.run", "chaos.py", "lives.py")
 """Programs that start trainers. Each of these gets a server of its own."""
 
@@ -372,13 +375,33 @@ def _run(command: list[str]) -> None:
         exec(compile(Path(first).read_bytes(), main.__file__, "exec", dont_inherit=True), vars(main))
 
 
+class _ModuleHider:
+    """Removes the server's modules from `sys.modules` when Python is about to clear them.
+
+    Clearing them writes to each of their objects, so the kernel would copy most of the server's memory.
+    Python drops `sys.__interactivehook__` right before that, when imports have already stopped working.
+    """
+
+    def __init__(self) -> None:
+        self._sys = sys
+        self._names = [name for name in sys.modules if name not in ("__main__", "builtins", "sys")]
+
+    def __del__(self) -> None:
+        if self._sys.is_finalizing():  # A server that is forked from another one replaces this object.
+            for name in self._names:
+                self._sys.modules.pop(name, None)
+
+
 def _shorten_exit() -> None:
     """Keep children from tearing down what the server has imported, which takes longer than most tests.
 
     Python still finalizes as usual: it joins threads, runs `atexit` and destroys the script's objects.
     """
     imported = [dict(getattr(module, "__dict__", ())) for module in list(sys.modules.values())]
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(imported))
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object((imported, dict(sys.modules))))
+    sys.__interactivehook__ = _ModuleHider()
+    for finalizer in [*weakref.finalize._registry]:  # these would unregister torch's operators one by one
+        finalizer.atexit = False
     libc = ctypes.CDLL(None)
     if hasattr(libc, "on_exit"):  # skips the destructors of torch's static C++ objects
         libc.on_exit(libc._exit, None)
