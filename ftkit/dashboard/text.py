@@ -63,9 +63,12 @@ def size(num_bytes: float) -> str:
 
 def table(rows: Sequence[Sequence[str]]) -> list[str]:
     """Format rows as aligned columns without trailing spaces."""
-    rows = [list(map(plain, row)) for row in rows]
-    widths = [max(len(row[i]) for row in rows) for i in range(len(rows[0]))]
-    return ["  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)).rstrip() for row in rows]
+    columns = [
+        column if "".join(column).isprintable() else [*map(plain, column)]
+        for column in zip(*rows, strict=True)
+    ]
+    line = "  ".join(f"%-{max(map(len, column))}s" for column in columns)
+    return [(line % row).rstrip() for row in zip(*columns, strict=True)]
 
 
 def headline(summary: Summary, now: float) -> str:

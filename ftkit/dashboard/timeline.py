@@ -77,17 +77,15 @@ class Span(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
 
 
+def _span(number: int, time: float, names: Sequence[str], reason: str) -> Span:
+    shown = tuple(map(clip, names[:NUM_NAMES]))
+    return Span(epoch=number, time=time, num_members=len(names), members=shown, reason=clip(reason))
+
+
 def logged_spans(events: Sequence[Event], most: int) -> list[Span]:
     """Return the newest quorums of an event log."""
     return [
-        Span(
-            epoch=event.quorum,
-            time=event.time,
-            num_members=len(event.members),
-            members=tuple(map(clip, list(event.members)[:NUM_NAMES])),
-            reason=clip(event.text),
-        )
-        for event in _quorums(events)[-most:]
+        _span(event.quorum, event.time, list(event.members), event.text) for event in _quorums(events, most)
     ]
 
 
@@ -101,7 +99,7 @@ def logged_moments(events: Sequence[Event], told: Account, most: int) -> list[Mo
             time=e.time,
             id=_quorum_id(e.quorum, e.members.values()),
         )
-        for e in _quorums(events)[-most:]
+        for e in _quorums(events, most)
     ]
     moments += map(_of_fault, (*told.faults[-most:], *told.departures[-most:]))
     moments += (
@@ -123,9 +121,10 @@ def logged_moments(events: Sequence[Event], told: Account, most: int) -> list[Mo
     return sorted(moments, key=lambda moment: moment.time or 0.0)[-most:]
 
 
-def _quorums(events: Sequence[Event]) -> list[Event]:
-    """Return the events of the quorums, without the second copy of each."""
-    return list({(e.quorum, *e.members.values()): e for e in events if e.kind == "quorum"}.values())
+def _quorums(events: Sequence[Event], most: int) -> list[Event]:
+    """Return the events of the newest quorums, without the second copy of each."""
+    newest = [event for event in events if event.kind == "quorum"][-2 * most :]
+    return list({(e.quorum, *e.members.values()): e for e in newest}.values())[-most:]
 
 
 def _of_fault(fault: Fault) -> Moment:
@@ -168,6 +167,8 @@ class Timeline:
         """The events of the log that have been returned, by their id, their text and otherwise their time."""
         self._logged_ids: set[str] = set()
         self._live_ids: deque[str] = deque(maxlen=_MOST_LOGGED)
+        self._files: dict[str, list[Event]] = {}
+        """The events in each file of the log."""
         self._log_has_grown = False
         self._tickets = tickets
         self._last: Quorum | None = None
@@ -204,7 +205,10 @@ class Timeline:
         if value is not None:
             self.known[key] = value
         if key.startswith(self._log):
-            self._log_has_grown = self._log_has_grown or value is not None
+            self._files[key], _ = event_log.decode([value or b""])
+            self._log_has_grown |= any(
+                event.totals is None for event in self._files[key]
+            )  # Goodput is not shown.
             return []
         section, _, name = key.removeprefix(self._prefix).partition("/")
         kind = KINDS.get("epoch" if section in ("timeline", "membership") else section, dict)
@@ -219,7 +223,11 @@ class Timeline:
         if not self._log_has_grown:
             return []
         self._log_has_grown = False
-        events, _ = event_log.decode(value for key, value in self.known.items() if key.startswith(self._log))
+        self._files = {key: events for key, events in self._files.items() if key in self.known}
+        unique = {
+            (e.time, e.kind, e.replica, e.text, e.error): e for file in self._files.values() for e in file
+        }
+        events = sorted(unique.values(), key=lambda event: event.time)
         told, before = account(events), self._logged
         moments = logged_moments(events, told, _MOST_LOGGED)
         self._logged = {(m.id, m.text, None if m.id else m.time): m for m in moments}
@@ -299,15 +307,7 @@ class Timeline:
             return None
         self._last = quorum
         names = [entry.replica_id for entry in quorum.members]
-        self.spans.append(
-            Span(
-                epoch=quorum.id,
-                time=quorum.time,
-                num_members=len(names),
-                members=tuple(map(clip, names[:NUM_NAMES])),
-                reason=clip(quorum.reason),
-            )
-        )
+        self.spans.append(_span(quorum.id, quorum.time, names, quorum.reason))
         text = _describe(quorum.id, names, quorum.reason)
         if quorum.members:
             highest = quorum.newest()
