@@ -243,21 +243,19 @@ def judge_servers(servers: Sequence[EtcdStatus], *, own: bool = False) -> Iterat
         yield fail("etcd cluster", "the cluster has no leader", "start a majority of its servers")
     else:
         yield ok("etcd cluster", f"{count(len(servers), 'server')} checked, the cluster has a leader")
-    alarms = sorted({a for s in servers for a in s.alarms})
-    space = max((Space(s.db_size, s.quota or DEFAULT_QUOTA) for s in servers), key=lambda s: s.fraction)
-    text = str(space)
+    alarms = tuple(sorted({a for s in servers for a in s.alarms}))
+    spaces = (Space(s.db_size, s.quota or DEFAULT_QUOTA, alarms) for s in servers)
+    space = max(spaces, key=lambda s: s.fraction)
     if alarms:
-        yield fail(
-            "etcd space", f"etcd refuses writes (alarm {', '.join(alarms)}); {text}", alarm_advice(alarms)
-        )
+        yield fail("etcd space", f"{space.alarm}; {space}", alarm_advice(alarms))
     elif not any(s.version for s in servers):
         yield _needs_root("space")
     elif space.is_low:
-        yield warn("etcd space", text, REMEDY)
+        yield warn("etcd space", str(space), REMEDY)
     elif not any(s.knows_alarms for s in servers):
-        yield warn("etcd space", f"{text}, but its alarms could not be read", "run `etcdctl alarm list`")
+        yield warn("etcd space", f"{space}, but its alarms could not be read", "run `etcdctl alarm list`")
     else:
-        yield ok("etcd space", f"{text}, no alarms")
+        yield ok("etcd space", f"{space}, no alarms")
 
 
 def _needs_root(what: str) -> Finding:

@@ -172,7 +172,7 @@ def run(args: argparse.Namespace) -> int:
     colour = sys.stdout.isatty() and not args.no_color and not environ.get("NO_COLOR")
     console = Console(sys.stdout, colour=colour, width=spec.label_width)
     say = partial(Console(sys.stderr, colour=False, width=spec.label_width).line, "ftkit")
-    with launch_context(settings.job, environ, say) as context, contextlib.ExitStack() as stack:
+    with launch_context(settings, environ, say) as context, contextlib.ExitStack() as stack:
         if settings.embedded:
             why = " (neither --etcd nor FTKIT_ETCD nor ETCDCTL_ENDPOINTS names one)" if default_etcd else ""
             say(f"starting an etcd for this run{why}")

@@ -143,7 +143,7 @@ def run(args: argparse.Namespace) -> int:
             "FTKIT_RUN_ID is empty, so this job will not train if a job of the same name has already "
             "finished; set FTKIT_RUN_ID to a new value for each run"
         )
-    with launch_context(settings.job, environ, say) as context, contextlib.ExitStack() as stack:
+    with launch_context(settings, environ, say) as context, contextlib.ExitStack() as stack:
         shared = group_environment(environ, name, place.index, settings.expected_replicas)
         shared |= as_variables({"expected_replicas": settings.expected_replicas})
         shared[STATUS_PIPE] = context.pipe.path

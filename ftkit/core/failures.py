@@ -46,9 +46,9 @@ def missing_proof(view: View, replica_id: str, incarnation: str) -> Departed | N
     return Departed(replica_id=replica_id, incarnation=incarnation, how="lost the node of its keeper")
 
 
-def _exit_of_writer(seen: View) -> Departed | None:
+def exit_of_writer(seen: View) -> Departed | None:
     """Return how the first member of the last quorum, whose script saves the result, has exited."""
-    if seen.quorum is None:
+    if seen.quorum is None or not seen.quorum.members:
         return None
     writer = seen.quorum.members[0]
     gone = seen.departed.get(writer.replica_id)
@@ -57,7 +57,7 @@ def _exit_of_writer(seen: View) -> Departed | None:
 
 def unconfirmed_end(seen: Seen) -> Finished | None:
     """Return the end of training that a member of the last quorum has reached, if the writer has failed."""
-    writer = _exit_of_writer(seen)
+    writer = exit_of_writer(seen)
     if seen.quorum is None or (writer is not None and writer.how == "left"):
         return None
     for gone in seen.departed.values():
@@ -68,18 +68,36 @@ def unconfirmed_end(seen: Seen) -> Finished | None:
 
 def failure_after_training(seen: View, replica_id: str) -> str | None:
     """Return why a restarted replica must not report success although training has ended, or None."""
-    writer, finished = _exit_of_writer(seen), seen.finished
-    if writer is None or writer.replica_id != replica_id or writer.how == "left":
-        return None
+    writer = exit_of_writer(seen)
+    return _failure_of(writer, seen.finished) if writer and writer.replica_id == replica_id else None
+
+
+def _failure_of(writer: Departed, finished: Finished | None) -> str | None:
     # A peer that has recorded the end may have saved in place of a writer that was killed.
     is_recorded = finished is not None and finished.version >= writer.version
     is_late_bug = (
         finished is not None and finished.version == writer.version and is_script_failure(writer.how)
     )
-    if is_recorded and not is_late_bug:
+    if writer.how == "left" or (is_recorded and not is_late_bug):
         return None
     return (
         f"training has ended at step {writer.version.step}, but the rest of the script has failed on "
-        f"{replica_id} ({writer.how}), so its result may be missing. Fix the cause, and start a new run_id. "
-        "With checkpoint_dir, that run repeats only the rest of the script"
+        f"{writer.replica_id} ({writer.how}), so its result may be missing. Fix the cause, and start a new "
+        "run_id. With checkpoint_dir, that run repeats only the rest of the script"
     )
+
+
+def ending(finished: Finished | None, writer: Departed | None, *, non_finite: bool) -> tuple[str, str]:
+    """Return whether a job without a running replica is `finished`, `non-finite` or `stopped`, and why.
+
+    `writer` is the exit of the last quorum's first member, and `non_finite` describes the newest checkpoint.
+    Every command takes its verdict from here.
+    """
+    if finished is None:
+        return "stopped", "no replica group is running"
+    step = finished.version.step
+    if non_finite:
+        return "non-finite", f"training has ended at step {step}, but its state has NaN or infinite values"
+    if failure := writer and _failure_of(writer, finished):
+        return "stopped", failure
+    return "finished", f"training has finished at step {step}; no replica group is running"

@@ -10,17 +10,20 @@ import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
+from functools import cached_property
 
 import msgspec
 
+from ftkit.core.failures import ending
 from ftkit.core.goodput import Goodput, Totals
+from ftkit.core.model import Departed, Finished, Version
 from ftkit.telemetry.event_log import Event
 
 _ENDS = ("exit", "left", "ended", "finished")
-_TROUBLES = ("frozen", "hang", "keeper", "lease", "etcd", "wipe")
+_TROUBLES = ("frozen", "hang", "sick", "keeper", "lease", "etcd", "wipe")
 _EXITS = {"raised": "exception", "hung": "hang", "gave": "gave up", "evicted": "evicted"}
 """The kinds of faults, by the first word of `Departed.how`. Any other exit is a `crash`."""
-_RANK = re.compile(r"^rank \d+: ")
+_FIRST_WORD = re.compile(r"(?:rank \d+: )?(\w+)")
 _NOT_THE_HOST = ("etcd", "lease", "wipe")
 _VANISHED = "it vanished without an exit, as when its host is lost"
 _TOGETHER_S = 3.0
@@ -79,7 +82,8 @@ class Account(msgspec.Struct, frozen=True, kw_only=True):
 
     job: str
     state: str
-    """`finished`, `stopped` if all replicas have exited before that, or `unknown` if no end is recorded."""
+    """`finished`, `non-finite` or `stopped` as in `ftkit jobs`, or `unknown` if no end is recorded."""
+    reason: str
     step: int | None
     start: float | None
     end: float | None
@@ -106,10 +110,11 @@ def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:
         if fault.host and fault.kind not in ("left", *_NOT_THE_HOST):
             numbers[fault.host] += 1
             costs[fault.host] = costs.get(fault.host, 0.0) + fault.cost_s
-    has_stopped = story.quorum.members and all(one in story.ends for one in story.quorum.members.items())
+    state, reason = story.end()
     return Account(
         job=story.quorum.job,
-        state="finished" if story.has_finished else "stopped" if has_stopped else "unknown",
+        state=state,
+        reason=reason,
         step=story.step,
         start=events[0].time if events else None,
         end=events[-1].time if events else None,
@@ -128,46 +133,68 @@ class _Story:
 
     def __init__(self, events: Sequence[Event]) -> None:
         self.ends = {(e.replica, e.incarnation): e.time for e in reversed(events) if e.kind in _ENDS}
-        self._last_quorum_at = {member: e.time for e in events for member in e.members.items()}
+        self._events = events
         self.quorum = Event(time=0.0, kind="quorum")
         self.faults: list[Fault] = []
         self.notes: dict[tuple[str, int | None, str], Note] = {}
         self.costs = _Costs()
         self.step: int | None = None
-        self.has_finished = self._has_trained = False
+        self._finished: Finished | None = None
+        self._has_trained = False
+        self._non_finite_at: int | None = None
         self._alive_at = 0.0
         self._hosts: dict[str, str] = {}
-        self._joining: set[tuple[str, str]] = set()
-        """The new members of a planned quorum that has committed no step. It may be replaced without them."""
+        self._settled: dict[str, str] = {}
+        """The members, except the joiners of a planned quorum that may be replaced before its first step."""
         self._open: dict[tuple[str, str], Fault] = {}
         """The trouble that each replica is in."""
-        self._exits: dict[tuple[str, str, str], Fault] = {}
+        self._failures: dict[tuple[str, str], Fault] = {}
+        self._departures: dict[tuple[str, str], Fault] = {}
         self._shared: dict[str, Fault] = {}
         """The last fault of each kind that may hit several replicas."""
 
+    @cached_property
+    def _last_quorum_at(self) -> dict[tuple[str, str], float]:
+        return {member: event.time for event in self._events for member in event.members.items()}
+
     def read(self, event: Event) -> None:
         """Take the next event."""
-        kind, who = event.kind, (event.replica, event.incarnation)
+        kind = event.kind
         if event.totals is not None:
             self.costs.read(event.totals)
-            self.step, self._alive_at, self._has_trained = _step_of(event.totals), event.time, True
+            self.step, self._alive_at, self._has_trained = self.costs.step, event.time, True
             if event.totals.quorum_id == self.quorum.quorum:
-                self._joining = set()
+                self._settled = self.quorum.members
         elif kind == "quorum":
             self._enter(event)
         elif kind in ("exit", "left"):
             self._exit(event)
         elif kind in _TROUBLES:
-            self._open[who] = self._trouble(event)
+            self._open[event.replica, event.incarnation] = self._trouble(event)
         elif kind == "back":
-            self._open.pop(who, None)
-        elif kind == "sick":
-            self._open[who] = self._add(event, kind)
+            self._open.pop((event.replica, event.incarnation), None)
         elif kind == "finished":
-            self.has_finished, self.step = True, event.step
+            self._finished, self.step = Finished(version=Version(0, event.step or 0)), event.step
         elif kind not in ("ended", "trimmed"):
             note = Note(event.time, kind, event.step, event.text)
             self.notes.setdefault((kind, event.step, event.text), note)
+            self._non_finite_at = event.step if kind == "non-finite" else self._non_finite_at
+
+    def end(self) -> tuple[str, str]:
+        """Return the state in which the log leaves the job, and the reason."""
+        members = [*self.quorum.members.items()]
+        if not (self._finished or (members and all(who in self.ends for who in members))):
+            return "unknown", "no end is recorded, so the job is running or was lost"
+        exits = (
+            e
+            for e in reversed(self._events)
+            if e.kind == "exit" and (e.replica, e.incarnation) in members[:1]
+        )
+        last = next(exits, None)
+        writer = last and Departed(
+            replica_id=last.replica, incarnation="", how=last.text, version=Version(0, last.step or 0)
+        )
+        return ending(self._finished, writer, non_finite=self._non_finite_at == self.step)
 
     def _add(self, event: Event, kind: str) -> Fault:
         fault = Fault(
@@ -180,22 +207,21 @@ class _Story:
             cause=event.text,
         )
         self.faults.append(fault)
-        self.costs.note(fault)
+        self.costs.new.append(fault)
         return fault
 
     def _exit(self, event: Event) -> None:
         """Merge the reports of one exit, which come from its own keeper and from up to two others."""
-        who, key = (event.replica, event.incarnation), (event.replica, event.incarnation, event.kind)
-        if key not in self._exits:
-            word = _RANK.sub("", event.text).partition(" ")[0].rstrip(":")
-            kind = "left" if event.kind == "left" else _EXITS.get(word, "crash")
+        who, has_left = (event.replica, event.incarnation), event.kind == "left"
+        exits = self._departures if has_left else self._failures
+        if who not in exits:
+            found = _FIRST_WORD.match(event.text)
+            kind = "left" if has_left else _EXITS.get(found[1] if found else "", "crash")
             trouble = self._open.get(who)
             is_its_end = trouble and (trouble.kind, kind) in (("hang", "hang"), ("sick", "gave up"))
-            self._exits[key] = trouble if trouble and is_its_end else self._add(event, kind)
-        fault = self._exits[key]
-        fault.cause = (
-            "it was asked to leave" if event.kind == "left" else event.text.removeprefix("gave up: ")
-        )
+            exits[who] = trouble if trouble and is_its_end else self._add(event, kind)
+        fault = exits[who]
+        fault.cause = "it was asked to leave" if has_left else event.text.removeprefix("gave up: ")
         fault.exited, fault.error = True, fault.error or event.error
         self._alive_at = event.time
 
@@ -210,31 +236,31 @@ class _Story:
         return shared
 
     def _enter(self, quorum: Event) -> None:
-        before, members = self.quorum, quorum.members.items()
-        if (quorum.quorum, quorum.members) == (before.quorum, before.members):
+        before = self.quorum
+        if quorum.quorum == before.quorum and quorum.members == before.members:
             return  # This is the second member's copy.
         is_start = quorum.step is None
         noticed_at = self._alive_at if is_start else max(before.time, quorum.time - quorum.waited_s)
-        for who in () if quorum.planned else sorted(before.members.items() - members):
-            self._miss(who, quorum, noticed_at)
+        for who in () if quorum.planned else before.members.items():
+            if quorum.members.get(who[0]) != who[1]:
+                self._miss(who, quorum, noticed_at)
         if is_start:
             self._start(quorum, before)
         elif quorum.error and quorum.members == before.members and self._has_trained:
             self._retry(quorum, noticed_at)
         self._hosts |= quorum.hosts
-        self._joining = (self._joining | (members - before.members.items())) if quorum.planned else set()
+        self._settled = self._settled if quorum.planned else quorum.members
         self.quorum, self._alive_at = quorum, quorum.time
         self._has_trained = self._has_trained or quorum.planned
 
     def _miss(self, who: tuple[str, str], quorum: Event, noticed_at: float) -> None:
         """Record a member that `quorum` lacks, unless other events explain that."""
-        trouble = self._open.get(who)
         if self.ends.get(who, math.inf) < quorum.time + _EXPLAINS_S:
             return
+        trouble = self._open.get(who)
         is_alive = who in self.ends or self._last_quorum_at[who] > quorum.time
-        if is_alive and (trouble or who in self._joining):
-            return
-        if trouble and trouble.kind in ("frozen", "hang") and quorum.step is not None:
+        is_stuck = trouble and trouble.kind in ("frozen", "hang") and quorum.step is not None
+        if is_stuck or (is_alive and (trouble or who not in self._settled.items())):
             return
         kind, text = ("excluded", "its peers went on without it") if is_alive else ("lost", _VANISHED)
         step = self.step if quorum.step is None else quorum.step
@@ -255,14 +281,15 @@ class _Story:
         """Handle a quorum without a state, which follows a finish, a graceful stop or a total loss."""
         if self._has_trained:
             last = before.members.items()
-            has_failed = any(who not in self.ends or (*who, "exit") in self._exits for who in last)
-            cause = None if self.has_finished else "failures" if has_failed else "quorum"
-            self.costs.restart(cause)
+            has_failed = any(who not in self.ends or who in self._failures for who in last)
+            cause = None if self._finished else "failures" if has_failed else "quorum"
+            self.costs.downtime.append(cause)
             if cause == "failures":
                 text = "no replica with the state was left"
                 text += ", and etcd had no record of the job" if quorum.quorum == 1 else ""
                 self._add(Event(time=self._alive_at, kind="", step=self.step, text=text), "total loss")
-        self.has_finished = self._has_trained = False
+        self._finished = self._non_finite_at = None
+        self._has_trained = False
 
 
 class _Costs:
@@ -275,47 +302,43 @@ class _Costs:
     def __init__(self) -> None:
         self._last: Totals | None = None
         self._seconds = defaultdict[str, float](float)
-        self._work_s, self._num_steps = 0.0, 0
-        self._downtime: list[str | None] = []
+        self.step = self._num_steps = 0
+        self._work_s = 0.0
+        self.downtime: list[str | None] = []
         """The cause of the time until the next totals, if the job has restarted. None: it had finished."""
-        self._new: list[Fault] = []
+        self.new: list[Fault] = []
+        """The faults since the last totals, to which the next lost time belongs."""
         self._blamed: list[Fault] = []
-
-    def note(self, fault: Fault) -> None:
-        """Take a fault, which the next lost time belongs to."""
-        self._new.append(fault)
-
-    def restart(self, cause: str | None) -> None:
-        """Take note that the next totals do not continue the last ones."""
-        self._downtime.append(cause)
 
     def read(self, totals: Totals) -> None:
         """Take the next totals."""
-        last, self._last = self._last, totals
+        step = totals.highest if totals.version is None or totals.version.step <= 0 else totals.version.step
+        last, age_s = self._last, 0.0
         if last is None:
-            spent = {**totals.lost_s, "productive": totals.productive_s}
-        elif self._downtime or totals.productive_s < last.productive_s / 2:
-            spent = self._across_restart(last, totals)
+            spent, self.downtime = {**totals.lost_s, "productive": totals.productive_s}, []
+        elif self.downtime or totals.productive_s < last.productive_s / 2:
+            spent = self._across_restart(totals.time - last.time, step - self.step)
         else:
             spent = {cause: now - last.lost_s.get(cause, 0.0) for cause, now in totals.lost_s.items()}
-            spent["productive"] = totals.productive_s - last.productive_s
-            spent["productive"] += spent.pop("repeated", 0.0)  # `_across_restart` has counted these steps.
+            # `_across_restart` has counted the repeated steps.
+            spent["productive"] = totals.productive_s - last.productive_s + spent.pop("repeated", 0.0)
             self._work_s += spent["productive"]
-            self._num_steps += _step_of(totals) - _step_of(last)
-        self._blamed = [f for f in self._new if f.kind == "total loss"] or self._new or self._blamed
-        age_s = 0.0 if self._new or not (last and self._blamed) else last.time - self._blamed[-1].time
-        cost_s = 0.0
+            self._num_steps += step - self.step
+        if self.new:
+            self._blamed = [fault for fault in self.new if fault.kind == "total loss"] or self.new
+            self.new = []
+        elif last and self._blamed:
+            age_s = last.time - self._blamed[-1].time
         for cause, seconds in spent.items():
             self._seconds[cause] += seconds
-            cost_s += seconds if age_s < _COUNTS_FOR_S.get(cause, -math.inf) else 0.0
-        for fault in self._blamed:
-            fault.cost_s += cost_s / len(self._blamed)
-        self._new, self._downtime = [], []
+            for fault in self._blamed if seconds and age_s < _COUNTS_FOR_S.get(cause, -math.inf) else ():
+                fault.cost_s += seconds / len(self._blamed)
+        self._last, self.step = totals, step
 
-    def _across_restart(self, last: Totals, totals: Totals) -> dict[str, float]:
-        cause, gap_s = (*self._downtime, "failures")[0], totals.time - last.time
+    def _across_restart(self, gap_s: float, num_steps: int) -> dict[str, float]:
+        cause, self.downtime = (*self.downtime, "failures")[0], []
         step_s = self._work_s / self._num_steps if self._num_steps > 0 else 0.0
-        gained_s = max(-self._seconds["productive"], min(gap_s, (_step_of(totals) - _step_of(last)) * step_s))
+        gained_s = max(-self._seconds["productive"], min(gap_s, num_steps * step_s))
         spent = {"productive": gained_s, "repeated": max(0.0, -gained_s)}
         return {} if cause is None else {**spent, cause: gap_s - max(0.0, gained_s)}
 
@@ -325,7 +348,3 @@ class _Costs:
             return None
         lost = {cause: round(max(0.0, seconds), 3) for cause, seconds in self._seconds.items()}
         return Totals(productive_s=lost["productive"], lost_s=lost, time=self._last.time).goodput()
-
-
-def _step_of(totals: Totals) -> int:
-    return totals.highest if totals.version is None or totals.version.step <= 0 else totals.version.step

@@ -21,11 +21,6 @@ from ftkit.telemetry.logs import plain
 _NUM_HOSTS = 10
 _NUM_SPANS, _NUM_MOMENTS = 200, 1000
 """How much of the timeline the page draws. Its tables are complete."""
-_STATES = {
-    "finished": "finished",
-    "stopped": "stopped before its end",
-    "unknown": "no end is recorded, so it is running or was lost; last seen",
-}
 
 
 def page_file(*names: str) -> str:
@@ -36,23 +31,25 @@ def page_file(*names: str) -> str:
 def headline(told: Account) -> str:
     """Say in one line how the job has ended."""
     step = "" if told.step is None else f" at step {told.step}"
-    return f"{_STATES[told.state]}{step}, with {count(len(told.faults), 'fault')}"
+    return f"{told.state}{step}, with {count(len(told.faults), 'fault')}: {told.reason}"
 
 
 def as_text(told: Account) -> str:
     """Return the whole account as text. Times are in this machine's time zone."""
-    lines = [f"job {told.job or '?'}: {headline(told)}"]
-    lines.append(f"  from {_date(told.start)} to {_date(told.end)} {time.strftime('%Z')}")
-    lines += [f"  warning: {warning}" for warning in told.warnings]
+    lines = [
+        plain(f"job {told.job or '?'}: {headline(told)}"),
+        f"  from {_date(told.start)} to {_date(told.end)} {time.strftime('%Z')}",
+        *(f"  warning: {warning}" for warning in told.warnings),
+    ]
     faults, notes = ("time", "replica", "host", "step", "kind", "cost", "cause"), ("time", "step", "what")
     hosts = [(one.host, str(one.num_faults), duration(one.cost_s)) for one in told.hosts[:_NUM_HOSTS]]
     lines += _section("faults", faults, [*map(_fault, told.faults)])
     lines += _section("departures on request", faults, [*map(_fault, told.departures)])
-    lines += ["", "goodput: unknown" if told.goodput is None else describe(told.goodput)]
+    lines += ["", "goodput: unknown" if told.goodput is None else plain(describe(told.goodput))]
     lines += _section("skipped data", notes, [_note(note, note.text) for note in told.skipped])
     lines += _section("other events", notes, [_note(n, f"{n.kind}: {n.text}") for n in told.notes])
     lines += _section("hosts that failed most", ("host", "faults", "cost"), hosts)
-    return "\n".join(map(plain, lines))
+    return "\n".join(lines)
 
 
 def _section(title: str, head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:

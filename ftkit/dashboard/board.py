@@ -143,7 +143,6 @@ class Board:
         expected = expected_replicas(job, spans, num_training, num_lost)
         health, problem = judge(
             status,
-            finished=job.finished is not None,
             idle_s=self._pace.idle_s,
             num_training=num_training,
             expected=expected,

@@ -134,17 +134,12 @@ class Pace:
 
 
 def judge(
-    status: Report, *, finished: bool, idle_s: float, num_training: int, expected: int, etcd_error: str = ""
+    status: Report, *, idle_s: float, num_training: int, expected: int, etcd_error: str = ""
 ) -> tuple[str, str]:
     """Return the job's health (one of `HEALTHS`) and the reason, which is empty for a healthy job."""
     checkpoint = status.checkpoint or CheckpointSummary()
-    if status.state == "empty" and finished and checkpoint.non_finite:
-        return "non-finite", "training has ended, but its last checkpoint has NaN or infinite values"
-    if status.state == "empty":
-        return (
-            "finished" if finished and not status.failure else "stopped" if status.epoch else "waiting",
-            status.reason,
-        )
+    if status.ending and status.epoch:
+        return status.ending, status.reason
     if status.state != "training":
         return "stalled" if status.state == "stalled" else "waiting", status.reason
     if status.alarm:

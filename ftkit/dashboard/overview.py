@@ -9,8 +9,10 @@ from typing import TypeVar
 
 import msgspec
 
+from ftkit.core.failures import ending, exit_of_writer
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Abort, Departed, Finished, Quorum, Version
+from ftkit.core.quorum import View
 from ftkit.dashboard.job import decode
 from ftkit.dashboard.report import lasting_reports
 from ftkit.etcd.client import Etcd
@@ -29,8 +31,8 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     """The job's state.
 
-    While any replica group is running, it is `training`, `stalled` or `waiting`. Otherwise it is `finished`
-    or `stopped`.
+    While any replica group is running, it is `training`, `stalled` or `waiting`. Otherwise it is `finished`,
+    `non-finite` or `stopped`.
     """
     replicas: int
     """The number of live replica groups."""
@@ -55,19 +57,21 @@ def overview(etcd: Etcd, job: str) -> Overview:
     quorum = get(keys.quorum, Quorum) or get(keys.membership, Quorum)
     live, finished = count_keys(etcd, keys.members), None
     reports: list[tuple[Version, float]] = []
-    stats = None
+    stats = gone = saved = None
     if quorum is not None and quorum.members:
         first = quorum.members[0]
         stats = get(keys.stats_of(first.replica_id), Stats)
         if stats is not None and stats.incarnation == first.incarnation:
             reports = [(quorum.newest(), quorum.time), (Version(stats.epoch, stats.step), stats.time)]
         else:
-            reports = lasting_reports(quorum, get(keys.spent, Totals), get(keys.checkpoint, NewestCheckpoint))
+            saved = get(keys.checkpoint, NewestCheckpoint)
+            reports = lasting_reports(quorum, get(keys.spent, Totals), saved)
             if (gone := get(keys.departed_of(first.replica_id), Departed)) and gone.proves(first.incarnation):
                 reports.append((gone.version, 0.0))
     if not any(live or count_keys(etcd, prefix) for prefix in signs_of_life(keys)):
         finished = get(keys.finished, Finished)
-        state = "stopped" if finished is None else "finished"
+        writer = exit_of_writer(View(quorum=quorum, departed={gone.replica_id: gone} if gone else {}))
+        state, _ = ending(finished, writer, non_finite=saved is not None and saved.non_finite)
     elif (
         quorum is None or live < len(quorum.members) or (get(keys.abort, Abort) or _NEVER).epoch >= quorum.id
     ):

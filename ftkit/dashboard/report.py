@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ftkit.core.failures import failure_after_training
+from ftkit.core.failures import ending, exit_of_writer
 from ftkit.core.goodput import Goodput, Totals
 from ftkit.core.heal_plan import Plan, plan
 from ftkit.core.model import Policy, Quorum, QuorumMember, Version
@@ -160,8 +160,8 @@ class Report(Summary, frozen=True, kw_only=True):
     """Why etcd refuses writes. The members' reports are then out of date."""
     expected_replicas: int = 0
     """How many replicas should be training: the setting of that name, or else the size of the quorum."""
-    failure: str = ""
-    """Why the result of a training that has ended may be missing."""
+    ending: str = ""
+    """`finished`, `non-finite` or `stopped` if all replicas have exited, and otherwise empty."""
 
 
 class Dater:
@@ -240,9 +240,10 @@ def report(
     if alarm and state != "empty":
         state = "waiting" if state == "forming" else state
         reason = f"{alarm}, so no quorum can form and the members' reports are old{reason and '; '}{reason}"
-    failure = ""
-    if state == "empty" and job.finished is not None and job.quorum is not None and job.quorum.members:
-        failure = failure_after_training(view, job.quorum.members[0].replica_id) or ""
+    end = ""
+    if state == "empty" and not reason:
+        is_spoiled = job.checkpoint is not None and job.checkpoint.non_finite
+        end, reason = ending(job.finished, exit_of_writer(view), non_finite=is_spoiled)
     version, reported_at = dater.newest(job)
     step = None if version is None else version.step
     members = _members(job, view, policy, step, wall)
@@ -254,7 +255,7 @@ def report(
         job=job.name,
         time=wall,
         state=state,
-        reason=failure or reason,
+        reason=reason,
         epoch=0 if quorum is None else quorum.id,
         epoch_time=epoch_time,
         epoch_age_s=None if epoch_time is None else max(0.0, wall - epoch_time),
@@ -278,7 +279,7 @@ def report(
         expected_replicas=max(
             policy.expected_replicas, policy.min_replicas, len(quorum.members if quorum else ())
         ),
-        failure=failure,
+        ending=end,
     )
 
 
@@ -327,8 +328,7 @@ def _state(job: Job, view: View, policy: Policy, now: float) -> tuple[str, str]:
         known = f"; other jobs in etcd: {', '.join(job.others)} (see --job)" if job.others else ""
         return "empty", f"no replica group has joined job {job.name} yet{known}"
     if not job.members:
-        end = "" if job.finished is None else f"training has finished at step {job.finished.version.step}; "
-        return "empty", f"{end}no replica group is running"
+        return "empty", ""
     quorum = job.quorum
     over = _why_over(job, quorum, view)
     if quorum is not None and not over:

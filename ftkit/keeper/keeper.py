@@ -656,6 +656,7 @@ class Keeper:
             asked=asked,
             totals=self._totals(),
             repeats=self._core.repeats(event),
+            directory=self._settings.checkpoint_dir if finished else None,
             failed_rank=next(
                 (r for r, said in self._group.goodbyes.items() if said.how != "left"), failed_rank
             ),

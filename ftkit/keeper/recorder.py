@@ -66,8 +66,10 @@ class Recorder:
 
     def _open_directory(self) -> Storage:
         """Return the directory if it has a job's lock, so that no file lands on an empty mount point."""
-        if self._storage.size("owner.json") is None:
-            raise StorageError(f"{self._storage.url} has no owner.json")
+        from ftkit.checkpoint.manifest import OWNER  # This import would delay the keeper's start.
+
+        if self._storage.size(OWNER) is None:
+            raise StorageError(f"{self._storage.url} has no {OWNER}")
         return self._storage
 
     def _use_directory(self) -> None:
@@ -105,11 +107,13 @@ class Recorder:
         self._add(note.kind, note.text, at=note.time, step=note.step, replica=note.replica, **who or {})
 
     def saved(self, report: msg.CheckpointReport) -> None:
-        """Record a failed checkpoint. A report about the directory shows that it is this job's."""
+        """Record a failed or spoiled checkpoint. A report about the directory shows that it is this job's."""
         if report.directory:
             self._use_directory()
         if report.error and self._leads:
             self._add("checkpoint failed", report.error, step=report.failed_step)
+        elif report.non_finite and report.publishes:
+            self._add("non-finite", "the checkpoint has NaN or infinite values", step=report.step)
 
     def progress(self, totals: Totals | None, *, is_due: bool) -> None:
         """Record the job's goodput when it is due, and after a disruption, to tell that one's cost."""

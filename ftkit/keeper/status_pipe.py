@@ -69,6 +69,8 @@ class Exiting(msgspec.Struct, frozen=True, tag="ends"):
     """How many restarts in a row have failed with the same exception, without getting further."""
     failed_rank: int | None = None
     """The rank that has failed first, if one has. A rank that hangs may only be waiting for another."""
+    directory: str | None = None
+    """The job's `checkpoint_dir`, in whose event log the launcher records a later failure."""
 
 
 class Saved(msgspec.Struct, frozen=True, tag="saved"):
@@ -127,9 +129,12 @@ class StatusWriter:
         totals: Totals | None,
         repeats: int = 0,
         failed_rank: int | None = None,
+        directory: str | None = None,
     ) -> None:
         """Report that the group is exiting, and its last step."""
-        self.send(Exiting(self._group, max(0, step), finished, asked, totals, repeats, failed_rank))
+        self.send(
+            Exiting(self._group, max(0, step), finished, asked, totals, repeats, failed_rank, directory)
+        )
 
     def saved(self, step: int | None, error: str, failed_step: int | None = None) -> None:
         """Report the step of the newest checkpoint, or why a checkpoint has failed."""

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
+from ftkit.config import Settings
 from ftkit.launcher.group import Action, Effect, GroupMachine, Phase
 from ftkit.launcher.guardian import Guardian
 from ftkit.launcher.node import NodeMachine
@@ -33,7 +34,7 @@ Starters = Mapping[int, Callable[[], subprocess.Popen[str]]]
 class LaunchContext:
     """The resources that exist once per command, and outlive the restarts of its ranks."""
 
-    job: str
+    settings: Settings
     folder: str
     """A temporary folder that only the current user can read."""
     guardian: Guardian
@@ -43,11 +44,13 @@ class LaunchContext:
 
 
 @contextlib.contextmanager
-def launch_context(job: str, env: Mapping[str, str], say: Callable[[str], None]) -> Iterator[LaunchContext]:
+def launch_context(
+    settings: Settings, env: Mapping[str, str], say: Callable[[str], None]
+) -> Iterator[LaunchContext]:
     """Create the resources of one command. On exit, remove them and kill the processes that remain."""
     folder = tempfile.mkdtemp(prefix="ftkit-launch-")
     with Guardian(folder, env) as guardian, StatusReader(folder) as pipe:
-        yield LaunchContext(job, folder, guardian, pipe, say)
+        yield LaunchContext(settings, folder, guardian, pipe, say)
 
 
 class ProcessLoop(ABC, Generic[Group]):
@@ -58,7 +61,7 @@ class ProcessLoop(ABC, Generic[Group]):
         self._program = program
         self._groups: Sequence[Group] = ()
         """The state machines of the groups in `names`, which the subclass creates."""
-        self._status = StatusTracker(context.job, names, time.monotonic())
+        self._status = StatusTracker(context.settings.job, names, time.monotonic())
         self._signals: list[signal.Signals] = []
         """The stop signals received so far. `_num_handled` counts the ones that have been handled."""
         self._num_handled = 0

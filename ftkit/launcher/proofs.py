@@ -1,20 +1,22 @@
-"""Write the records of a replica group's exit that its keeper could not write, from `ftkit run`."""
+"""Write the records of a replica group's exit that its keeper could not write, from its launcher."""
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from msgspec.structs import replace
-
 from ftkit.config import Settings
+from ftkit.config.scrub import scrub
 from ftkit.core.failures import missing_proof
+from ftkit.core.model import Departed
 from ftkit.core.quorum import View
-from ftkit.errors import FINAL_EXIT, LEFT_EXIT, FtkitError
+from ftkit.errors import FtkitError
 from ftkit.etcd.keys import JobKeys, decode, encode
 from ftkit.etcd.settings import etcd_settings
-from ftkit.launcher.outcome import Outcome
+from ftkit.launcher.status import LateFailure
+from ftkit.telemetry.event_log import ID_LENGTH, Event, write
 
 _POLL_S = 0.5
 
@@ -52,21 +54,43 @@ def prove_death(settings: Settings, incarnation: str) -> None:
             time.sleep(_POLL_S)
 
 
-def record_late_failure(settings: Settings, outcome: Outcome, say: Callable[[str], None]) -> None:
-    """Correct the record of a group that has failed after `shutdown()`, when its keeper was gone.
+def record_late_failure(settings: Settings, failure: LateFailure, say: Callable[[str], None]) -> None:
+    """Correct the records of a group that has failed after `shutdown()`, when its keeper was gone.
 
-    The restart then raises `FailedAfterTraining`, instead of exiting with 0. Other outcomes change nothing.
+    No command then calls the job finished, and a restart raises `FailedAfterTraining`.
     """
-    code, _ = outcome.verdict()
-    if not outcome.finished or code in (0, LEFT_EXIT, FINAL_EXIT) or settings.alone:
-        return
-    from ftkit.etcd.client import Etcd, Put, Unchanged  # This import loads grpc, so it is deferred.
+    from ftkit.checkpoint.storage import Storage  # These imports are slow, so they are deferred.
+    from ftkit.etcd.client import Etcd
+    from ftkit.etcd.folder import EtcdFolder
 
-    key = JobKeys(settings.job).departed_of(settings.replica_id)
-    try:
+    end, incarnation, code, error = failure
+    how, host, keys = f"gave up: exit {code} after shutdown", socket.gethostname(), JobKeys(settings.job)
+    event = Event(
+        time=time.time(),
+        kind="exit",
+        replica=end.group,
+        incarnation=incarnation[-ID_LENGTH:],
+        host=host,
+        step=end.step,
+        text=how,
+        error=scrub(error),
+    )
+
+    def in_directory() -> None:
+        if end.directory is not None:
+            write(Storage(end.directory), [event])
+
+    def in_etcd() -> None:
         with Etcd(etcd_settings(settings, timeout_s=3.0)) as etcd:
-            if (entry := etcd.get(key)) and (departed := decode("departed", key, entry.value)):
-                failed = replace(departed, how=f"gave up: exit {code} after shutdown")
-                etcd.txn([Unchanged(key, entry.mod_revision)], [Put(key, encode(failed), entry.lease)])
-    except FtkitError as error:
-        say(f"could not record this failure, so a restart may report success: {error}")
+            if (entry := etcd.get(keys.finished)) and (last := decode("finished", entry.key, entry.value)):
+                gone = Departed(
+                    replica_id=end.group, incarnation=incarnation, how=how, host=host, version=last.version
+                )
+                etcd.put(keys.departed_of(end.group), encode(gone))
+                write(EtcdFolder(etcd, keys), [event])
+
+    for record in (in_directory,) if settings.embedded or settings.alone else (in_etcd, in_directory):
+        try:
+            record()
+        except FtkitError as problem:
+            say(f"could not record this failure, so the job may count as finished: {problem}")

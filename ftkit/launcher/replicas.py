@@ -60,8 +60,8 @@ class NodeSupervisor(Supervisor):
             known = Outcome(code=shell_code(code), cause=cause, asked=bool(self._signals), finished=finished)
             verdicts[group.name] = known.merge(self._status.outcome(group.name)).verdict()
         if self._failed_after and not self._trained_well:
-            name, code = self._failed_after
-            verdicts[name] = code, "training has finished, but the rest of the script has failed"
+            end, _, code, _ = self._failed_after
+            verdicts[end.group] = code, "training has finished, but the rest of the script has failed"
         code, why, _ = self._exit or Exit(*combine(verdicts))
         self._say(*self._status.saved(is_complete=not code))
         self._show_traceback()

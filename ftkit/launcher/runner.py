@@ -87,8 +87,8 @@ class Runner(ProcessLoop[NodeMachine]):
             self._links = OtherNode(node.rendezvous, node.me) if node.me.node else FirstNode(node.rendezvous)
         with closing(self._links) if self._links else nullcontext():
             super()._run_groups()
-        if node.me.node == 0:
-            record_late_failure(self._settings, machine.outcome, self._say)
+        if late := self._status.late_failure(machine.name, machine.outcome.verdict()[0]):
+            record_late_failure(self._settings, late, self._say)
 
     def _new_machine(self) -> NodeMachine:
         settings, meets = self._settings, self._node.rendezvous

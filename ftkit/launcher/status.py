@@ -10,8 +10,10 @@ import math
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from ftkit.core.goodput import Totals, describe
+from ftkit.errors import LEFT_EXIT
 from ftkit.keeper.status_pipe import EtcdProbe, Exiting, QuorumFormed, Saved, StatusMessage, Training
 from ftkit.launcher.blame import NOBODY
 from ftkit.launcher.outcome import Outcome
@@ -85,6 +87,16 @@ class _Group:
     """
 
 
+class LateFailure(NamedTuple):
+    """The failure of a script after its group has finished the training."""
+
+    end: Exiting
+    incarnation: str
+    code: int
+    error: str
+    """The last line of the traceback, if it is known."""
+
+
 class StatusTracker:
     """A tracker that turns the status messages of the launched replica groups into lines for the user.
 
@@ -132,6 +144,12 @@ class StatusTracker:
     def is_writer(self, name: str) -> bool:
         """Return True if the group is the first member of its latest quorum."""
         return self._groups[name].is_writer
+
+    def late_failure(self, name: str, code: int, error: str = "") -> LateFailure | None:
+        """Describe an exit with `code` if it is a failure after the group has finished the training."""
+        end = self._groups[name].end
+        is_failure = code not in (0, LEFT_EXIT) and end is not None and end.finished
+        return LateFailure(end, self.incarnation(name), code, error) if end and is_failure else None
 
     def trains(self, name: str) -> bool:
         """Return True if the group has committed a step since its last start, and still runs."""

@@ -21,8 +21,10 @@ from ftkit.launcher.group import Effect, GroupMachine, Phase, shell_code
 from ftkit.launcher.loop import LaunchContext, ProcessLoop, Starters
 from ftkit.launcher.output import Console, forward_output
 from ftkit.launcher.processes import start_rank, with_early_keeper
+from ftkit.launcher.proofs import record_late_failure
 from ftkit.launcher.spec import LaunchSpec, rank_environment
 from ftkit.launcher.standby import Standbys
+from ftkit.launcher.status import LateFailure
 from ftkit.launcher.tracebacks import LastTraceback
 
 LAST_OUTPUT_S = 0.05
@@ -51,8 +53,7 @@ class Supervisor(ProcessLoop[GroupMachine]):
         self._console = console
         self._standbys = {group: Standbys(spec) for group in groups}
         self._failed: list[GroupMachine] = []
-        self._failed_after: tuple[str, int] | None = None
-        """The name and exit code of a group whose script failed after it had finished training."""
+        self._failed_after: LateFailure | None = None
         self._trained_well = False
         """Whether the script of any group has trained and then exited successfully."""
         self._unsaved_by = ""
@@ -139,14 +140,15 @@ class Supervisor(ProcessLoop[GroupMachine]):
             self._note_failure(group, rank, code)
         group.is_stuck |= reported.repeats > 0
         self._apply(group, group.rank_exited(rank, code, now))
-        if code != 0 and reported.finished:
-            self._failed_after = group.name, shell_code(code)
+        error = "".join(self._raised.get(group, ())[-1:])
+        if late := self._status.late_failure(group.name, shell_code(code), error):
+            self._failed_after = late
             if code > 0 and self._status.is_writer(group.name):
                 self._unsaved_by, self._trained_well = group.name, False
         if group.exit_code == 0 and was_in_quorum and not reported.asked:
             self._trained_well |= self._unsaved_by in ("", group.name)
         if group.exit_code == 0 and not self._signals and not reported.joined:
-            self._say(f"{group.name}: its script exited without joining job {self._context.job}")
+            self._say(f"{group.name}: its script exited without joining job {self._context.settings.job}")
 
     def _note_failure(self, group: GroupMachine, rank: int, code: int) -> None:
         """Keep the traceback of the rank that has failed first, and compare it with that of the start before.
@@ -181,6 +183,8 @@ class Supervisor(ProcessLoop[GroupMachine]):
         super()._clean_up()
         for output in self._outputs.values():
             output.join(1.0)
+        if self._failed_after and not (self._signals or self._trained_well):
+            record_late_failure(self._context.settings, self._failed_after, self._say)
 
     def _conclude(self) -> int:
         is_stopped = bool(self._signals) or self._status.have_all_left()
@@ -191,7 +195,7 @@ class Supervisor(ProcessLoop[GroupMachine]):
         self._say(*self._status.saved(is_complete=not (is_stopped or self._failed)))
         if not self._failed:
             if self._failed_after and not (self._signals or self._trained_well):
-                name, code = self._failed_after
+                name, code = self._failed_after.end.group, self._failed_after.code
                 self._say(
                     f"training has finished, but the rest of the script has failed on {name} (exit {code}), "
                     "so its result may be missing"
@@ -203,9 +207,8 @@ class Supervisor(ProcessLoop[GroupMachine]):
                 return code
             num, absent = len(self._groups), sum(not group.joined for group in self._groups)
             if absent and not is_stopped:
-                self._say(
-                    f"{absent} of {num} replica groups exited without ever joining job {self._context.job}"
-                )
+                job = self._context.settings.job
+                self._say(f"{absent} of {num} replica groups exited without ever joining job {job}")
             elif not is_stopped:
                 self._say(f"{f'all {num} replica groups' if num > 1 else 'the replica group'} ended well")
             return 0

@@ -12,11 +12,10 @@ import hashlib
 import logging
 import re
 import threading
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from itertools import accumulate
+from itertools import accumulate, takewhile
 from operator import attrgetter
 from typing import NamedTuple, Protocol
 
@@ -54,6 +53,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     * `exit`: a replica has failed, and `text` is its `Departed.how`.
     * `left`, `ended` and `finished`: it leaves on request, at the end of its script, or as the writer.
     * `frozen`, `hang`, `keeper`, `lease` and `etcd`: its trouble has begun, and `back` says that it is over.
+    * `non-finite` and `checkpoint failed`: the checkpoint of `step` is spoiled, or could not be written.
     * `wipe`: etcd has lost its data.
     * `trimmed`: the log has lost its oldest events.
 
@@ -161,9 +161,12 @@ def _first(files: list[_File], num_bytes: int) -> list[_File]:
     return [file for file, size in zip(files, before, strict=False) if size < num_bytes]
 
 
-def _write(folder: Folder, content: bytes, level: int, time: float) -> None:
+def write(folder: Folder, events: Sequence[Event], level: int = 0) -> int:
+    """Store events, of which the last is the newest, as one file. Return its size."""
+    content, time = _ENCODER.encode_lines(events), max(0, int(events[-1].time * 1e3))
     digest = hashlib.blake2b(content, digest_size=6).hexdigest()
-    folder.write(f"{FOLDER}/v1-{level}-{max(0, int(time * 1e3)):013}-{digest}.ndjson", [content])
+    folder.write(f"{FOLDER}/v1-{level}-{time:013}-{digest}.ndjson", [content])
+    return len(content)
 
 
 def _without_routine(events: list[Event]) -> list[Event]:
@@ -185,15 +188,15 @@ def tidy(folder: Folder, limit: int) -> None:
     for file in excess:
         folder.delete(file.path)
     if excess:
-        note = Event(time=files[-1].time / 1e3, kind="trimmed")
-        _write(folder, _ENCODER.encode_lines([note]), 0, note.time)
+        write(folder, [Event(time=files[-1].time / 1e3, kind="trimmed")])
     for level in range(9):
         small = [f for f in files[len(excess) :] if f.level == level and f.size < _BATCH_BYTES // 2]
         while len(small) >= _FAN_IN:
             # The same batch gives the same file, so a store that refuses to delete collects no copies.
             batch = _first(small[:_FAN_IN], _BATCH_BYTES)
             events, _ = decode(folder.read(file.path) for file in batch)
-            _write(folder, _ENCODER.encode_lines(_without_routine(events)), level + 1, batch[-1].time / 1e3)
+            if events:
+                write(folder, _without_routine(events), level + 1)
             for file in batch:
                 folder.delete(file.path)
             del small[: len(batch)]
@@ -205,7 +208,7 @@ class LogWriter:
     def __init__(self, open_folder: Callable[[], Folder], limit: int) -> None:
         """Prepare the writer. The thread calls `open_folder` before each write, and it may fail or block."""
         self._open_folder, self._limit = open_folder, limit
-        self._pending: deque[Event] = deque()
+        self._pending: list[Event] = []
         self._wake, self._closed = threading.Event(), threading.Event()
         self._untidy_bytes = 0
         """What this writer has added since it has last tidied. A small file counts for more than its size."""
@@ -236,9 +239,8 @@ class LogWriter:
             self._thread.join(timeout_s)
 
     def _run(self) -> None:
-        with suppress(
-            Exception
-        ):  # Loading a store's client takes seconds, which an exit should not wait for.
+        # Loading a store's client takes seconds, which an exit should not wait for.
+        with suppress(Exception):
             self._open_folder()
         is_last = False
         while not is_last:
@@ -256,14 +258,11 @@ class LogWriter:
                 self._wake.set()
 
     def _flush(self, folder: Folder) -> None:
-        content, num = bytearray(), 0
-        while num < len(self._pending) and len(content) < _BATCH_BYTES:
-            content += _ENCODER.encode_lines([self._pending[num]])
-            num += 1
-        _write(folder, bytes(content), 0, self._pending[num - 1].time)
-        for _ in range(num):
-            self._pending.popleft()
-        self._untidy_bytes += max(len(content), _BATCH_BYTES // _FAN_IN)
+        waiting = self._pending.copy()  # Another thread may add events.
+        sizes = accumulate((len(_ENCODER.encode(event)) for event in waiting), initial=0)
+        batch = [event for event, _ in zip(waiting, takewhile(_BATCH_BYTES.__gt__, sizes), strict=False)]
+        self._untidy_bytes += max(write(folder, batch), _BATCH_BYTES // _FAN_IN)
+        del self._pending[: len(batch)]
         if self._untidy_bytes >= _BATCH_BYTES:
             self._untidy_bytes = 0
             tidy(folder, self._limit)

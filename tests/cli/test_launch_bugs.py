@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import uuid
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from ftkit.cli.main import main
 from ftkit.errors import FINAL_EXIT, SICK_EXIT
 from tests.cli.conftest import Start
 from tests.cli.test_launch import FAST, NO_ETCD, write
@@ -53,10 +56,11 @@ def job(etcd_url: str, fork_server: None) -> tuple[str, ...]:
             for end in ("counted", "break", "shut down")
         ),
         pytest.param("counted", 2, True, marks=pytest.mark.extended),
+        pytest.param("shut down", 1, True, marks=pytest.mark.slow),
     ],
 )
 def test_a_failed_final_save_fails_the_launch_and_trains_nothing_again(
-    start: Start, script: Path, job: tuple[str, ...], end: str, groups: int, saves: bool
+    start: Start, script: Path, job: tuple[str, ...], end: str, groups: int, saves: bool, capsys: Any
 ) -> None:
     """The restarted writer must not wait for a peer that has ended well, either."""
     write(script, TRAINS + ENDS[end])
@@ -65,6 +69,16 @@ def test_a_failed_final_save_fails_the_launch_and_trains_nothing_again(
     assert run.wait(100), run.text
     assert run.out.count("[trainer-0] trained 0") == 1
     assert "the rest of the script has failed on trainer-0" in run.text
+
+    def answer(*words: object) -> Any:
+        assert main([*map(str, words), "--json", *job]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    assert answer("status")["ending"] == "stopped"
+    assert [row["state"] for row in answer("jobs") if row["job"] == job[-1]] == ["stopped"]
+    for told in (answer("report"), answer("report", *more[1:])):
+        assert told["state"] == "stopped"
+        assert told["faults"][0]["error"].startswith("FileNotFoundError")
 
 
 @pytest.mark.slow

@@ -2,7 +2,8 @@
 
 The good verdicts and the tests that withhold them are:
 
-* `status` and the dashboard: `training`, `healthy`, `finished`, "N of N" and the newest checkpoint: here.
+* `status`, `jobs`, `report` and the dashboard: `finished`: here, and `tests/cli/test_launch_bugs.py`.
+* `status` and the dashboard: `training`, `healthy`, "N of N" and the newest checkpoint: here.
   etcd's alarms: `tests/etcd/test_space.py`. `/healthz` and `ftkit_etcd_up`: `test_metrics.py`.
 * `doctor`: each check's `ok`, and the exit code 0: `tests/cli/test_doctor_verdicts.py`.
 * The exit code 0 of a script: `tests/runtime/checkpoints/test_last_save.py`. That of `launch` and `run`:
@@ -15,11 +16,16 @@ import msgspec
 import pytest
 
 from ftkit.core.model import Abort, Departed, Finished, JobConfig, Policy, Ticket, Version
+from ftkit.dashboard.account import account
+from ftkit.dashboard.account_views import as_text
 from ftkit.dashboard.job import parse
+from ftkit.dashboard.overview import overview
 from ftkit.dashboard.report import report
 from ftkit.dashboard.text import render
-from ftkit.etcd.keys import NewestCheckpoint, Stats
+from ftkit.etcd.client import Etcd, EtcdSettings
+from ftkit.etcd.keys import NewestCheckpoint, Stats, encode
 from ftkit.etcd.space import Space
+from tests.dashboard.logs import own, quorum
 from tests.dashboard.test_board import Scene, running
 
 END = Version(7, 60)
@@ -62,11 +68,35 @@ NOT_HEALTHY = {
     "a full disk": (stats("t1", checkpoint_error="disk full"), "at-risk", "has failed on t1: disk full"),
     "an abort that cannot be read": ({"abort": b"{"}, "unknown", "keys that cannot be read"),
 }
-NOT_FINISHED = {
-    "no final checkpoint": ({"finished": None}, "stopped", "\n  no replica group is running"),
-    "the script's own save": (gone("t0", "raised OSError"), "stopped", "its result may be missing"),
-    "a final state with NaN": (NAN, "non-finite", "its state is not finite"),
+ENDED, RECORDS_END = own(9, "ended", "a1", step=60), own(9, "finished", "b1", step=60)
+ENDS = {
+    "all is well": ({}, [ENDED, RECORDS_END], "finished", "has finished at step 60"),
+    "a peer's script fails": (
+        gone("t1", "raised OSError"),
+        [own(9, "finished", "a1", step=60), own(9, "exit", "b1", "raised OSError", step=60)],
+        "finished",
+        "has finished at step 60",
+    ),
+    "no final checkpoint": (
+        {"finished": None},
+        [ENDED, own(9, "ended", "b1", step=60)],
+        "stopped",
+        "no replica group is running",
+    ),
+    "the script's own save": (
+        gone("t0", "raised OSError"),
+        [own(8, "exit", "a1", "raised OSError", step=60), RECORDS_END],
+        "stopped",
+        "its result may be missing",
+    ),
+    "a final state with NaN": (
+        NAN,
+        [own(8, "non-finite", "a1", step=60), ENDED, RECORDS_END],
+        "non-finite",
+        "NaN or infinite values",
+    ),
 }
+"""For each end of a job: its keys in etcd, its event log, the verdict, and words of the reason."""
 
 
 def look(keys, *, etcd_error="", space=None):
@@ -113,9 +143,17 @@ def test_a_job_is_not_healthy_while_etcd_is_silent_or_refuses_writes():
     assert [look(regrouping, space=space)[1].state for space in (None, full)] == ["forming", "waiting"]
 
 
-@pytest.mark.parametrize("name", NOT_FINISHED)
-def test_a_job_whose_result_is_missing_or_spoiled_is_not_finished(name):
-    changes, health, words = NOT_FINISHED[name]
-    shown, status = look(FINISHED | changes)
-    assert shown.health == health
+@pytest.mark.parametrize("name", ENDS)
+def test_all_commands_agree_on_whether_a_job_has_finished(name, etcd_url, job):
+    changes, events, verdict, words = ENDS[name]
+    keys = {key: value for key, value in (FINISHED | changes).items() if value is not None}
+    shown, status = look(keys)
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
+        for key in keys.keys() - {"stats/t0"}:
+            etcd.put(f"/ftkit/{job}/{key}", encode(keys[key]))
+        row = overview(etcd, job)
+    told = account([quorum(0, 7, "a1 b1", None), *events])
+    assert {shown.health, status.ending, row.state, told.state} == {verdict}
     assert words in render(status)
+    assert words in as_text(told)
+    assert ("has finished" in render(status) + as_text(told)) == (verdict == "finished")

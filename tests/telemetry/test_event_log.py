@@ -76,7 +76,7 @@ def test_the_log_in_etcd_is_bounded_and_says_that_it_has_lost_events(etcd_url: s
 def test_a_merge_that_is_interrupted_loses_and_repeats_nothing(tmp_path: Path, fails_in: int) -> None:
     disk = Disk(tmp_path)
     for event in events(16):
-        event_log._write(disk, event_log._ENCODER.encode_lines([event]), 0, event.time)
+        event_log.write(disk, [event])
     disk.fails_in = fails_in
     with pytest.raises(StorageError):
         tidy(disk, 10**6)

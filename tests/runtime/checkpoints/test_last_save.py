@@ -107,6 +107,17 @@ def test_a_replica_that_is_preempted_while_it_waits_asks_for_a_restart(run: Job)
     assert not is_finished(run)
 
 
+@pytest.mark.slow
+def test_a_replica_that_cannot_save_after_sigterm_does_not_exit_with_0(run: Job) -> None:
+    groups = run.start(1, "--epochs", 1, "--hold-at", 4, timeout=3, **SETTINGS)
+    run.cluster.wait(lambda: run.steps(), "a checkpoint", groups)
+    (run.cluster.folder / "full").touch()
+    groups[0].process.send_signal(signal.SIGTERM)
+    (run.cluster.folder / "go").touch()
+    assert run.wait_exit(groups) == [75]
+    assert "the job has not finished" in groups[0].stderr()
+
+
 OWN_SAVE = """
 import atexit, sys, torch
 from pathlib import Path
