@@ -6,18 +6,26 @@ import statistics
 import subprocess
 import sys
 import time
-from itertools import pairwise
+from collections import defaultdict
+from collections.abc import Sequence
+from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ftkit.checkpoint.storage import Storage
 from ftkit.core.goodput import PAUSE_FACTOR, PAUSE_S
 from ftkit.lab.faults.kinds import SICK, TOTAL
 from ftkit.lab.history import History
 from ftkit.lab.journal import Line
+from ftkit.telemetry.event_log import read
 
 TOLERANCE = 0.1
-EARLY_S, LATE_S = 15.0, 150.0
-"""How much a reported time may differ. A total loss has the last report's time, and a hang takes a while."""
+NEAR = 20
+"""How many steps on each side of a step give its usual time."""
+EARLY_S = defaultdict(lambda: 2.0, {"lost": 15.0, "total loss": 15.0})
+"""By how much an entry of each kind may precede its fault. A total loss has the last report's time."""
+LATE_S = defaultdict(lambda: 20.0, {"hang": 90.0})
+"""By how much an entry may follow its fault. The peers wait for `timeout` before they notice a hang."""
 NOTICED_S = 1.6
 """The shortest suspension that a keeper must notice."""
 AT_ONCE_S = 0.05
@@ -60,9 +68,14 @@ class Injected(NamedTuple):
 def injected(history: History) -> list[Injected]:
     """Return the faults in the journal. The signals to the keeper and the ranks of a host are one fault."""
     trainers, found = {life.pid for life in history.lives}, []
+    wave: list[Line] = []  # A total loss and its signals, which take seconds on a busy machine.
     for at, line in enumerate(history.faults):
+        if line.kind in TOTAL:
+            pairs = takewhile(_is_same_wave, pairwise(history.faults[at:]))
+            wave = [later for _, later in pairs]
         same = [f for f in history.faults if (f.kind, f.replica) == (line.kind, line.replica)]
         together = [f for f in same if abs(f.monotonic - line.monotonic) < 0.5]
+        together = [f for f in same if f in wave] if line in wave else together
         if line.kind == "SIGCONT" or line is not together[0]:
             continue
         if line.kind == "SIGKILL" and any(
@@ -83,48 +96,85 @@ def injected(history: History) -> list[Injected]:
         else:
             word = "etcd" if line.kind == "lose-all-and-etcd" else line.kind.partition("-")[0]
             found.append(Injected(line, NAMED.get(line.kind, ()), SYMPTOMS.get(word, ())))
-    kills = [f for f in history.faults if f.kind == "SIGKILL" and f.pid in trainers]
+    kills = [f for f in history.faults if f.kind in TOTAL or (f.kind == "SIGKILL" and f.pid not in trainers)]
     return [_unless_overtaken(fault, kills) for fault in found]
 
 
+def _is_same_wave(lines: tuple[Line, Line]) -> bool:
+    return lines[1].kind == "SIGKILL" and lines[1].monotonic - lines[0].monotonic < 2.0
+
+
 def _unless_overtaken(fault: Injected, kills: list[Line]) -> Injected:
-    """Excuse the report if the replica was killed before it could write about this fault."""
+    """Excuse the report if all keepers that could write about this fault were killed at once."""
     line = fault.line
     soon = [kill for kill in kills if 0 < kill.monotonic - line.monotonic < NOTICED_S]
-    if line.kind in TOTAL or not any(line.replica in ("", kill.replica) for kill in soon):
+    if line.kind in TOTAL or not any(kill.replica in ("", line.replica) for kill in soon):
         return fault
     return fault if {"lost", "crash"} & set(fault.must) else Injected(line, (), fault.must + fault.may)
 
 
-def compare(faults: list[Injected], reported: list[dict[str, Any]], offset_s: float) -> list[str]:
-    """Return what the report has missed or invented. `offset_s` turns the journal's times into Unix times."""
+def compare(
+    faults: list[Injected],
+    reported: list[dict[str, Any]],
+    offset_s: float,
+    recoveries: Sequence[tuple[str, float]] = (),
+) -> list[str]:
+    """Return what the report has missed or invented.
+
+    `offset_s` turns the journal's times into Unix times. `recoveries` are the ends of the replicas' troubles.
+    """
 
     def distance(fault: Injected, entry: dict[str, Any], kinds: tuple[str, ...]) -> float:
-        late_s = entry["time"] - offset_s - fault.line.monotonic
-        is_same = not fault.line.replica or fault.line.replica in (entry["replica"], *entry["others"])
-        return abs(late_s) if is_same and entry["kind"] in kinds and -EARLY_S < late_s < LATE_S else math.inf
+        late_s, kind = entry["time"] - offset_s - fault.line.monotonic, entry["kind"]
+        is_same = fault.line.replica in ("", *_replicas(entry)) or kind == "failed step"
+        return (
+            abs(late_s) if is_same and kind in kinds and -EARLY_S[kind] < late_s < LATE_S[kind] else math.inf
+        )
+
+    def covers(entry: dict[str, Any], fault: Injected) -> bool:
+        """Return whether the entry's trouble had begun before the fault, and had not ended."""
+        at = fault.line.monotonic + offset_s
+        over = {name for name, back in recoveries if entry["time"] < back < at}
+        troubled = {name for name in _replicas(entry) if fault.line.replica in ("", name)} - over
+        is_recent = 0 < at - entry["time"] < LATE_S[entry["kind"]]
+        return entry["kind"] in LASTING and entry["kind"] in fault.must and is_recent and bool(troubled)
 
     left, wrong = list(reported), []
     for fault in (fault for fault in faults if fault.must):
-        free = [entry for entry in reported if entry in left or entry["kind"] in LASTING]
-        entry = min(free, key=lambda entry: distance(fault, entry, fault.must), default=None)
-        if entry is None or distance(fault, entry, fault.must) > (EARLY_S if entry not in left else LATE_S):
-            wrong.append(f"missed {fault.line.kind} of {fault.line.replica or 'all'} ({fault.line.where})")
-        elif entry in left:
+        entry = min(left, key=lambda entry: distance(fault, entry, fault.must), default=None)
+        if entry is not None and distance(fault, entry, fault.must) < math.inf:
             left.remove(entry)
+        elif not any(covers(entry, fault) for entry in reported):
+            wrong.append(f"missed {fault.line.kind} of {fault.line.replica or 'all'} ({fault.line.where})")
+    # A fault explains one further entry of each kind for each replica. Only troubles hit all one by one.
+    symptoms = set()
     for entry in left:
-        may = ((fault, fault.may + (() if fault.line.replica else fault.must)) for fault in faults)
-        if all(distance(fault, entry, kinds) > 2 * EARLY_S for fault, kinds in may):
+        may = (
+            fault.may + tuple(k for k in fault.must if k in LASTING and not fault.line.replica)
+            for fault in faults
+        )
+        causes = [at for at, kinds in enumerate(may) if distance(faults[at], entry, kinds) < math.inf]
+        free = [(at, entry["kind"], entry["replica"]) for at in causes]
+        if symptom := next((one for one in free if one not in symptoms), None):
+            symptoms.add(symptom)
+        else:
             wrong.append(f"invented {entry['kind']} of {entry['replica'] or 'all'}: {entry['cause']}")
     return wrong
 
 
+def _replicas(entry: dict[str, Any]) -> list[str]:
+    return [entry["replica"], *entry["others"]]
+
+
 def lost_s(history: History) -> float:
-    """Return by how much the disturbed steps of the final model took longer than a usual step."""
-    steps = [(b.monotonic - a.monotonic, a.epoch != b.epoch) for a, b in pairwise(history.lineage())]
-    usual_s = statistics.median(seconds for seconds, _ in steps)
-    slow_s = max(usual_s + PAUSE_S, usual_s * PAUSE_FACTOR)
-    return sum(seconds - usual_s for seconds, is_new in steps if is_new or seconds > slow_s)
+    """Return by how much the disturbed steps of the final model took longer than the steps around them."""
+    steps, total_s = history.lineage(), 0.0
+    times = [b.monotonic - a.monotonic for a, b in pairwise(steps)]
+    for at, seconds in enumerate(times):
+        usual_s = statistics.median(times[max(0, at - NEAR) : at + NEAR])  # A busy machine's speed varies.
+        if steps[at].epoch != steps[at + 1].epoch or seconds > max(usual_s + PAUSE_S, usual_s * PAUSE_FACTOR):
+            total_s += seconds - usual_s
+    return total_s
 
 
 def audit(directory: Path, history: History) -> tuple[bool, list[str]]:
@@ -138,7 +188,8 @@ def audit(directory: Path, history: History) -> tuple[bool, list[str]]:
     # The run ends with a request to all replicas.
     last_start = {life.replica: life.since + offset_s for life in history.lives}
     drained = [entry for entry in report["departures"] if entry["time"] < last_start[entry["replica"]]]
-    wrong = compare(faults, [*report["faults"], *drained], offset_s)
+    recoveries = [(e.replica, e.time) for e in read(Storage(directory))[0] if e.kind == "back"]
+    wrong = compare(faults, [*report["faults"], *drained], offset_s, recoveries)
     ours, theirs = sum(report["goodput"]["lost_s"].values()) if report["goodput"] else 0.0, lost_s(history)
     if abs(ours - theirs) > TOLERANCE * theirs:
         wrong.append(f"the lost time differs from the journals' by more than {TOLERANCE:.0%}")

@@ -206,6 +206,13 @@ class _Story:
             step=event.step,
             cause=event.text,
         )
+        if (
+            self.faults
+            and self.faults[-1].kind == "failed step"
+            and event.time < self.faults[-1].time + _TOGETHER_S
+        ):
+            symptom = self.faults.pop()  # The peers have noticed this fault first.
+            fault.cost_s, self.costs.new = symptom.cost_s, [f for f in self.costs.new if f is not symptom]
         self.faults.append(fault)
         self.costs.new.append(fault)
         return fault
@@ -325,7 +332,8 @@ class _Costs:
             self._work_s += spent["productive"]
             self._num_steps += step - self.step
         if self.new:
-            self._blamed = [fault for fault in self.new if fault.kind == "total loss"] or self.new
+            worst = [fault for fault in self.new if fault.kind == "total loss"]
+            self._blamed = worst or [fault for fault in self.new if fault.kind != "left"] or self.new
             self.new = []
         elif last and self._blamed:
             age_s = last.time - self._blamed[-1].time

@@ -190,5 +190,6 @@ def _authorizations() -> list[str]:
     A client sends the first, which does not reveal the token. Clients before release 0.4 send the second.
     """
     token = (given("token", {}) or "").encode()
-    secrets = (hmac.digest(token, b"parameter server", "sha256"), token)
+    # HMAC replaces a long key by its SHA-256, which the job's config shows. The prefix prevents that.
+    secrets = (hmac.digest(b"parameter server " + token, b"", "sha256"), token)
     return [f"Bearer {secret.hex()}" for secret in secrets] if token else [""]

@@ -82,6 +82,8 @@ def test_a_failure_without_a_death_is_a_fault_unless_another_one_explains_it() -
     (fault,) = told(again, quorum(31, 4, "a1 b1", error="timeout")).faults
     assert (fault.kind, fault.cause) == ("failed step", "timeout")
     assert faults(own(12, "frozen", "b1"), again) == [("b", "frozen")]
+    (hang,) = told(again, progress(30.1, 3, 11, 11, failures=19), own(30.3, "hang", "c1")).faults
+    assert (hang.kind, hang.cost_s) == ("hang", 19)
     resume = [
         quorum(0, 1, "a1", None),
         quorum(9, 2, "a1", error="resumed"),

@@ -147,6 +147,26 @@ def test_the_audit_notices_a_missed_a_misplaced_and_an_invented_fault() -> None:
         assert verdicts(right | wrong) == ["missed", "invented"]
 
 
+def test_the_audit_excuses_only_faults_that_really_overlap() -> None:
+    audit = runpy.run_path(str(SCRIPT.with_name("chaos_audit.py")))
+
+    def fault(kind: str, at: float, *must: str, replica: str = "") -> object:
+        return audit["Injected"](Line(type="fault", kind=kind, replica=replica, monotonic=at), must)
+
+    def verdicts(faults: list, *entries: tuple[str, float], recoveries: tuple = ()) -> list[str]:
+        rows = [{"time": at, "replica": "a", "others": [], "kind": kind, "cause": ""} for kind, at in entries]
+        return [text.split()[0] for text in audit["compare"](faults, rows, 0.0, recoveries)]
+
+    outages = [fault("etcd-freeze", 50, "etcd"), fault("revoke-all", 60, "lease", "etcd")]
+    assert verdicts(outages, ("etcd", 52)) == []
+    assert verdicts(outages, ("etcd", 52), recoveries=[("a", 58)]) == ["missed"]
+    loss = [fault("lose-all", 50, "total loss")]
+    assert verdicts(loss, ("total loss", 45), ("total loss", 51)) == ["invented"]
+    wipe = fault("etcd-wipe", 50, "wipe")
+    one, all_ = fault("SIGKILL", 51, replica="a").line, fault("lose-all", 51).line
+    assert [audit["_unless_overtaken"](wipe, [kill]).must for kill in (one, all_)] == [("wipe",), ()]
+
+
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("fork_server")
