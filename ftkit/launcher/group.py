@@ -161,7 +161,9 @@ class GroupMachine:
         after = f"after {ran_s:.1f} s"
         if code == 0 and self.was_asked and spec.is_scheduled and not self._stopping:
             code = LEFT_EXIT  # A drained group returns, as it would if the scheduler restarted it.
-        if code == 0 or (self._stopping and code == LEFT_EXIT):
+        if code == 0 or (
+            code == LEFT_EXIT and (self._stopping or (self.has_failed_to_save and not spec.is_scheduled))
+        ):
             how = "ended well" if self.joined else describe(code)
             how = "left gracefully" if self._stopping or self.was_asked else how
             how = "ended without a checkpoint of its last step" if self.has_failed_to_save else how

@@ -367,8 +367,10 @@ class Checkpointer(Feature):
                 outcome = saver.save(reason, partial(self._left_s, reason))
                 if outcome is not Outcome.COMMITTED:
                     is_replaced = outcome is Outcome.LOST and self._quorums.mailbox.fatal is None
-                    if reason in (Reason.FINAL, Reason.EXIT) and not is_replaced:
-                        self._give_up(FINAL_EXIT if reason is Reason.FINAL else 1)
+                    # An unknown exit may be a failure, whose own code must decide on a restart.
+                    is_graceful = reason is Reason.EXIT and not self.contents.is_exit_unknown
+                    if (reason is Reason.FINAL or is_graceful) and not is_replaced:
+                        self._give_up()
                     return False
             except GroupError as error:
                 if reason is Reason.REQUESTED:
@@ -384,11 +386,11 @@ class Checkpointer(Feature):
         note_final_save(self._store.location, 0)
         return True
 
-    def _give_up(self, code: int) -> None:
+    def _give_up(self) -> None:
         """Report that the last state is not stored, in the log and with the exit code."""
         self._has_failed = True
         logger.error(_UNFINISHED, self._rank.version.step, self._store.url)
-        note_final_save(self._store.location, LEFT_EXIT if self._quorums.was_asked else code)
+        note_final_save(self._store.location, LEFT_EXIT if self._quorums.was_asked else FINAL_EXIT)
 
     def _left_s(self, reason: Reason) -> float:
         """Return for how many more seconds a failed checkpoint is tried again."""
