@@ -161,17 +161,15 @@ def move_inputs(
 def creates_state() -> bool:
     """Return True if torch is calling an optimizer only to create the optimizer's missing state.
 
-    `get_state_dict` and `set_state_dict` create that state by running a step with zero gradients. Several
-    stack frames are searched, because a learning rate scheduler may have wrapped the `step` method.
+    `get_state_dict` and `set_state_dict` create that state by running a step with zero gradients. The
+    whole stack is searched, because schedulers, profilers and frameworks wrap the `step` method.
     """
     if "torch.distributed.checkpoint.state_dict" not in sys.modules:  # inspecting frames is slow
         return False
     frame = sys._getframe(2).f_back  # the caller of the optimizer
-    for _ in range(4):
-        if frame is not None and frame.f_code.co_name == "_init_optim_state":
-            return True
-        frame = None if frame is None else frame.f_back
-    return False
+    while frame is not None and frame.f_code.co_name != "_init_optim_state":
+        frame = frame.f_back
+    return frame is not None
 
 
 def is_compiled() -> bool:

@@ -32,8 +32,9 @@ from ftkit.runtime.checkpoints.contents import Reason
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.interfaces.adapters import AdapterInterface
-from ftkit.runtime.state.digest import plain_tensors
+from ftkit.runtime.state.digest import has_same_bits, plain_tensors
 from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.torch_inside import norms
 from ftkit.runtime.step.training_step import TrainingStep
 
 logger = logging.getLogger(__name__)
@@ -42,8 +43,6 @@ PAUSE_S = 0.5
 """For how many seconds a leaving replica must have been between two steps before it saves."""
 MEET_S, MEETINGS = 1.0, 8
 """For how many seconds a rank waits for the other ranks of its group, and before how many batches."""
-_WATCHED, _ELEMENTS = 8, 32
-"""About how many parameters, and how many elements of each, are compared to notice replaced weights."""
 
 
 class ValidationSave(Feature):
@@ -72,7 +71,7 @@ class ValidationSave(Feature):
         self._hooks: list[RemovableHandle] = []
         self._watched: list[torch.Tensor] = []
         self._trained: list[torch.Tensor] = []
-        """Some elements of the watched parameters, as the last step has left them."""
+        """The norms of the trained parameters, as the last step has left them."""
 
     def on_heal(self) -> None:
         """Watch the received weights, and warn if they were saved in the middle of the script's own loop."""
@@ -88,23 +87,16 @@ class ValidationSave(Feature):
             )
 
     def on_commit(self) -> None:
-        """Remember a sample of the weights. This does not wait for the GPU."""
+        """Remember the norms of the weights. This does not wait for the GPU."""
         if not self._watched or self._step.rank.compares():  # The script may unfreeze parameters.
-            trained = [one for one in self._state.stored_parameters() if one.requires_grad]
-            self._watched = [*trained[:: len(trained) // _WATCHED + 1]]
-        self._trained = self._sample()
+            self._watched = [one for one in self._state.stored_parameters() if one.requires_grad]
+        self._trained = [*norms(plain_tensors(self._watched))]
         self.stop()
-
-    def _sample(self) -> list[torch.Tensor]:
-        """Copy some elements of the middle row of each watched parameter."""
-        parts = (part.detach() for part in plain_tensors(self._watched))
-        rows = (part[tuple(length // 2 for length in part.shape[:-1])] for part in parts)
-        return [row.reshape(-1)[:_ELEMENTS].clone(memory_format=torch.contiguous_format) for row in rows]
 
     def _are_weights_replaced(self) -> bool:
         """Return whether the model holds other weights than after the step, such as a moving average."""
-        pairs = zip(self._sample(), self._trained, strict=False)
-        is_equal = all(now.cpu().view(torch.uint8).equal(old.cpu().view(torch.uint8)) for now, old in pairs)
+        pairs = zip(norms(plain_tensors(self._watched)), self._trained, strict=False)
+        is_equal = all(has_same_bits(now.cpu(), old.cpu()) for now, old in pairs)
         return not (is_equal and set(self._state.trained()).issuperset(self._watched))
 
     @property

@@ -8,6 +8,7 @@ import pickle
 import signal
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -114,6 +115,26 @@ def test_weights_that_were_swapped_in_for_the_validation_are_not_saved(
 
     with pytest.raises(Killed):
         train(tmp_path, 2, after=after)
+    assert stored(tmp_path) == []
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_swap_of_one_row_of_one_of_many_layers_is_not_saved(
+    tmp_path: Path, dtype: torch.dtype, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A moving average may cover only a few layers, such as the embeddings."""
+    model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(20)))
+    model[1].unused = torch.nn.Parameter(torch.ones(8, 64, dtype=dtype))
+    inner = torch.optim.SGD(model.parameters(), 0.1)
+    state = {"model": model, "optimizer": inner}
+    with suppress(Killed), ftkit.Manager(state=state, alone=True, checkpoint_dir=tmp_path) as manager:
+        optimizer = ftkit.Optimizer(manager, inner)
+        optimizer.zero_grad()
+        model(torch.ones(2, 4)).sum().backward()
+        optimizer.step()
+        model[1].unused.data[0].mul_(0.99)
+        validate_until(model, lambda: "weights have changed" in caplog.text or stored(tmp_path))
+        raise Killed
     assert stored(tmp_path) == []
 
 

@@ -29,7 +29,7 @@ A background copy needs a check that the tensor has not changed. For a small ten
 as the copy.
 """
 _SAMPLES = 64
-"""About how many elements of a tensor are compared to detect a change."""
+"""About how many elements of a vector are compared to detect a change. A matrix gives some from each row."""
 
 
 class Staging:
@@ -93,8 +93,12 @@ def _sample(tensor: torch.Tensor) -> torch.Tensor:
     """Return the bytes of a few evenly spaced elements of `tensor`.
 
     Comparing two such samples can reveal that the tensor has changed. torch's version counter is not enough
-    for that, because it misses writes through `.data`.
+    for that, because it misses writes through `.data`. Such writes often change only a few rows, for example
+    those of an embedding's unused codes.
     """
     per_dim = max(2, round(_SAMPLES ** (1 / tensor.dim())))
-    some = tensor.detach()[tuple(slice(None, None, -(-length // per_dim)) for length in tensor.shape)]
+    steps = [
+        -(-length // per_dim) if dim or tensor.dim() == 1 else 1 for dim, length in enumerate(tensor.shape)
+    ]
+    some = tensor.detach()[tuple(slice(None, None, step) for step in steps)]
     return some.clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -20,6 +20,16 @@ backward_id: Callable[[], int] = torch._C._current_graph_task_id
 def steps_in_backward(parameter: torch.Tensor) -> bool:
     """Return True if torch's `_apply_optimizer_in_backward` has attached an optimizer to the parameter."""
     return hasattr(parameter, "_in_backward_optimizers")
+
+
+def norms(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """Yield the norms of the tensors that have one, in at least float32. A GPU needs few kernels for that."""
+    alike: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}
+    for tensor in tensors:
+        alike.setdefault((tensor.device, tensor.dtype), []).append(tensor)
+    for (_, dtype), group in alike.items():
+        if (dtype.is_floating_point or dtype.is_complex) and dtype.itemsize > 1:
+            yield from torch._foreach_norm(group, 2, torch.float32 if dtype.itemsize == 2 else None)
 
 
 def children_of(module: nn.Module) -> dict[str, nn.Module | None]:

@@ -261,7 +261,7 @@ def test_each_training_of_a_script_has_its_own_checkpoints(
     assert (stored(tmp_path), stored(tmp_path / "training-2")) == ([2], [1])
 
 
-@pytest.mark.parametrize("changes", ["nothing", "parameter", "data"])
+@pytest.mark.parametrize("changes", ["nothing", "parameter", "data", "row"])
 def test_a_background_copy_holds_the_state_from_the_start_of_its_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, changes: str
 ) -> None:
@@ -273,7 +273,9 @@ def test_a_background_copy_holds_the_state_from_the_start_of_its_step(
     def within(manager: ftkit.Manager, model: torch.nn.Module) -> None:
         seen[manager.current_step()] = {name: value.clone() for name, value in model.state_dict().items()}
         with torch.no_grad():
-            if changes != "nothing":
+            if changes == "row":
+                model[0].weight.data[1].add_(0.5)
+            elif changes != "nothing":
                 (model[0].weight.data if changes == "data" else model[0].weight).mul_(0.5)
         changed.set()
         if stored(tmp_path):
