@@ -252,8 +252,9 @@ class Manager(DeprecatedManagerNames):
         else:
             self._meet(is_barrier=True)
 
-    def _meet(self, *, is_barrier: bool = False) -> SetupStatus:
-        return self._engine.bootstrap.meet(lambda: bool(self._engine.step.signalled), is_barrier=is_barrier)
+    def _meet(self, *, is_barrier: bool = False, value: bytes | None = None) -> SetupStatus:
+        engine = self._engine
+        return engine.bootstrap.meet(lambda: bool(engine.step.signalled), is_barrier=is_barrier, value=value)
 
     def _writes_before_loop(self) -> bool:
         """Return whether no step has begun yet, and this group is the writer."""
@@ -683,6 +684,11 @@ def is_main_process(manager: Manager, *, has_rank_zero: bool) -> bool:
     if driver.joined or driver.closed or manager.settings.group_rank or manager._meet().is_late:
         return has_rank_zero and not manager._standing.is_left_out()
     return manager.is_checkpoint_writer()
+
+
+def share_in_setup(manager: Manager, value: bytes) -> bytes:
+    """Before the join, return the value that the writer has passed in the same call, or b"" if none has."""
+    return manager._meet(value=value).value
 
 
 def keep_group(manager: Manager) -> None:

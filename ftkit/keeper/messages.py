@@ -121,6 +121,10 @@ class AskSetup(msgspec.Struct, frozen=True, tag="ask_setup"):
     """How many barriers the rank has reached."""
     planned_replicas: int
     run: Run
+    broadcast: int = 0
+    """The number of the broadcast whose value the rank asks for, counted from 1, or 0."""
+    value: bytes = b""
+    """That value, if the script runs as the writer."""
 
 
 class SetupStatus(msgspec.Struct, frozen=True, tag="setup_status"):
@@ -131,6 +135,8 @@ class SetupStatus(msgspec.Struct, frozen=True, tag="setup_status"):
     writes: bool = False
     is_late: bool = False
     """Whether the job had finished its setup when this group first asked."""
+    value: bytes = b""
+    """The value of the broadcast, or b"" if no replica has it or will send it."""
 
 
 class Size(msgspec.Struct, frozen=True, tag="size"):

@@ -1,9 +1,9 @@
-"""Choose a writer and run barriers while the scripts set up their training.
+"""Choose a writer, and run barriers and broadcasts, while the scripts set up their training.
 
 A replica cannot join before its script has declared its state, so these calls go through etcd. Each group
 stores under `setup/` how many barriers it has reached. The group with the lowest name claims the writer's
 key, because it will also be the first member of the first quorum. All keys are leased, so nobody waits for a
-dead group.
+dead group. Each group keeps a copy of each broadcast value, so that a replica that starts much later gets it.
 """
 
 from __future__ import annotations
@@ -12,6 +12,9 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
+
+from msgspec.structs import replace
 
 from ftkit.config import Settings
 from ftkit.core.model import Run
@@ -20,6 +23,7 @@ from ftkit.etcd.client import Etcd, Put, Unchanged
 from ftkit.etcd.keys import JobKeys, decode
 from ftkit.etcd.lease import LeaseKeeper
 from ftkit.keeper.messages import AskSetup, SetupStatus
+from ftkit.keeper.sealing import seal, unseal
 
 logger = logging.getLogger(__name__)
 
@@ -50,7 +54,9 @@ class Setup:
             while True:
                 try:
                     if lease := self._lease.id:
-                        return self._look(question, lease)
+                        status = self._look(question, lease)
+                        is_due = question.broadcast and not status.waits_for
+                        return self._share(question, status, lease) if is_due else status
                 except EtcdError as error:
                     logger.debug("could not read which replicas are setting up: %s", error)
                 time.sleep(_RETRY_S)
@@ -88,6 +94,20 @@ class Setup:
         self._writes = claim.value == name.encode()
         behind = [other for other, kv in found.items() if other != name and int(kv.value) < question.barriers]
         return SetupStatus(writes=self._writes, waits_for=", ".join(behind[:8]))
+
+    def _share(self, question: AskSetup, status: SetupStatus, lease: int) -> SetupStatus:
+        """Add the value of a broadcast to the status, and store this group's copy of that value."""
+        is_over = status.writes or self._members(question.run) or self._has_finished(question.run)
+        prefix = f"{self._keys.setup}{question.run.training}/values/{question.broadcast}/"
+        secret, value = self._keys.token or "", question.value if status.writes else b""
+        for kv in self._etcd.list(prefix)[0][:1]:
+            with suppress(ValueError):  # The job will refuse this group's token.
+                value = unseal(secret, kv.value.decode(), prefix.encode())
+        if value:
+            self._etcd.put(
+                prefix + self._settings.replica_id, seal(secret, value, prefix.encode()).encode(), lease
+            )
+        return replace(status, value=value, waits_for="" if value or is_over else "the writer's broadcast")
 
     def _members(self, run: Run) -> set[str]:
         """Return the groups that have joined this training of the script, or a later one."""

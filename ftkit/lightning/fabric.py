@@ -30,8 +30,9 @@ from ftkit.frameworks.prepared import Prepared, PreparedLoader, is_sharded, plac
 from ftkit.lightning import create_parallel, first_of
 from ftkit.lightning.checkpoints import is_confirmed, make_atomic
 from ftkit.lightning.common import CommonStrategy
+from ftkit.lightning.lightning_inside import forward_loader_state
 from ftkit.lightning.loose_metrics import connect_metrics, disconnect_metrics
-from ftkit.lightning.objects import broadcast
+from ftkit.lightning.objects import broadcast, broadcast_in_setup
 from ftkit.lightning.options import refuse_group
 from ftkit.lightning.parallel import FabricWithinGroup
 from ftkit.lightning.place import host_lock, tell_rank
@@ -97,6 +98,7 @@ def _strategy_of(package: Any, shard: bool | None) -> Any:
     """Return the strategy's class. If `shard` is None, Fabric's `ModelParallelStrategy` shards."""
     strategies = importlib.import_module(f"{package.__name__}.strategies")
     package.Fabric.rank_zero_first = partialmethod(_rank_zero_first, package.Fabric.rank_zero_first)
+    forward_loader_state(package)
     if shard is None:
         bases = (_GroupStrategy, FabricWithinGroup, strategies.ModelParallelStrategy)
         # Fabric's class has no checkpoint plugin, and moves a model only after sharding it.
@@ -310,10 +312,6 @@ class _ReplicaStrategy(CommonStrategy):
             self.manager.join()
         return torch.stack(gather(self.manager, tensor))
 
-    @property
-    def _is_in_job(self) -> bool:
-        return bool(self.manager.quorum_id) and not adapter_interface(self.manager).closed
-
     def barrier(self, name: str | None = None) -> None:
         """Wait for the other replicas, except in the middle of a training step."""
         runtime = adapter_interface(self.manager)
@@ -324,14 +322,18 @@ class _ReplicaStrategy(CommonStrategy):
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the value that the replica with rank `src` has passed.
 
-        Before this replica has joined the job, nothing is sent, and `obj` is returned.
+        Before the loop, a replica that starts into a running job gets the value from that job's start.
         """
-        if not self._is_in_job:
+        if adapter_interface(self.manager).closed or (src and not self.manager.quorum_id):
             logger.warning(
-                "fabric.broadcast() sends nothing and returns its argument, because this replica has not "
-                "joined the job yet or has left it. Call it inside the training loop"
+                "fabric.broadcast() sends nothing and returns its argument, because this replica has left "
+                "the job, or because only rank 0 is known before the training loop"
             )
             return obj
+        if not self.manager.quorum_id:
+            if not self.manager.settings.group_rank:
+                obj = broadcast_in_setup(self.manager, obj, is_source=self.is_global_zero)
+            return tell_first(obj)
         value = broadcast(self.manager, obj, src)
         self._update_rank()
         return value
@@ -400,8 +402,8 @@ class _GroupStrategy(RanksOfGroup, _ReplicaStrategy):
         return clip_grad_norm_(self.manager, *args, **options)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """Broadcast a value from rank `src`, or within this replica if it has not joined the job."""
-        return super().broadcast(obj, src) if self._is_in_job else tell_first(obj)
+        """Broadcast a value from rank `src`, or within this replica if it has left the job."""
+        return tell_first(obj) if adapter_interface(self.manager).closed else super().broadcast(obj, src)
 
 
 class _ShardedStrategy(_GroupStrategy):

@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -37,6 +38,12 @@ checkpoint.
 def early_end(package: Any) -> Any:
     """Return the exception class with which a Lightning package ends a fit as if it had finished."""
     return package.utilities.exceptions._TunerExitException
+
+
+def forward_loader_state(package: Any) -> None:
+    """Let Fabric's wrapper of a loader show the properties that ftkit's loader adds."""
+    for name in ("is_at_end", "num_skipped"):
+        setattr(package.wrappers._FabricDataLoader, name, property(attrgetter(f"_dataloader.{name}")))
 
 
 def turn_off_distributed_sampler(trainer: Any) -> bool:

@@ -6,12 +6,13 @@ import logging
 import os
 import zlib
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from ftkit.frameworks.numbers import exchange
 from ftkit.frameworks.prepared import place_of
-from ftkit.manager import Manager
+from ftkit.manager import Manager, share_in_setup
 from transport.errors import UnsupportedState
 from transport.state.encoded import decode, encode
 
@@ -19,6 +20,12 @@ logger = logging.getLogger(__name__)
 
 _PATH = b"\0ftkit path\0"
 """The prefix of a byte string that stands for a `Path`, which a state cannot contain."""
+_SETUP_BYTES = 256 << 10
+"""The limit for a compressed value that passes through etcd."""
+_NOT_RECEIVED = (
+    "broadcast() returns this replica's own value, because the writer's value needs pickle or more than "
+    f"{_SETUP_BYTES >> 10} KiB, or no running replica has made this call. Compute the value on each replica"
+)
 
 
 def broadcast(manager: Manager, value: Any, source: int) -> Any:
@@ -34,6 +41,21 @@ def broadcast(manager: Manager, value: Any, source: int) -> Any:
             logger.warning("broadcast() cannot send this value, so each replica keeps its own: %s", error)
     received = [part for part in exchange(manager, data) if part]
     return deserialize(received[0]) if received and not data else value
+
+
+def broadcast_in_setup(manager: Manager, value: Any, *, is_source: bool) -> Any:
+    """Return the writer's value before this replica has joined, also if the job began long ago.
+
+    Call this on the first rank of each group. The writer never sends an empty message, so nobody waits for a
+    value that cannot be sent.
+    """
+    data = serialize([]) if is_source else b""
+    with suppress(UnsupportedState):
+        data = whole if is_source and len(whole := serialize([value])) <= _SETUP_BYTES else data
+    received = share_in_setup(manager, data)
+    if not (found := received and deserialize(received)):
+        logger.warning(_NOT_RECEIVED)
+    return found[0] if found and received != data else value
 
 
 def serialize(value: Any) -> bytes:

@@ -18,6 +18,7 @@ from ftkit.errors import ConfigError
 from ftkit.frameworks.group import any_in_group, shared_folder
 from ftkit.frameworks.saving import readable, staged
 from ftkit.lightning.common import Base
+from ftkit.lightning.ranks import tell_first
 
 
 class WithinGroup(Base):  # type: ignore[misc]  # the next base class is Lightning's ModelParallelStrategy
@@ -101,4 +102,5 @@ class FabricWithinGroup(WithinGroup):
         """Load a checkpoint into the objects of `state`."""
         if isinstance(state, dict):  # Fabric passes a copy, and takes no optimizer back from it
             state |= {name: part.optimizer for name, part in state.items() if isinstance(part, Optimizer)}
-        return super().load_checkpoint(path, state, *args, **kwargs)
+        with patched(self, broadcast=tell_first):  # A replica that starts later may load a newer checkpoint.
+            return super().load_checkpoint(path, state, *args, **kwargs)

@@ -62,7 +62,7 @@ class LoneKeeper(KeeperClient):
             self._store.set(keys[self._rank], "")
             if not self._store.check(keys):
                 return msg.SetupStatus(writes=True, waits_for="the other ranks")
-        return msg.SetupStatus(writes=True)
+        return msg.SetupStatus(writes=True, value=question.value)
 
     def send(self, message: msg.ToKeeper) -> None:
         """Answer a message as the sidecar process would.

@@ -106,6 +106,7 @@ class Bootstrap:
         """
         self._layout: tuple[str, ...] = ()
         self._planned_replicas = self._num_barriers = 0
+        self._broadcasts = itertools.count(1)
         self.setup: SetupStatus | None = None
         """The latest result of `meet`."""
         kind = LoneKeeper if settings.alone else KeeperClient
@@ -233,19 +234,25 @@ class Bootstrap:
                 )
         return self._planned_replicas
 
-    def meet(self, interrupted: Callable[[], bool], *, is_barrier: bool = False) -> SetupStatus:
+    def meet(
+        self, interrupted: Callable[[], bool], *, is_barrier: bool = False, value: bytes | None = None
+    ) -> SetupStatus:
         """Wait until the replicas that start together have chosen a writer, or have reached this barrier.
+
+        With `value`, also wait for the value that the writer has passed in the same call.
 
         Raises:
             Left: `interrupted` has returned True. This is a SystemExit with code 0.
         """
         if self._joined:  # The job has refused this replica, or is past this training.
             return SetupStatus(is_late=True)
-        if self.setup is not None and not is_barrier:
+        if self.setup is not None and not is_barrier and value is None:
             return self.setup
         self._num_barriers += is_barrier
         run = msgspec.structs.replace(own_run(self._settings.run_id), training=self.training)
         question = AskSetup(self._settings.group_rank, self._num_barriers, self.planned_replicas(), run)
+        if value is not None:
+            question = msgspec.structs.replace(question, broadcast=next(self._broadcasts), value=value)
         began, report_s = time.monotonic(), _REPORT_S
         while (status := self.keeper.ask_setup(self._address or self.keeper.address(), question)).waits_for:
             waited_s = time.monotonic() - began

@@ -2,8 +2,10 @@
 
 import threading
 import time
+from argparse import Namespace
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -138,6 +140,44 @@ def test_lightning_has_one_rank_zero_before_the_loop_and_waits_for_it(kind, name
         [*pool.map(script, names)]
     with lightning.Fabric(accelerator="cpu").rank_zero_first():  # Other strategies keep Fabric's method.
         assert order == [True, False]
+
+
+@pytest.mark.filterwarnings("default")  # Lightning issues warnings
+def test_fabric_broadcasts_before_the_loop_also_to_a_replica_that_starts_after_the_writer_has_gone(
+    etcd_url, job, caplog
+):
+    """Scripts share a run's folder or a random split in this way."""
+    lightning = pytest.importorskip("lightning")
+    from ftkit.lightning import fabric, place
+
+    def script(name):
+        settings = {"etcd": etcd_url, "job": job, "expected_replicas": 2, "handle_sigterm": False}
+        strategies[name] = fabric.FtkitStrategy(replica_id=name, **settings)
+        stack.callback(strategies[name].teardown)
+        own = lightning.Fabric(accelerator="cpu", strategy=strategies[name])
+        own.launch()
+        if own.is_global_zero:
+            time.sleep(0.3)  # The other replica asks first.
+        values = (
+            Path(f"run of {name}"),
+            {"split": [name]} if own.is_global_zero else None,
+            Namespace(by=name),
+        )
+        return [own.broadcast(value) for value in values]
+
+    def expected(name):
+        return [Path("run of node-0"), {"split": ["node-0"]}, Namespace(by=name)]
+
+    strategies = {}
+    with ExitStack() as stack, ThreadPoolExecutor() as pool:
+        stack.callback(place.tell_rank, 0)
+        assert [*pool.map(script, ("node-0", "node-1"))] == [expected("node-0"), expected("node-1")]
+        assert caplog.text.count("returns this replica's own value") == 2, "a Namespace needs pickle"
+        [*pool.map(lambda strategy: strategy.manager.join(), strategies.values())]
+        strategies.pop("node-0").teardown()
+        assert script("later-0") == expected("later-0")
+        assert strategies["later-0"].broadcast("an extra call") == "an extra call"
+        assert caplog.text.count("returns this replica's own value") == 4
 
 
 def test_a_replica_that_never_starts_delays_the_setup_only_by_join_timeout(start):
