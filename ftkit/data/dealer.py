@@ -85,6 +85,8 @@ class Dealer(Feed):
         self.ledger.draw(after, deal)
         self._own_ranks += [rank for taker, rank in served if taker == self._runtime.acts_for]
         own = self._own_ranks.count(self.rank) if self._runtime.copies > 1 else len(self._own_ranks)
+        if own and len(self.ledger.deals) > 1:  # A copy that follows real batches is part of the gradient.
+            own = len(self.ledger.deals) * (1 if self._runtime.copies > 1 else self.num_ranks)
         # The fillers of lanes add nothing to a gradient, so a partly idle replica keeps its weight.
         weight = self.num_ranks if in_lanes and own else own
         is_uneven = bool(self._ranks) or any(len(deal.takers) < count for deal in self.ledger.deals)

@@ -73,9 +73,9 @@ def decode(payload: bytes, device: torch.device) -> torch.Tensor:
 def exchange(manager: Manager, payload: bytes) -> list[bytes]:
     """All-gather a byte string across all processes, and return the strings in rank order.
 
-    Replicas that do not answer are left out.
+    Replicas that do not answer are left out. As after `Channel.totals`, a later death repeats the step.
     """
-    return try_exchange(manager, payload) or _alone(manager, [payload])
+    return try_exchange(manager, payload, binds=True) or _alone(manager, [payload])
 
 
 def try_exchange(manager: Manager, payload: bytes, *, binds: bool = False) -> list[bytes] | None:

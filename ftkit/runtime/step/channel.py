@@ -57,11 +57,16 @@ class Channel:
         return step.in_group(lambda: within(group, found))
 
     def totals(self, values: Sequence[float], *, by_all_ranks: bool = True) -> list[float] | None:
-        """Return the element-wise sums. Without `by_all_ranks`, a group's other ranks need not call this."""
+        """Return the element-wise sums. Without `by_all_ranks`, a group's other ranks need not call this.
+
+        The script may keep the sums, so the step is repeated if a replica dies afterwards. Otherwise that
+        replica's batch would count now, and again when a survivor trains on it.
+        """
         return self._ask(
             lambda votes, limit: votes.totals(values, timeout_s=limit),
             BallotBox.totals,
             by_all_ranks=by_all_ranks,
+            binds=True,
         )
 
     def _add_planes(self, totals: list[float] | None, length: int) -> list[float] | None:
