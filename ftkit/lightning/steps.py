@@ -26,6 +26,7 @@ from ftkit.lightning.metrics import metrics_of, save_totals
 from ftkit.lightning.progress import count_batches, count_updates
 from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
+from ftkit.runtime.features.update_draws import has_script_hooks
 from ftkit.runtime.state.optimizer_state import needs_closure, nested_optimizers
 
 logger = logging.getLogger(__name__)
@@ -127,6 +128,12 @@ class Steps(CommonStrategy):
         finally:
             self._in_training_step = False
 
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Validate with the first member's buffers. Under DDP, this step is a forward pass of the wrapper."""
+        if self._replica is not None:
+            self._replica.buffers.adopt()
+        return super().validation_step(*args, **kwargs)
+
     def _forward(self, *args: Any, **kwargs: Any) -> Any:
         """Run `training_step` as the forward pass of the replicated model, as Lightning does under DDP."""
         assert self._replica is not None, "a fit is running"
@@ -154,6 +161,9 @@ class Steps(CommonStrategy):
         runtime = adapter_interface(self.manager)
         while True:
             self._accumulates = False
+            # A pre-hook of the optimizer precedes the closure, and so the backup of the step's forward pass.
+            is_hooked = automatic and self._num_batches == 1 and has_script_hooks([optimizer])
+            buffers = Savepoint().add([*self.lightning_module.buffers()] if is_hooked else None)
             try:
                 output = self._vote_and_update(optimizer, closure, update)
             except _NotCommitted:
@@ -164,6 +174,7 @@ class Steps(CommonStrategy):
                         return None  # The other optimizers get their turns too.
                     raise
                 if automatic:
+                    buffers.restore()
                     self._repeat_accumulation(optimizer, closure)
                     continue
                 can_repeat = not self._spans_epochs and (self.round.can_undo or not self._stepped)

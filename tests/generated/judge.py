@@ -47,8 +47,8 @@ class Step:
     """The samples of each micro-batch of each rank that has contributed."""
     commits: dict[int, dict]
     """What those ranks have recorded after the update, unless they died first."""
-    seed: int
-    """The seed with which the first member's process has started."""
+    seeds: list[int]
+    """The seed with which each rank's process has started. It identifies the process."""
 
 
 def judge(spec: Spec, folder: Path, etcd: str, source: str | None = None) -> Verdict:
@@ -91,7 +91,7 @@ def _compare(job: Job, folder: Path) -> None:
     rates = [next(iter(step.commits.values()))["rate"] for step in steps] if is_longer else []
     with Torchrun(spec, folder, render.original(spec, replays=replays)) as oracle:
         (folder / "batches.json").write_text(json.dumps(_replay(spec, steps)))
-        oracle.run(steps[0].seed, rates)
+        oracle.run(steps[0].seeds[0], rates)
     updates = [process.notes("update") for process in oracle.processes]
     _check_steps(spec, steps, updates)
     if is_longer:
@@ -140,7 +140,8 @@ def _committed(job: Job) -> list[Step]:
         }
         epoch = {"trainer": number // spec.steps_per_epoch}.get(spec.front, epochs.pop())
         epoch = number if spec.loader == "none" else epoch
-        steps.append(Step(epoch, [vote["batches"] for vote, _ in ranks], own, ranks[0][1].order["seed"]))
+        seeds = [process.order["seed"] for _, process in ranks]
+        steps.append(Step(epoch, [vote["batches"] for vote, _ in ranks], own, seeds))
     return steps
 
 
@@ -219,8 +220,11 @@ def _check_steps(spec: Spec, steps: list[Step], updates: list[list[dict]]) -> No
             _ranks_of(spec, step) == batches, f"batches: step {number} has {step.batches}, not {batches}"
         )
         for place, commit in step.commits.items():
-            expected = ranks[batches.index(step.batches[place])]
-            for name in ("rate", "weights", "usage"):
+            own = step.batches[place]
+            expected = ranks[place if batches[place] == own else batches.index(own)]
+            # Lightning's hook reads the counts of the previous step, which a new process does not have.
+            is_new = spec.front == "lightning" and number and steps[number - 1].seeds != step.seeds
+            for name in ("rate", "weights") if is_new else ("rate", "weights", "usage"):
                 found = f"rank {place} has {commit[name]} in step {number}"
                 _require(_close(commit[name], expected[name]), f"{name}: {found}, not {expected[name]}")
     _require(len(steps) == len(updates[0]), f"steps: the job has made {len(steps)}, not {len(updates[0])}")

@@ -7,7 +7,7 @@ torch's optimizers draw no numbers, so they cost no comparison unless they have 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 from zlib import crc32
 
@@ -59,7 +59,7 @@ class UpdateDraws(Feature, Draws):
             self._seen, self._generators = seen, find_generators(owners, self._state.gpu)
             has_subclass = set(map(type, self._state.optimized())) - {torch.Tensor, torch.nn.Parameter}
             self._may_draw = bool(has_subclass) or not all(map(calls_closure_once, optimizers))
-        if not (self._may_draw or any(map(_is_the_scripts, step_hooks(optimizers)))):
+        if not (self._may_draw or has_script_hooks(optimizers)):
             return _NO_DRAWS
         hashes = [0] * (_OTHERS + 1)
         for name, generator in self._generators.items():
@@ -125,5 +125,6 @@ class UpdateDraws(Feature, Draws):
         self.end()
 
 
-def _is_the_scripts(hook: Callable[..., object]) -> bool:
-    return not str(getattr(hook, "__module__", "")).startswith("ftkit.")
+def has_script_hooks(optimizers: list[Any]) -> bool:
+    """Return whether a hook of the script runs in the `step` of one of these optimizers."""
+    return not all(str(getattr(one, "__module__", "")).startswith("ftkit.") for one in step_hooks(optimizers))
