@@ -74,9 +74,8 @@ def _join_loss(results: Any) -> Any:
 
 _STAGES = {
     "none": "--no-copy-ahead",
-    "copy": "--copy-ahead --no-rehearse --no-catch-up",
-    "rehearsal": "--rehearse --no-catch-up",
-    "catch-up": "--no-rehearse --catch-up",
+    "copy": "--copy-ahead --no-rehearse",
+    "rehearsal": "--rehearse",
     "default": "",
 }
 _SYSTEMS = {
@@ -99,7 +98,6 @@ _LOSSES = {
     "Throughput kept": "{share_percent:.1f}%",
 }
 _GOODPUT = "ftkit bench goodput --return-after 0"
-_TRAINED = "--catch-up --period-ms 500 --trained-mib"
 _RATIO = "{ratio_p50:.2f} ({ratio_spread[1]:.2f} to {ratio_spread[2]:.2f})"
 
 TABLES = {
@@ -137,11 +135,7 @@ TABLES = {
             "Time to contribute, s": "{rejoin_s:.1f}",
         },
         {
-            "trained": Row("Trained", f"{_TRAINED} 1024", _join),
-            "compiling": Row("Trained, slow first pass", f"{_TRAINED} 1024 --compile-s 8", _join),
             "frozen": Row("Frozen", "--frozen-mib 1024 --period-ms 90", _join),
-            "huge": Row("Trained", f"{_TRAINED} 4096 --groups 2", _join),
-            "link": Row("Trained, slow link", f"{_TRAINED} 1024 --groups 2 --link 1000mbit", _join),
         },
     ),
     "recovery": Table(

@@ -74,7 +74,6 @@ def arguments(argv: list[str] | None = None) -> argparse.Namespace:
     add("--min-replicas", type=int, default=1, help="fewest groups that may commit (default: 1)")
     add("--step-time", type=float, default=0.1, metavar="S", help="minimum step duration (default: 0.1)")
     add("--default-settings", action="store_true", help="use ftkit's default time limits, not shorter ones")
-    add("--catch-up", action="store_true", help="let joiners catch up, as they do with a large state")
     add("--lease-ttl", type=int, metavar="S", help="lease TTL in seconds (default: 2)")
     add("--etcd-servers", type=int, default=1, metavar="N", help="etcd cluster size, 1 or 3 (default: 1)")
     add("--etcd-auth", action="store_true", help="enable etcd authentication; tokens expire after 2 s")
@@ -106,8 +105,6 @@ def wanted(args: argparse.Namespace) -> list[str]:
         if kind in (NOT_LOCAL if args.sync_every else LOCAL):
             what = "does not apply to" if args.sync_every else "needs"
             reason = f"{kind} {what} local training (--sync-every)"
-        elif kind in STAGES and not args.catch_up:
-            reason = f"{kind} needs --catch-up"
         if kind == "kill-in-save" and len(set(args.nproc_per_group)) > 1:
             reason = f"{kind} needs groups of one size, because otherwise not every group writes"
         if args.faults and reason:
@@ -173,8 +170,7 @@ def main(argv: list[str] | None = None) -> int:
         timeout=args.timeout,
         settings={
             **(saves if args.audit or {"kill-in-save", *TOTAL} & set(kinds) else {}),
-            "rehearse": args.catch_up or not args.default_settings or None,
-            "catch_up": args.catch_up or None,
+            "rehearse": any(kind in STAGES for kind in kinds) or not args.default_settings or None,
             "check_gradients": any(kind in SICK for kind in kinds) or None,
         },
         etcd_servers=args.etcd_servers,

@@ -37,7 +37,7 @@ def main() -> int:
     """Parse the command line and run."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--seeds", type=int, default=1000, help="how many seeds to run")
-    parser.add_argument("--start", type=int, default=0, help="the first seed; joiners catch up from 10**9")
+    parser.add_argument("--start", type=int, default=0, help="the first seed")
     parser.add_argument("--seed", type=int, help="run this one seed only")
     parser.add_argument("--story", action="store_true", help="print the event trace even if the seed passes")
     parser.add_argument("--workers", type=int, default=1, help="number of processes")

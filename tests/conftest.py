@@ -70,9 +70,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_report_header() -> list[str]:
-    return [
-        f"fresh seeds: scripts/simulate.py --start {one.start} --seeds {len(one)}" for one in fresh_seeds()
-    ]
+    seeds = fresh_seeds()
+    return [f"fresh seeds: scripts/simulate.py --start {seeds.start} --seeds {len(seeds)}"]
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects by marker

@@ -16,7 +16,7 @@ MAIN_PATHS = {
     "an expired lease": "test_a_frozen_group_is_evicted_after_its_lease_and_heals_when_it_resumes[host]",
     "a hang": "test_a_hung_replica_is_excluded_named_and_killed[backward-False]",
     "a preemption": "test_sigterm_leaves_at_a_boundary_without_a_lost_step",
-    "a join": "test_the_heal_after_catching_up_moves_almost_nothing[one]",
+    "a join": "test_the_others_wait_only_for_what_has_changed",
     "a total loss": "test_killing_everything_and_resuming_equals_an_undisturbed_run[plain]",
     "the loss of etcd's data": "test_the_quorum_is_restored_in_a_wiped_etcd",
     "FSDP2": "test_a_group_that_was_killed_comes_back_with_another_number_of_ranks",

@@ -9,7 +9,7 @@ import secrets
 import ssl
 import threading
 import zlib
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -119,11 +119,6 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
         self.answer: Callable[[str], bytes] = lambda question: b""
         """The function that answers a peer's `ask`. It runs on a server thread, and must return promptly."""
         self._board.answer = lambda question: self.answer(question)
-        self.current: Container[tuple[int, int]] = ()
-        """The address and the size of each local tensor that the caller has found equal to the source's.
-
-        A fetch with `reuse` keeps such a tensor if a few of its bytes are equal.
-        """
         self._spare: torch.Tensor | None = None
         """A buffer that is left over from the last `publish(..., snapshot=True)`.
 
@@ -367,7 +362,6 @@ class HTTPTransport(DeprecatedHTTPNames, Closing):
             streams=self._streams,
             stall_s=self._stall_s,
             min_rate=self._min_rate,
-            current=self.current,
             deadline_s=deadline_s,
             progress=progress,
             reuse=reuse,

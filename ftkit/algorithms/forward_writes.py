@@ -90,7 +90,7 @@ class ForwardWrites:
                 summed = summed | (set(self._watched) - set(() if is_early else large_frozen(self._watched)))
             if self._written:
                 self._backups = {p: p.detach().clone() for p in self._written - self._idempotent}
-        if summed and self._runtime.role.may_contribute:
+        if summed:
             self._checksums = self._hash([p for p in summed - self._written if p in self._names])
         self._versions = versions(self._watched)
 
@@ -104,8 +104,7 @@ class ForwardWrites:
         if before is None or self._step != self._passes.step:
             return False
         after = versions(self._watched)
-        # A replica that catches up downloads weights during the pass. Its heal tells it the real writes.
-        if after != before and self._runtime.role.may_contribute:
+        if after != before:
             self.add(p for p, old, new in zip(self._watched, before, after, strict=True) if old != new)
         if self._checksums:
             earlier, self._checksums = self._checksums, {}

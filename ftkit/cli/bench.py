@@ -133,8 +133,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     join.add_argument("--layers", type=int, metavar="N", help="layers (default 4, or 64 with --trained-mib)")
     between = "run each group on a simulated host with a link of this many Mbit/s; requires root"
     join.add_argument("--link", type=number, metavar="MBIT", help=between)
-    for flag in ("--copy-ahead", "--rehearse", "--catch-up"):
+    for flag in ("--copy-ahead", "--rehearse"):
         join.add_argument(flag, action=argparse.BooleanOptionalAction, help="force this stage on or off")
+    join.add_argument(
+        "--catch-up", action=argparse.BooleanOptionalAction, help="deprecated, like the setting"
+    )
 
     local = which.add_parser(
         "local", help="what local training (DiLoCo) costs: time, bytes, and pauses when a group is killed"

@@ -50,11 +50,11 @@ def clashes(found: Mapping[str, Any], origin: Mapping[str, str], environ: Mappin
             f"{show('max_replicas')} is below {show('min_replicas')}: no step could commit; "
             "raise max_replicas, or set it to 0 for no limit"
         )
-    problems += [
-        f"{show(name)} needs the early copy, which {show('copy_ahead')} turns off; remove one of them"
-        for name in ("rehearse", "catch_up")
-        if found[name] and found["copy_ahead"] is False
-    ]
+    if found["rehearse"] and found["copy_ahead"] is False:
+        problems.append(
+            f"{show('rehearse')} needs the early copy, which {show('copy_ahead')} turns off; "
+            "remove one of them"
+        )
     if found["group_rank"] >= found["group_world_size"]:
         problems.append(
             f"{show('group_rank')} must be below {show('group_world_size')}: "

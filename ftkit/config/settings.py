@@ -277,9 +277,7 @@ class Settings(DeprecatedSettingsNames):
         shown="detected",
     )
     catch_up: bool | None = _setting(
-        "whether a joiner receives its state during the others' steps; true also makes a spare hot",
-        values.read_bool,
-        shown="if it pays",
+        "deprecated; true logs a warning, and only exempts a spare from `quorum_timeout`", values.read_bool
     )
     digest_every: int = _setting(
         "steps between two comparisons of the members' states; a member that has diverged heals; 0: never",

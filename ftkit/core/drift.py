@@ -89,8 +89,6 @@ class Drift:
         """
         self.own_again = False
         """Whether this replica has diverged again right after it received a correct copy of the state."""
-        self.is_checked = False
-        """Whether all members, including those that heal, had equal hashes in the step before the heal."""
         self._healed_at = 0
         self._drifted_at: int | None = None
         """The step at which this replica's diverged state was replaced with a correct copy, or None.
@@ -105,7 +103,7 @@ class Drift:
         All replicas get the same answer. They compare hashes in three cases:
 
         * The periodic comparison is due.
-        * This is the first step after a replica has copied its state from a peer, unless `is_checked`.
+        * This is the first step after a replica has copied its state from a peer.
         * `finite` is False, so the averaged gradients contain NaN or inf. One replica's corrupt state may be
           the cause. After the update, all replicas would be equally corrupt, which hashes cannot reveal.
         """
@@ -115,7 +113,7 @@ class Drift:
 
     def follows_heal(self, step: int, made: Plan) -> bool:
         """Return whether this step's vote checks the first update of a replica that has healed."""
-        return bool(made.healing) and step == made.version.step + 1 and not self.is_checked
+        return bool(made.healing) and step == made.version.step + 1
 
     def must_compare(self, made: Plan) -> bool:
         """Return whether the replicas must compare state hashes before a state transfer.
@@ -135,7 +133,6 @@ class Drift:
     def compared(self, made: Plan, replica_id: str) -> None:
         """Record the result of a comparison of state hashes. `made.drifted` lists the diverged replicas."""
         self.found = bool(made.drifted)
-        self.is_checked &= not self.found
         self.own_again = replica_id in made.drifted and self._drifted_at is not None
 
     def healed(self, made: Plan, replica_id: str) -> None:

@@ -87,7 +87,6 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     shrink_only: bool = False
     few_will_do: bool = False
     """Whether a quorum smaller than `min_replicas` is acceptable; see `Ticket.few_will_do`."""
-    hot_spare: bool = False
     unreached: tuple[str, ...] = ()
     """The members whose hosts a rank could not reach when the last quorum failed to connect.
 
@@ -393,6 +392,10 @@ class Suspects(msgspec.Struct, frozen=True, tag="suspects"):
 
     quorum_id: int
     names: tuple[str, ...]
+
+
+SPARE = "waiting as a spare"
+"""The beginning of `Waiting.reason` while the quorum is full."""
 
 
 class Waiting(msgspec.Struct, frozen=True, tag="waiting"):

@@ -82,20 +82,3 @@ def plan(
         healing=tuple(healing),
         heals=replica_id in healing,
     )
-
-
-def catch_up_sources(made: Plan) -> dict[str, str]:
-    """Return the source of each member that catches up. The first member, which saves, is chosen last."""
-    return {name: made.sources[-1 - at % len(made.sources)] for at, name in enumerate(made.healing)}
-
-
-def without_healing(made: Plan, replica_id: str) -> Plan:
-    """Return the plan for steps to which only the sources contribute, while the other members catch up.
-
-    A member that catches up gets the rank of the last source, because it repeats that source's steps.
-    """
-    sources = made.sources
-    rank = len(sources) - 1 if made.heals else sources.index(replica_id)
-    return msgspec.structs.replace(
-        made, replica_rank=rank, num_replicas=len(sources), healing=(), heals=False
-    )

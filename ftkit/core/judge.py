@@ -98,11 +98,8 @@ def is_held_elsewhere(seen: Seen, replica_id: str, version: Version) -> bool:
     if seen.finished is not None and seen.finished.version > version:
         return True
     quorum = seen.quorum
-    # All members of the quorum that committed `version` hold it, except that the joiners of a planned quorum
-    # may still be catching up (I17).
-    needed = None
-    if quorum is not None and (quorum.after or quorum.id != version.epoch):
-        needed = min(version, quorum.newest())
+    # All members of the quorum that committed `version` hold it, whatever they held when the quorum formed.
+    needed = None if quorum is None or quorum.id == version.epoch else min(version, quorum.newest())
     for name in seen.members.keys() - {replica_id}:
         ticket, entry = pending_ticket(seen, name), seen.entry(name)
         if ticket is not None:

@@ -323,7 +323,6 @@ class Member:
             shrink_only=want.shrink_only,
             salvages=want.salvages,
             few_will_do=want.few_will_do,
-            hot_spare=want.hot_spare,
             unreached=want.unreached,
             stood_still=self._yields > 0,
             trains_since=want.trains_since,
@@ -641,7 +640,7 @@ class Member:
         """Explain why this replica is waiting for a quorum. `order` lists the peers that may form one."""
         quorum, limit = self.seen.quorum, self.policy.max_replicas
         if quorum is not None and 0 < limit <= len(quorum.members) and not self.seen.entry(self.replica_id):
-            return f"waiting as a spare, because the quorum already has max_replicas={limit} members"
+            return f"{ev.SPARE}, because the quorum already has max_replicas={limit} members"
         return "waiting for the next quorum" + (f" to be formed by {order[0]}" if order else "")
 
     def _explain(self, reason: str) -> None:

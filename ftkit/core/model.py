@@ -207,8 +207,6 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     New replicas cannot join in the middle of a training loop iteration. After a failure at such a point, the
     member uses a smaller quorum to reach the end of the iteration. That quorum commits no steps.
     """
-    hot_spare: bool = msgspec.field(default=False, name="is_hot")
-    """Whether the replica wants to enter a full quorum as a hot spare, which never stops catching up."""
     unreached: tuple[str, ...] = ()
     """The live peers that this replica could not reach during its last failed attempt to connect."""
     stood_still: bool = False

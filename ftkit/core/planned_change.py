@@ -74,8 +74,6 @@ def follow(
     if saved >= version.step:  # a joiner has a checkpoint of this quorum, which has trained on since
         staying = [s._replace(version=Version(running.id, saved + 1)) for s in staying]
     room = policy.max_replicas - len(staying) if policy.max_replicas else len(kept) + len(joiners)
-    if room == 0 and len(staying) == len(running.members):  # one hot spare may enter a full quorum
-        kept, joiners, room = [], [s for s in joiners if asking[s.replica_id].hot_spare], 1
     entries = tuple(sorted([*staying, *[*kept, *joiners][: max(room, 0)]]))
     if not staying or len(entries) < policy.min_replicas:
         return Wait(reason=f"too few members of quorum {running.id} would remain", until=until)

@@ -235,12 +235,6 @@ def _admit(view: View, candidates: Mapping[str, Ticket], old: list[str], policy:
         # I8: in a wiped etcd, an unrelated job may have reached the same version as this job.
         ours = {candidates[r].version for r in old if candidates[r].version.step > 0}
         joiners = [r for r in joiners if candidates[r].version not in ours]
-    if view.quorum is not None and 0 < policy.max_replicas < len(view.quorum.members):
-        # A hot spare takes a free place at once. Its state would be outdated after a salvaged step.
-        hot = [
-            r for r in sorted(set(candidates) - set(old)) if candidates[r].hot_spare and view.quorum.entry(r)
-        ]
-        joiners = [*hot, *(r for r in joiners if r not in hot)]
     order = [*old, *joiners]
     limit = policy.max_replicas or len(order)
     best = max((candidates[r].version for r in order), default=FRESH)

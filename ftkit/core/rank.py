@@ -18,11 +18,11 @@ from enum import Enum, IntEnum
 from ftkit.core.dispute import Dispute
 from ftkit.core.drift import NOTHING, Drift, Held, without_drifted
 from ftkit.core.events import Want
-from ftkit.core.heal_plan import Plan, plan, without_healing
+from ftkit.core.heal_plan import Plan, plan
 from ftkit.core.loop import Loop
 from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version, newest_quorums
 from ftkit.core.role import Role, RoleEvent
-from ftkit.core.vote import OTHER_POSITIONS, abstaining, ballot, tally
+from ftkit.core.vote import OTHER_POSITIONS, ballot, tally
 
 LEAVE_S = 1.0
 """The seconds for which a leaving member keeps training while a quorum without it is prepared.
@@ -62,7 +62,6 @@ class Phase(Enum):
     MEETING = "connect to the members of the quorum, and exchange versions"
     COMPARING = "exchange state hashes, so that no member heals from a diverged source"
     HEALING = "send the state to the members that are behind, or receive it"
-    CATCHING_UP = "decide whether the members that catch up heal now, or after further steps"
     READY = "begin a step"
     COMPUTING = "compute gradients and average them"
     VOTING = "vote on whether the step counts"
@@ -91,7 +90,6 @@ class Rank:
         replica_id: str,
         *,
         min_replicas: int = 1,
-        max_replicas: int = 0,
         max_retries: int = 10,
         init_sync: bool = True,
         digest_every: int = 0,
@@ -103,7 +101,7 @@ class Rank:
         after a step has run for `patience_s` seconds, the failure is blamed on slowness and not on an error.
         """
         self.replica_id = replica_id
-        self._min_replicas, self._max_replicas = min_replicas, max_replicas
+        self._min_replicas = min_replicas
         self._max_retries = max_retries
         self._init_sync = init_sync
         self._patience_s = patience_s
@@ -138,13 +136,8 @@ class Rank:
         The plan gives this replica's rank. It also says which replicas must copy the training state, and from
         whom.
         """
-        self.behind: tuple[str, ...] = ()
-        """The members that take part in the steps without contributing, because they catch up (I17).
-
-        Their `version` counts the steps, but does not identify their state. `plan` omits these members.
-        """
         self.role = Role.MEMBER
-        """What this replica may do. If a quorum fails, the role lasts until the next one has met."""
+        """What this replica may do."""
         self.error = ""
         """The reason why the current quorum has ended; empty while the quorum is healthy."""
         self.error_is_own = False
@@ -389,7 +382,6 @@ class Rank:
         if self.phase is not Phase.MEETING:
             self._left = self.quorum.id
         self.failed = self.error or self.leaving or why
-        self._stop_catching_up()
         if self.quorum.finished_at is not None:
             self._count_discarded_step()
         elif not self.rests:
@@ -434,15 +426,12 @@ class Rank:
         has_changed = self._failures > 0 and [s[:2] for s in before] != [s[:2] for s in entries]
         return self.has_waited or has_changed or len(self.quorum.versions) > 1
 
-    def want(
-        self, *, offered: int, unreached: tuple[str, ...] = (), unsaved: bool = False, hot_spare: bool = False
-    ) -> Want:
+    def want(self, *, offered: int, unreached: tuple[str, ...] = (), unsaved: bool = False) -> Want:
         """Build the message with which this rank asks for a new quorum.
 
         The message goes to the keeper, the helper process that talks to etcd for this replica group.
         `offered` is the id of the last quorum that the keeper has offered to this rank. With `unsaved`, a
         quorum of fewer than `min_replicas` members is accepted, so that its members can write a checkpoint.
-        With `hot_spare`, the rank asks to catch up in a quorum that is full.
         """
         return Want(
             version=self.version,
@@ -452,7 +441,6 @@ class Rank:
             left=self._left,
             shrink_only=self.resumes or self._is_in_the_middle or self._cannot_serve,
             few_will_do=(self._is_in_the_middle or unsaved) and not self.resumes,
-            hot_spare=hot_spare,
             unreached=unreached,
             trains_since=self.trains_since,
             resumed=self._resumed,
@@ -468,7 +456,7 @@ class Rank:
         assert self.quorum is not None, "the rank is in a quorum"
         numbers = [int(not self.resumes), int(self.drift.found), self.question, -self.question]
         numbers += self.loop.greeting()
-        own = (*self.held, _NEW if self.trains_since is None else self.trains_since)
+        own = (*self.version, _NEW if self.trains_since is None else self.trains_since)
         for entry in self.quorum.members:
             numbers += own if entry.replica_id == self.replica_id else (*BROKEN, _NEW)
         return numbers
@@ -482,10 +470,8 @@ class Rank:
         """
         assert self.quorum is not None, "the rank is in a quorum"
         self.joins = self._resumed = False
-        self._stop_catching_up()
-        self.change_role(RoleEvent.CATCHING_UP_ENDED)
         lost, differ, last, first, *numbers = greetings
-        self.drift.found, self.drift.is_checked = bool(differ), False
+        self.drift.found = bool(differ)
         self.all_ask = last == -first > 0
         self.loop.met(numbers[:2])
         versions = [Version(*numbers[2:4])] * len(self.quorum.members)
@@ -664,79 +650,15 @@ class Rank:
     def resume(self, version: Version) -> None:
         """Record that this rank has loaded a checkpoint. The caller must then end the current quorum."""
         self.version, self.trains_since, self._resumed = version, None, True
-        self.change_role(RoleEvent.CATCHING_UP_ENDED)
 
     def healed(self) -> None:
         """Record that all members hold the same state."""
         self.phase, self.drift.found = Phase.READY, False
 
-    # -- catching up -----------------------------------------------------------------------------------
-
     @property
     def held(self) -> Version:
-        """The version that this rank may claim to hold."""
+        """The version that this rank may claim to hold. A rehearsal may have changed its state."""
         return self.version if self.role.may_serve else BROKEN
-
-    def may_postpone_heal(self) -> bool:
-        """Return whether the members that are behind may catch up during the next steps before they heal.
-
-        All members get the same answer. The quorum must be a planned one, because the next quorum then
-        treats a member without a complete state as a joiner, and does not wait for its heal.
-        """
-        quorum, made = self.quorum, self.plan
-        if quorum is None or made is None or not quorum.after or self.drift.found:
-            return False
-        return bool(made.healing) and made.version.step > 0 and len(made.sources) >= self._min_replicas
-
-    def postpone_heal(self) -> None:
-        """Record that the members that are behind have loaded the state except for its large tensors."""
-        assert self.plan is not None, "a heal follows a plan"
-        self.behind, self.version, self.phase = self.plan.healing, self.plan.version, Phase.READY
-        self.plan = without_healing(self.plan, self.replica_id)
-        if self.replica_id in self.behind:
-            self.change_role(RoleEvent.CATCHING_UP_BEGAN)
-            self.trains_since = None
-
-    @property
-    def has_room(self) -> bool:
-        """Whether a member that catches up may heal when it is ready. Otherwise it is a hot spare."""
-        return self.plan is None or not 0 < self._max_replicas <= len(self.plan.sources)
-
-    @property
-    def is_overfull(self) -> bool:
-        """Whether the quorum must end instead of healing, because too many members would contribute."""
-        return self.quorum is not None and 0 < self._max_replicas < len(self.quorum.members)
-
-    @property
-    def needs_heal(self) -> bool:
-        """Whether the members that catch up must heal now, because too few others are going to stay."""
-        if self.leaving and self.role.may_contribute and self.plan is not None:
-            return len(self.plan.sources) <= self._min_replicas or self._strands(self.following)
-        return self._strands(self.following)
-
-    def _strands(self, following: Quorum | None) -> bool:
-        """Return whether too few members of `following` would hold the state."""
-        if not self.behind or following is None or self.plan is None:
-            return False
-        return sum(following.entry(name) is not None for name in self.plan.sources) < self._min_replicas
-
-    def continue_catching_up(self, *, heals: bool, is_checked: bool = False) -> None:
-        """Begin the next step, or heal first. All members must pass the same values.
-
-        `is_checked` means that the joiners' states were found to equal those of the members.
-        """
-        assert self.quorum is not None, "the rank is in a quorum"
-        self.phase = Phase.READY
-        if heals:
-            held = [BROKEN if one.replica_id in self.behind else self.version for one in self.quorum.members]
-            self.plan = plan(self.quorum, self.replica_id, versions=held)
-            self._stop_catching_up()
-            self.change_role(RoleEvent.CATCHING_UP_ENDED)
-            self._settle()
-            self.drift.is_checked = is_checked
-
-    def _stop_catching_up(self) -> None:
-        self.version, self.behind = self.held, ()
 
     # -- a step --------------------------------------------------------------------------------------
 
@@ -791,15 +713,14 @@ class Rank:
         """
         assert self.quorum is not None, "a vote needs a quorum"
         self.phase = Phase.VOTING
-        self._next = None if self.loop.place or self._cannot_serve or self._strands(ready) else ready
+        self._next = None if self.loop.place or self._cannot_serve else ready
         whole = ok and not self.error and self.version >= FRESH  # I5
         whole = whole and self.quorum.finished_at is None  # I11
         following = self._next.id if self._next is not None else ALL_LEAVE if self.leaving else self.quorum.id
         step = self.version.step
-        numbers = ballot(
+        return ballot(
             ok=whole, next=following, quorum_id=self.quorum.id, step=step, digest=digest, taken=taken
         )
-        return numbers if self.role.may_contribute else abstaining(numbers)
 
     def count(self, reduced: Sequence[int] | None) -> list[int]:
         """Evaluate the replicas' vote on whether to commit the step, and return the result as integers.
@@ -814,8 +735,7 @@ class Rank:
         if reduced is None:
             self.fail("a vote failed")
             return [1, 0, 0, 0]
-        participants = len(self.quorum.members) - len(self.behind)
-        verdict = tally(reduced, participants=participants, min_replicas=self._min_replicas)
+        verdict = tally(reduced, participants=len(self.quorum.members), min_replicas=self._min_replicas)
         if not verdict.commit:
             final = self.quorum.finished_at
             self.fail(verdict.why if final is None else f"the job has finished at step {final}")
@@ -867,7 +787,7 @@ class Rank:
         If this replica is not part of the next quorum, it leaves the job.
         """
         following, self._next = self._next, None
-        self.phase = Phase.CATCHING_UP if self.behind else Phase.READY
+        self.phase = Phase.READY
         if following is None and not self.all_leave:
             return
         assert self.quorum is not None, "the rank is in a quorum"
@@ -875,6 +795,5 @@ class Rank:
         self.following = None
         if following is None or following.entry(self.replica_id) is None:
             self.quorum, self.phase, self.planned = None, Phase.LEAVING, True
-            self._stop_catching_up()
         else:
             self._enter(following)

@@ -13,13 +13,11 @@ class Role(Enum):
 
     MEMBER = ("trains with its peers", "contribute", "decide", "serve", "save")
     REHEARSING = ("runs a step alone on a copy of the state, and has not asked to join yet",)
-    CATCHING_UP = ("follows the steps while it receives the state, or as a hot spare", "decide")
     STALE = ("holds the state, but its script is in an epoch that the job has left", "contribute", "serve")
-    STALE_CATCHING_UP = ("catches up, and its script is in an epoch that the job has left",)
 
     def __init__(self, _meaning: str, *rights: str) -> None:
         self.may_contribute = "contribute" in rights
-        """Whether its gradients, metrics and ballots count (I17)."""
+        """Whether its gradients, metrics and ballots count."""
         self.may_decide = "decide" in rights
         """Whether its script gets the same answers as its peers' scripts, and so decides as they do.
 
@@ -35,7 +33,7 @@ class Role(Enum):
         return _TRANSITIONS.get((self, event), self)
 
 
-STALE_ROLES = (Role.STALE, Role.STALE_CATCHING_UP)
+STALE_ROLES = (Role.STALE,)
 
 
 class RoleEvent(Enum):
@@ -43,21 +41,13 @@ class RoleEvent(Enum):
 
     REHEARSAL_BEGAN = auto()
     REHEARSAL_ENDED = auto()
-    CATCHING_UP_BEGAN = auto()
-    CATCHING_UP_ENDED = auto()
     STALE_EPOCH_BEGAN = auto()
     STALE_EPOCH_ENDED = auto()
 
 
 _TRANSITIONS = {
     (Role.MEMBER, RoleEvent.REHEARSAL_BEGAN): Role.REHEARSING,
-    (Role.MEMBER, RoleEvent.CATCHING_UP_BEGAN): Role.CATCHING_UP,
     (Role.MEMBER, RoleEvent.STALE_EPOCH_BEGAN): Role.STALE,
     (Role.REHEARSING, RoleEvent.REHEARSAL_ENDED): Role.MEMBER,
-    (Role.CATCHING_UP, RoleEvent.CATCHING_UP_ENDED): Role.MEMBER,
-    (Role.CATCHING_UP, RoleEvent.STALE_EPOCH_BEGAN): Role.STALE_CATCHING_UP,
     (Role.STALE, RoleEvent.STALE_EPOCH_ENDED): Role.MEMBER,
-    (Role.STALE, RoleEvent.CATCHING_UP_BEGAN): Role.STALE_CATCHING_UP,
-    (Role.STALE_CATCHING_UP, RoleEvent.STALE_EPOCH_ENDED): Role.CATCHING_UP,
-    (Role.STALE_CATCHING_UP, RoleEvent.CATCHING_UP_ENDED): Role.STALE,
 }

@@ -9,9 +9,6 @@ from collections.abc import Sequence
 
 import msgspec
 
-LOWEST = -(2**63)
-"""The number that has no effect on a MAX all-reduce."""
-
 OTHER_POSITIONS = "the members are at different positions in their data"
 
 
@@ -45,11 +42,6 @@ def ballot(*, ok: bool, next: int, quorum_id: int, step: int, digest: int = 0, t
     only in steps in which the members compare their states.
     """
     return [int(not ok), next, -next, step, -step, quorum_id, -quorum_id, digest, -digest, taken, -taken]
-
-
-def abstaining(numbers: Sequence[int]) -> list[int]:
-    """Return a ballot without its digest and its samples, for a member that catches up."""
-    return [*numbers[:-4], *[LOWEST] * 4]
 
 
 def tally(reduced: Sequence[int], *, participants: int, min_replicas: int) -> Verdict:

@@ -16,11 +16,10 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from typing import Any, TypeVar
 
-from ftkit.core.vote import LOWEST
 from ftkit.errors import Aborted, GroupError
 from ftkit.groups.link import StoreLink
 from ftkit.groups.store import join_address, split_address
@@ -96,9 +95,6 @@ class BallotBox:
         self.rank = 0
         self.size = 0
         """The number of ranks that vote, or 0 before `configure` has connected them."""
-        self._node = self._num_nodes = 0
-        """This rank's position in the tree, and the size of the tree, including the muted ranks."""
-        self._muted: Collection[int] = ()
         self._hostname = hostname
         self._lock = threading.Lock()
         self._parent: socket.socket | None = None
@@ -135,7 +131,7 @@ class BallotBox:
         Raise GroupError within `timeout_s` on failure. Raise Aborted at once if `abort` is called meanwhile.
         """
         assert not self.size, "a ballot box can be configured only once"
-        self.rank, self.size = self._node, self._num_nodes = rank, size
+        self.rank, self.size = rank, size
         if size > 1:
             link = self._link = StoreLink(store)
             try:
@@ -200,24 +196,12 @@ class BallotBox:
 
     # -- voting --------------------------------------------------------------------------------------
 
-    def mute(self, nodes: Collection[int], *, rank: int) -> None:
-        """Let the ranks that were configured as `nodes` receive all results without affecting them.
-
-        `size` then counts only the other ranks. `rank` is this rank's position among those, which a muted
-        rank shares with one of them. Each call replaces the previous one.
-        """
-        self._muted, self.rank, self.size = nodes, rank, self._num_nodes - len(nodes)
-
-    def highest(self, values: Sequence[int], *, timeout_s: float | None = None, heard: int = 0) -> list[int]:
+    def highest(self, values: Sequence[int], *, timeout_s: float | None = None) -> list[int]:
         """Return the element-wise maximum of all members' values; every member gets the same result.
-
-        The first `heard` values count even if this rank is muted.
 
         Raise GroupError if the vote fails or takes longer than `timeout_s` (by default the timeout given to
         the constructor). Raise Aborted after `abort`.
         """
-        if self._node in self._muted:
-            values = [*values[:heard], *[LOWEST] * (len(values) - heard)]
         return list(self._reduce("q", values, max, timeout_s))
 
     def total(self, value: float, *, timeout_s: float | None = None) -> float:
@@ -230,8 +214,6 @@ class BallotBox:
         This method raises the same errors as `highest`.
         """
         found: list[float] = []
-        if self._node in self._muted:
-            values = [0.0] * len(values)
         for start in range(0, len(values), _MOST_VALUES):
             part = values[start : start + _MOST_VALUES]
             found += self._reduce("d", part, operator.add, timeout_s)
@@ -244,7 +226,7 @@ class BallotBox:
             entries = b"".join(memoryview(part)[_LENGTH.size :] for part in parts)
             return _LENGTH.pack(len(entries)) + entries
 
-        entry = b"" if self._node in self._muted else _ENTRY.pack(self.rank, len(payload)) + payload
+        entry = _ENTRY.pack(self.rank, len(payload)) + payload
         answer = self._vote(_BYTES, 0, _LENGTH.pack(len(entry)) + entry, join, timeout_s)
         found, at = [b""] * self.size, _LENGTH.size
         while at < len(answer):
@@ -330,7 +312,7 @@ class BallotBox:
         `combine` receives this rank's body and then those of its children, and merges them into one.
         """
         self._check()
-        if self._num_nodes == 1:
+        if self.size == 1:
             return own
         self._since = self._beat = time.monotonic()
         self._limit_s = self.timeout_s if timeout_s is None else timeout_s
@@ -338,7 +320,7 @@ class BallotBox:
             return self._carry(code, count, own, combine)
         except (OSError, GroupError) as error:
             why = "timed out" if isinstance(error, TimeoutError) else str(error)
-            self._fail(f"a vote of rank {self._node} of {self._num_nodes} failed: {why}")
+            self._fail(f"a vote of rank {self.rank} of {self.size} failed: {why}")
             self._check()
             raise AssertionError from error  # Unreachable, because _check has raised.
         finally:

@@ -123,8 +123,9 @@ def _decode(text: bytes) -> Line:
     except msgspec.DecodeError:
         # Python's json module writes NaN for a NaN loss, although that is not valid JSON.
         line = msgspec.convert(json.loads(text), Line)
-    # `state` raises ValueError if the version is malformed.
-    if line.state.epoch < 0 and line.replica not in line.members:  # The replica was catching up.
+    # `state` raises ValueError if the version is malformed. Up to 0.3.0, a joiner logged steps that it only
+    # followed while it caught up.
+    if line.state.epoch < 0 and line.replica not in line.members:
         line.committed = False
     return line
 

@@ -13,7 +13,7 @@ import threading
 import weakref
 from contextlib import ExitStack, suppress
 from functools import partial
-from types import FrameType
+from types import FrameType, SimpleNamespace
 
 import torch
 
@@ -66,7 +66,6 @@ from ftkit.runtime.gpu_claim import claim_gpu
 from ftkit.runtime.interfaces.adapters import AdapterInterface
 from ftkit.runtime.interfaces.loaders import LoaderInterface
 from ftkit.runtime.interfaces.wrappers import WrapperInterface
-from ftkit.runtime.joining.catch_up import CatchUp
 from ftkit.runtime.joining.copy_ahead import CopyAhead
 from ftkit.runtime.joining.copy_source import CopySource
 from ftkit.runtime.joining.rehearsal import Rehearsal
@@ -223,6 +222,7 @@ class Engine:
             lambda: self.bootstrap.group_store,
         )
         self._add_features()
+        self.catch_up = SimpleNamespace(shown_id=lambda: self.standing.quorum_id)
         opened.callback(Watchdog(self.step).close)
         opened.callback(self.step.stop)  # It runs first, while the watchdog can still unblock it.
         if not settings.alone:
@@ -262,13 +262,8 @@ class Engine:
             )
         streams = RandomStreams(self.state, step.rank, self.settings.group_rank)
         features.add(streams, UpdateDraws(self.state, step))
-        source: CopySource | None = None
-        self.catch_up = CatchUp(step, self.state, self.copy_ahead, lambda: source.step_s() if source else 0.0)
         if (live := self._healer.live) is not None:
-            source = CopySource(
-                live, self.state, step.quorums, self.catch_up.shown_id, lambda: self.script.num_loops_left
-            )
-            features.add(source)
+            features.add(CopySource(live, self.state, step.quorums, lambda: self.script.num_loops_left))
         if self.checkpoints is not None:
             self.checkpoints.contents.own = streams
             saver = ValidationSave(
@@ -276,8 +271,6 @@ class Engine:
             )
             features.add(*filter(None, [self.checkpoints.snapshots]), self.checkpoints, saver)
             self.opened.callback(saver.stop)
-        features.add(self.catch_up)
-        self.opened.callback(self.catch_up.close)
         if num_ranks > 1 and self.settings.replicated_ranks is None:
             features.add(RankCheck(num_ranks, self._unsharded_weights))
 
@@ -508,8 +501,6 @@ class Engine:
         try:
             self.driver.finish_step(sys.exc_info()[1])  # The script's own update may have failed.
             if self.driver.joined and self.mailbox.fatal is None and not self.mailbox.gone:
-                if ended:
-                    self.catch_up.complete()
                 self.step.close(PATIENCE_S if ended and self.settings.digest_every else 0.0)
                 if ended or not has_crashed():
                     self._before_exit(ended=ended)

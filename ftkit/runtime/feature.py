@@ -64,8 +64,6 @@ class Feature:
     def on_vote(self) -> None:
         """Finish this feature's work in the step. Collectives are allowed, and the step may still fail."""
 
-    def before_ballot(self) -> None:
-        """Act after the step's last all-reduce. The optimizer does not step until this method returns."""
 
     def ballot(self) -> Numbers | None:
         """Return this feature's part of the vote, or None if it has no part on any member."""
@@ -112,10 +110,6 @@ class Feature:
         """Whether a quorum must form even with fewer than `min_replicas` members, to save the state."""
         return False
 
-    @property
-    def wants_hot_spare(self) -> bool:
-        """Whether this replica asks to catch up in a quorum that is full."""
-        return False
 
     def during_request(self, *, in_step: bool) -> AbstractContextManager[None]:
         """Return a context in which this rank requests a quorum and waits for it."""

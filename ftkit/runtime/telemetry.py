@@ -29,7 +29,6 @@ class TimelineEvent(msgspec.Struct, frozen=True, kw_only=True):
     * `drifted`: the replicas in `members` diverged from the majority, `kept`, and recover from it.
     * `copied_ahead`: this replica has copied a peer's state, while the others were training.
     * `rehearsed`: this replica has spent `seconds` on one step of its own before joining.
-    * `catching_up` and `caught_up`: this replica has begun or ceased to follow the steps of a `source`.
     * `healing` and `healed`: a state transfer to this replica has started or finished. Like `copied_ahead`,
       `healed` has the received `bytes`, and the `bytes_kept` that were already present.
     * `salvaged`: the surviving replicas redo the step's all-reduce.

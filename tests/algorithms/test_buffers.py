@@ -14,9 +14,8 @@ from torch import nn
 
 import ftkit
 from ftkit.algorithms import buffer_table, buffers
-from ftkit.core.role import Role
 from ftkit.errors import StateDiffers
-from ftkit.manager import passes_of, state_of, wrapper_interface
+from ftkit.manager import passes_of, state_of
 from ftkit.runtime.state.registry import STRUCTURE
 from ftkit.runtime.state.tree import tensors_in
 
@@ -359,24 +358,6 @@ def test_a_weight_that_changes_outside_forward_is_reported_by_name(replicas):
                 optimizer.step()
 
     replicas(2, train, digest_every=2, min_replicas=1, expected_replicas=2, join_timeout=60, **PATIENT)
-
-
-@pytest.mark.parametrize("catches_up", [False, True])
-def test_a_download_during_the_forward_pass_is_not_a_write_of_the_model(monkeypatch, catches_up):
-    """The joiner alone would leave the weight out of its digest, so the next comparison would fail a step."""
-    model = nn.Linear(2, 2)
-
-    def download(*_):
-        model.weight.data.add_(1.0)
-
-    model.register_forward_pre_hook(download)
-    with ftkit.Manager(state={"model": model}, alone=True) as manager:
-        net, runtime = ftkit.DistributedDataParallel(manager, model), wrapper_interface(manager)
-        manager.start_step()
-        with monkeypatch.context() as patch:
-            patch.setattr(type(runtime), "role", Role.CATCHING_UP if catches_up else Role.MEMBER)
-            net(torch.ones(1, 2))
-        assert len(state_of(manager).divergence.exempt) == (not catches_up)
 
 
 class Counting(nn.Module):

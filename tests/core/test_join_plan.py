@@ -12,15 +12,13 @@ from ftkit.core.join_plan import PATHS, Conditions, Stages, choose_stages, loss_
 
 SMALL_JOB = Conditions(num_members=2, step_s=1.0, work_s=0.8, warm_up_s=0.1, transfer_s=0.4, trained_s=0.4)
 SLOW_LINK = {"transfer_s": 20.0, "trained_s": 20.0}
-COPY, REHEARSAL, ALL = Stages(True), Stages(True, True), Stages(True, True, True)
+COPY, REHEARSAL = Stages(True), Stages(True, True)
 
 CASES = {
     "few replicas": ({}, Stages()),
     "few replicas on a slow link": (SLOW_LINK, Stages()),
-    "more replicas on a slow link": ({**SLOW_LINK, "num_members": 7}, Stages(True, False, True)),
-    "eight ranks that would each download": ({**SLOW_LINK, "num_members": 7, "num_copies": 8}, Stages()),
-    "a link that the gradients fill": ({**SLOW_LINK, "num_members": 7, "work_s": 0.1}, Stages()),
-    "many replicas": ({"num_members": 100, "warm_up_s": 2.0, "transfer_s": 2.0, "trained_s": 2.0}, ALL),
+    "more replicas on a slow link": ({**SLOW_LINK, "num_members": 7}, Stages()),
+    "many replicas": ({"num_members": 100, "warm_up_s": 2.0, "transfer_s": 2.0, "trained_s": 2.0}, REHEARSAL),
     "many replicas and a short heal": ({"num_members": 100, "warm_up_s": 2.0, "trained_s": 0.1}, REHEARSAL),
     "many replicas that would hardly notice a heal": ({"num_members": 100}, Stages()),
     "a member that has compiled with a warm cache": (
@@ -57,7 +55,7 @@ def test_the_choice_fits_the_job(name: str) -> None:
 
 @pytest.mark.parametrize("name", CASES)
 def test_settings_overrule_the_estimate(name: str) -> None:
-    for forced in itertools.product((None, False, True), repeat=3):
+    for forced in itertools.product((None, False, True), repeat=2):
         if forced[0] is False and any(forced):  # The settings refuse this.
             continue
         stages = choose_stages(SMALL_JOB._replace(**CASES[name][0]), *forced)

@@ -15,9 +15,9 @@ WORK = ("reset", "anneal", "shrink", "validate", "history", "barrier")
 """What a script may do at the head or at the tail of an epoch."""
 JOINS = {
     "default": {},
-    "heal": {"REHEARSE": 0, "CATCH_UP": 0, "COPY_AHEAD": 0, "DIGEST_EVERY": 2},
+    "heal": {"REHEARSE": 0, "COPY_AHEAD": 0, "DIGEST_EVERY": 2},
     "rehearse": {"REHEARSE": 1, "DIGEST_EVERY": 2},
-    "catch up": {"CATCH_UP": 1, "DIGEST_EVERY": 2},
+    "copy": {"REHEARSE": 0, "COPY_AHEAD": 1, "DIGEST_EVERY": 2},
 }
 """The settings of each way of joining."""
 

@@ -78,13 +78,13 @@ def test_sharded_groups_survive_kills(tmp_path: Path, groups: int, sizes: str) -
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_joiners_that_catch_up_survive_kills(tmp_path: Path, ranks: int) -> None:
+def test_joiners_survive_kills_in_each_stage(tmp_path: Path, ranks: int) -> None:
     """The joiner and its source die in each stage. An unsharded state is too large for a snapshot."""
     kinds = [*STAGES, "kill-joiner", "kill-source", "kill-in-closing", "kill-in-meeting", "drain", "freeze"]
-    words = ("--groups", 3, "--nproc-per-group", ranks, "--count", len(kinds), "--catch-up")
+    words = ("--groups", 3, "--nproc-per-group", ranks, "--count", len(kinds))
     words += ("--train=--width 256 --layers 2" + " --shard" * (ranks > 1),)
     check(run(tmp_path, *words, "--every", 2, "--faults", ",".join(kinds), "--max-pause", 60), len(kinds))
-    assert any('"caught_up"' in path.read_text() for path in (tmp_path / "journal").glob("*.jsonl"))
+    assert any('"rehearsed"' in path.read_text() for path in (tmp_path / "journal").glob("*.jsonl"))
 
 
 def test_a_job_survives_a_random_fault_plan(tmp_path: Path) -> None:

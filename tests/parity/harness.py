@@ -118,20 +118,16 @@ def run_ftkit(
     etcd: str,
     *,
     killed: bool,
-    followed: bool = False,
     planned_epochs: bool = False,
 ) -> list[dict]:
-    """Return the result of each rank, or nothing if ftkit refuses the situation as it should.
-
-    With `followed`, a further replica joins and catches up until the end. Its result is not returned.
-    """
+    """Return the result of each rank, or nothing if ftkit refuses the situation as it should."""
     kill = situation.kill() if killed else None
     late = situation.starts_late and not killed
     settings = {"ETCD": etcd, "JOB": uuid.uuid4().hex, "RUN_ID": "parity", "LEASE_TTL": 30}
     size, ranks = situation.replicas, situation.ranks
     minimum = size if situation.rejoins and not late else 1
     settings |= {"MIN_REPLICAS": minimum, "EXPECTED_REPLICAS": size, "DIGEST_EVERY": 2}
-    settings |= {"CATCH_UP": 1, "REHEARSE": 0} if followed else {"REHEARSE": 1}
+    settings |= {"REHEARSE": 1}
     settings |= {"PLANNED_EPOCHS": 1} if planned_epochs else {}
 
     with Job(situation, folder) as job:
@@ -147,8 +143,7 @@ def run_ftkit(
                     env | dict.fromkeys(("RANK", "LOCAL_RANK") * (ranks > 1), str(rank)),
                     ftkit=True,
                     size=size * ranks,
-                    index=min(index, size - 1) * ranks + rank,
-                    follows=index == size,
+                    index=index * ranks + rank,
                     kill=kill,
                 )
                 for rank in range(ranks)
@@ -161,11 +156,6 @@ def run_ftkit(
         if situation.refused:
             _require_refusal(job, situation.refused)
             return []
-        if followed:
-            job.wait(lambda: replicas[0].steps(), "the first step", replicas)
-            joiners = start(size, None)
-            job.wait(lambda: all(p.child.poll() is not None for p in joiners), "the joiner's end", joiners)
-            job.require((folder / "has_followed").exists(), "the joiner did not catch up")
         if kill:
             lost = slice(kill["victim"] + 1 - ranks, kill["victim"] + 1)
             *others, victim = replicas[lost]

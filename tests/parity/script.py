@@ -34,8 +34,6 @@ class Run:
     """Names the files of this process."""
     kill: dict | None
     layout: str
-    follows: bool = False
-    """Whether this is a further replica that only catches up. It has the index of the last replica."""
 
     @property
     def is_sharded(self) -> bool:
@@ -73,23 +71,6 @@ def flatten(value: object, name: str = "") -> dict[str, dict]:
     return {name: {"type": f"{tensor.dtype}{[*tensor.shape]}", "values": numbers.double().flatten().tolist()}}
 
 
-def keep_joiner_behind(*, is_joiner: bool) -> None:
-    """Let a further replica join after the second step, and catch up for as long as the job lasts."""
-    from ftkit.core.rank import Rank
-    from ftkit.runtime.joining.catch_up import CatchUp
-
-    after_commit, Rank.has_room = CatchUp.on_commit, False  # as for a hot spare
-
-    def on_commit(self: CatchUp) -> None:
-        after_commit(self)
-        if is_joiner and not self._rank.role.may_contribute:
-            Path("has_followed").touch()
-        while not is_joiner and self._rank.version.step == 1 and self._quorums.enterable() is None:
-            time.sleep(0.02)
-
-    CatchUp.on_commit = on_commit
-
-
 def main(order: dict) -> None:
     os.chdir(order["folder"])
     run = Run(**order["run"])
@@ -103,8 +84,6 @@ def main(order: dict) -> None:
         _GROUPS.append(dist.group.WORLD)
     elif run.is_sharded:
         dist.init_process_group("gloo")
-    if run.ftkit and os.environ.get("FTKIT_CATCH_UP"):
-        keep_joiner_behind(is_joiner=run.follows)
     function = getattr(importlib.import_module(order["module"]), order["function"])
     register_optimizer_step_post_hook(run.record_rate)
     torch.set_default_dtype(torch.float64)

@@ -14,8 +14,8 @@ PER_KIND = 3
 """How many situations of each kind `make check` runs per framework. It runs all plain torch situations."""
 SAMPLE = 3
 """How many situations `make check` runs in each layout with several ranks per group."""
-FOLLOWED = ("with_lightning", "with_hugging_face")
-"""The modules of which `make check` runs one situation with a joiner that catches up."""
+STEADY = ("with_lightning", "with_hugging_face")
+"""The modules of which `make check` runs one situation without a fault."""
 REPEATS = """
     dataloader_drop_last shuffled_stream_over_three_epochs drop_last_with_a_remainder short_last_batch
     sync_batchnorm_flag strategy_finds_unused_parameters"""
@@ -31,7 +31,7 @@ def cases():
             is_extended |= one.name in REPEATS.split() or one.starts_late  # Its steady run stays.
             mark = pytest.mark.extended if is_extended else pytest.mark.slow
             yield pytest.param(one, True, id=f"{one.module}-{one.name}-kill", marks=mark)
-        if one.refused or one.starts_late:  # The others run without a fault in the test with a joiner.
+        if one.refused or one.starts_late:  # The others run without a fault in a test of their own.
             yield pytest.param(one, False, id=f"{one.module}-{one.name}-steady", marks=pytest.mark.slow)
 
 
@@ -68,10 +68,10 @@ def test_ftkit_trains_the_same_model_as_torch(situation, killed, oracle, etcd_ur
     harness.compare(situation, replicas, oracle)
 
 
-def cases_with_a_joiner():
-    found = [one for one in SITUATIONS if not one.refused]
+def steady_cases():
+    found = [one for one in SITUATIONS if not (one.refused or one.starts_late)]
     sample = [
-        random.Random(module).choice([one for one in found if one.module == module]) for module in FOLLOWED
+        random.Random(module).choice([one for one in found if one.module == module]) for module in STEADY
     ]
     for one in found:
         mark = pytest.mark.slow if one in sample else pytest.mark.extended
@@ -79,9 +79,9 @@ def cases_with_a_joiner():
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("situation", [*cases_with_a_joiner()])
-def test_a_joiner_that_catches_up_changes_nothing(situation, oracle, etcd_url, tmp_path):
-    replicas = harness.run_ftkit(situation, tmp_path / "ftkit", etcd_url, killed=False, followed=True)
+@pytest.mark.parametrize("situation", [*steady_cases()])
+def test_a_job_without_a_fault_trains_the_same_model(situation, oracle, etcd_url, tmp_path):
+    replicas = harness.run_ftkit(situation, tmp_path / "ftkit", etcd_url, killed=False)
     harness.compare(situation, replicas, oracle)
 
 

@@ -170,10 +170,11 @@ def test_a_joiner_receives_pieces_while_its_own_step_occupies_the_gpu(thread: Th
         LiveState(source).note(theirs)
         live = LiveState(joiner)
         live.note(ours)
-        live.wait_for_update()
-        pieces = dict.fromkeys(live.regions, range(2**23))
+        torch.cuda.synchronize()
+        pieces, into = dict.fromkeys(live.regions, range(2**23)), live.memories()
         with busy(torch.cuda.current_stream()):
-            assert thread.submit(live.fetch, source.address, pieces, deadline_s=PATIENCE_S).result(PATIENCE_S)
+            options = {"deadline_s": PATIENCE_S, "verify": False, "pieces": pieces, "paced": False}
+            thread.submit(joiner.fetch_offer, source.address, into, **options).result(PATIENCE_S)
     assert content(ours) == content(theirs)
 
 

@@ -54,7 +54,7 @@ class Checks:
         self.num_quorums = 0
         self.formed_at = 0.0
         """The time at which the newest quorum was written."""
-        self.num_failed = self.num_catching_up = 0
+        self.num_failed = 0
         self.failures: list[tuple[float, str, str]] = []
         self.last_commit = 0.0
         self.longest_gap = 0.0
@@ -321,16 +321,10 @@ class Checks:
             if trainer.version.step % SAVED_EVERY == 0:
                 self.job.saved = trainer.replica.checkpoint
 
-    def has_contributors(self, behind: tuple[str, ...], *quorums: Quorum | None) -> None:
-        """Check I17: members that catch up neither count for `min_replicas` nor are left on their own."""
-        if 0 < self.job.policy.max_replicas < len(quorums[0].members) - len(behind):
-            raise Violation("I17", f"a spare contributes to quorum {quorums[0].id}")
-        if not behind:
-            return
-        self.num_catching_up += 1
-        for members in filter(None, quorums):
-            if sum(one.replica_id not in behind for one in members.members) < self.job.policy.min_replicas:
-                raise Violation("I17", f"quorum {members.id} relies on {behind}, which only catch up")
+    def within_limit(self, quorum: Quorum) -> None:
+        """Check I17: no more than `max_replicas` members commit a step."""
+        if 0 < self.job.policy.max_replicas < len(quorum.members):
+            raise Violation("I17", f"a spare contributes to quorum {quorum.id}")
 
     def _repeats_last_step(self, trainer: Process, quorum: Quorum) -> bool:
         """Return whether a commit repeats the last step for a member that has missed its vote."""

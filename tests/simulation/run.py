@@ -16,7 +16,6 @@ import msgspec
 from ftkit.core.machine import Member
 from ftkit.core.model import Policy
 from ftkit.core.planned_change import PAUSE_S
-from tests.simulation.catching_up import CatchingUpProcess
 from tests.simulation.checks import Checks
 from tests.simulation.faults import HANGS, KINDS, LIVES, REFUSALS, Fault, draw, relief, strike
 from tests.simulation.replica import Job, Replica
@@ -68,8 +67,6 @@ class Schedule:
     """The number of steps in the script's loop. Each step trains different parameters, as in a GAN."""
     saves: bool = False
     """Whether the job has a `checkpoint_dir`."""
-    catches_up: bool = False
-    """Whether joiners catch up during a few steps before they heal."""
     ailment: str = ""
     """What is wrong with a member or with some batches; see `wrong.py`."""
     expect: str = ""
@@ -95,8 +92,6 @@ class Outcome:
         return "\n".join(lines)
 
 
-CATCH_UP_FROM = 10**9
-"""The first seed of `draw_any` in which joiners catch up."""
 WITHOUT_WIPE = [k for k in KINDS if k != "wipe"]
 
 
@@ -129,8 +124,6 @@ def run(
     job.num_questions, job.num_places = schedule.num_questions, schedule.num_places
     job.num_steps, job.overshoot = schedule.num_steps, schedule.overshoot
     job.checks.forgiving = any(f.what == "wipe" for f in schedule.faults)
-    if schedule.catches_up:
-        job.process_class = CatchingUpProcess
     if schedule.ailment:
         job.process_class, job.ailment, job.max_retries = WrongProcess, Ailment(schedule.ailment), MAX_RETRIES
     if schedule.saves:
@@ -297,8 +290,6 @@ def _bound_quorums(job: Job, schedule: Schedule) -> None:
 
 def draw_any(seed: int) -> Schedule:
     """Draw a schedule of any kind. About one in eight may wipe etcd, and many target a special scenario."""
-    if seed >= CATCH_UP_FROM:
-        return draw_catching_up(seed - CATCH_UP_FROM)
     if seed % 32 == 4:
         return draw_hang(seed)
     if seed % 32 == 20:
@@ -329,11 +320,6 @@ def draw_any(seed: int) -> Schedule:
 def draw_refusals(seed: int) -> Schedule:
     """Draw a schedule in which dead and live members refuse connections, among other faults."""
     return draw_schedule(seed, kinds=[*WITHOUT_WIPE, *6 * [*REFUSALS], *3 * ["bad collectives", "join"]])
-
-
-def draw_catching_up(seed: int) -> Schedule:
-    """Draw a schedule of any kind in which joiners catch up."""
-    return replace(draw_any(seed), catches_up=True)
 
 
 AILMENTS = (*DISAGREEMENTS, *SICKNESSES, *HARMLESS)

@@ -5,9 +5,7 @@ import subprocess
 from pathlib import Path
 
 SPAN = 10**9
-"""`draw_any` gives each family of schedules this many seeds."""
-COUNTS = (100, 25)
-"""How many seeds to take from the general schedules, and from those in which a joiner catches up."""
+COUNT = 125
 
 
 def commit():
@@ -19,6 +17,6 @@ def commit():
 
 
 def fresh_seeds():
-    """Return one range of seeds for each family of schedules."""
-    first = random.Random(commit()).randrange(SPAN - max(COUNTS))
-    return [range(n * SPAN + first, n * SPAN + first + count) for n, count in enumerate(COUNTS)]
+    """Return a range of seeds for `draw_any`."""
+    first = random.Random(commit()).randrange(SPAN - COUNT)
+    return range(first, first + COUNT)

@@ -26,7 +26,6 @@ from tests.simulation.faults import Fault
 from tests.simulation.run import (
     Schedule,
     draw_any,
-    draw_catching_up,
     draw_end,
     draw_evaluation,
     draw_flap,
@@ -76,21 +75,14 @@ def propose_without_compare(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(keeper.Keeper, "_put_quorum", put_quorum)
 
 
-def a_member_that_catches_up_claims_its_version(patch: pytest.MonkeyPatch) -> None:
-    """A member that catches up reports the version that it counts, so it is taken for a source."""
-    patch.setattr(Rank, "held", property(lambda self: self.version))
+def a_spare_joins_a_full_quorum(patch: pytest.MonkeyPatch) -> None:
+    """A planned change ignores `max_replicas`."""
+    follow = proposing.follow
 
+    def without_limit(view, running, version, policy, now, **options):
+        return follow(view, running, version, msgspec.structs.replace(policy, max_replicas=0), now, **options)
 
-def the_sources_leave_a_member_that_catches_up(patch: pytest.MonkeyPatch) -> None:
-    """The members enter a planned quorum in which too few of them hold the state."""
-    patch.setattr(Rank, "_strands", lambda self, following: False)
-    patch.setattr(Rank, "needs_heal", False)
-
-
-def a_hot_spare_heals_without_room(patch: pytest.MonkeyPatch) -> None:
-    """A hot spare heals when it has caught up, so more than `max_replicas` members contribute."""
-    patch.setattr(Rank, "has_room", True)
-    patch.setattr(Rank, "is_overfull", False)
+    patch.setattr(proposing, "follow", without_limit)
 
 
 def hangs_are_not_detected(patch: pytest.MonkeyPatch) -> None:
@@ -665,6 +657,17 @@ LONG_SECTION = Schedule(
     faults=(Fault(5.0, "compile", 0, 50.0), Fault(5.5, "lose peers", 0, 4.0)),
 )
 """Restarted replicas enter a quorum with the holder, which cannot serve them, so nobody complains."""
+LATE_WRITES = Schedule(
+    15,
+    3,
+    window=12.0,
+    faults=(
+        Fault(0.0, "late writes", 0, 12.0),
+        Fault(0.0, "doubled writes", 0, 12.0),
+        Fault(2.0, "resume in an emptied etcd", 0, 4.0),
+        Fault(7.0, "resume in an emptied etcd", 1, 4.0),
+    ),
+)
 CRASH_LOOP = scripted(
     Fault(3.0, "bad heals", 1, 15.0),
     *(Fault(3.0 + second, "crash", 1) for second in range(14)),
@@ -725,13 +728,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (the_first_replica_starts_alone, "I12", several(draw_start)),
     (every_quorum_pauses_before_a_join, "I15", several(draw_flap)),
     (a_failed_heal_starts_no_pause, "I15", several(draw_flap)),
-    (a_member_that_catches_up_claims_its_version, "I5", several(draw_catching_up)),
-    (
-        the_sources_leave_a_member_that_catches_up,
-        "I17",
-        lambda: (draw_catching_up(seed) for seed in range(1, MOST_SEEDS, 16)),
-    ),
-    (a_hot_spare_heals_without_room, "I17", several(draw_catching_up)),
+    (a_spare_joins_a_full_quorum, "I17", several(draw_schedule)),
     (hangs_are_not_detected, "I6", HANGS),
     (failures_of_peers_count, "I13", CRASH_LOOP),
     (any_abort_is_a_complaint, "I13", HANGS),
@@ -747,9 +744,9 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (quorum_ids_ignore_an_old_abort, "I6", lambda: [draw_any(5050423)]),
     (a_restored_quorum_is_taken_for_the_newest, "I9", lambda: itertools.islice(WIPED_PLAN(), 98, None)),
     (a_joiner_that_leaves_is_proposed_again, "I6", lambda: [draw_any(951035478)]),
-    (revisions_outlive_their_lease, "I6", lambda: [draw_any(1200019721)]),
+    (revisions_outlive_their_lease, "I6", lambda: [LATE_WRITES]),
     (a_proposal_compares_only_the_revision, "I2", lambda: [draw_any(961003881)]),
-    (a_busy_holder_is_replaced_like_a_vanished_one, "I1", lambda: [draw_any(1301002730)]),
+    (a_busy_holder_is_replaced_like_a_vanished_one, "I1", lambda: [replace(draw_any(301002730), seed=3)]),
     (a_section_counts_only_after_a_complaint, "I1", lambda: [LONG_SECTION]),
     (
         only_the_writer_records_the_end,

@@ -16,7 +16,6 @@ from tests.simulation.run import (
     POLICY,
     Schedule,
     draw_any,
-    draw_catching_up,
     draw_end,
     draw_evaluation,
     draw_flap,
@@ -73,7 +72,6 @@ def test_no_schedule_breaks_an_invariant(block: int) -> None:
         720004651,
         900010186,
         951035478,
-        1200019721,
     ],
 )
 def test_rare_schedules_that_once_failed_still_pass(seed: int) -> None:
@@ -104,7 +102,6 @@ def test_rare_schedules_that_once_failed_still_pass(seed: int) -> None:
         draw_evaluation,
         draw_last_holder,
         draw_refusals,
-        draw_catching_up,
     ],
 )
 @pytest.mark.parametrize(

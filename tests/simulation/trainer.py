@@ -84,7 +84,7 @@ class Trainer:
         """The quorum in which the group trains, or None if it is not training."""
         at_work = (Phase.READY, Phase.COMPUTING, Phase.VOTING, Phase.APPLYING)
         rank = self.ranks[0].rank
-        return rank.quorum if rank.phase in at_work and rank.replica_id not in rank.behind else None
+        return rank.quorum if rank.phase in at_work else None
 
     @property
     def leaves(self) -> bool:
@@ -188,7 +188,6 @@ class Process:
         self.rank = Rank(
             self.name,
             min_replicas=job.policy.min_replicas,
-            max_replicas=job.policy.max_replicas,
             max_retries=job.max_retries,
             digest_every=DIGEST_EVERY,
             patience_s=PATIENCE_S,
@@ -240,7 +239,7 @@ class Process:
     @property
     def version(self) -> Version:
         """The version of this rank's state."""
-        return self.rank.held
+        return self.rank.version
 
     # -- the process ------------------------------------------------------------------------------
 
@@ -496,9 +495,7 @@ class Process:
             self.boundary()
             return
         self._asked = True
-        want = self.rank.want(
-            offered=self._offered, unreached=self._unreached(), hot_spare=self._wants_hot_spare()
-        )
+        want = self.rank.want(offered=self._offered, unreached=self._unreached())
         self.world.say(self.name, "wants a quorum at %s (%s)", want.version, want.failed)
         self.tell(want)
         if self.rank.resumes:
@@ -508,9 +505,6 @@ class Process:
             self.later(REPROBE_S, self._look_around, want.unreached)
         if want.version == BROKEN:
             self.later(HOPELESS_S, self._despair)
-
-    def _wants_hot_spare(self) -> bool:
-        return False
 
     def _unreached(self) -> tuple[str, ...]:
         """Return the members of the last quorum whose hosts do not respond, if its rendezvous failed."""
@@ -609,7 +603,7 @@ class Process:
         job = self.replica.job
         found = [group.members[r] for r in plan.sources if r not in group.left]
         sources = [s for s in found if s.trainer.runs() and job.can_talk(self, s)]
-        early = (Phase.MEETING, Phase.COMPARING, Phase.COMPUTING, Phase.CATCHING_UP)
+        early = (Phase.MEETING, Phase.COMPARING, Phase.COMPUTING)
         if any(s.rank.phase in early for s in sources):  # A source is not ready to send its state yet.
             self.later(0.05, self._end_heal)
             return
@@ -677,7 +671,7 @@ class Process:
         ballot = self.rank.ballot(
             ok=not self.trainer.fenced(), ready=following if ready else None, digest=digest
         )
-        if ballot[0] == 0 and self.rank.role.may_contribute:
+        if ballot[0] == 0:
             self.replica.job.checks.voted_ok(self)
             self._pending = mix(self.state, quorum, step, place)
         self._collect(("vote", step), COLLECTIVE_S, ballot)
@@ -722,12 +716,10 @@ class Process:
             return
         self.drifted = self.drifted and not self.rank.compares()
         before, version, self.state = self.state, self.rank.version, self._pending
-        behind, following = self.rank.behind, self.rank._next
         self.rank.applied()
-        if self.name not in behind:
-            self.num_commits += 1
-            job.checks.commit(self, quorum, version, before)
-            job.checks.has_contributors(behind, quorum, following)
+        self.num_commits += 1
+        job.checks.within_limit(quorum)
+        job.checks.commit(self, quorum, version, before)
         if self._reported_quorum != quorum.id:
             self._reported_quorum = quorum.id
             self.tell(ev.Entered(quorum.id, self.rank.version))
@@ -771,7 +763,7 @@ class Process:
         rank.phase, rank.quorum = Phase.LEAVING, None
         since = rank.trains_since or 0
         self.goodbye = ev.Goodbye(
-            version=rank.held, finished=tells, reached_end=not self._num_discarded, trains_since=since
+            version=rank.version, finished=tells, reached_end=not self._num_discarded, trains_since=since
         )
         self.world.say(self.name, "reaches the end of its script at %s", rank.version)
         self.tell(self.goodbye)

@@ -158,15 +158,3 @@ def test_a_process_group_carries_only_the_tensors_that_differ() -> None:
         joiner.fetch([first.address, second.address], "v", into, deadline_s=30, reuse=True)
     assert all(torch.equal(into[name], state[name]) for name in state)
     assert 2 * MB <= sum(group.bytes_sent for group in groups) < 2 * MB + KB
-
-
-def test_a_tensor_that_the_caller_has_compared_is_only_sampled(make_transport: Make) -> None:
-    state = new_state(4)
-    into = with_changes(state, 1)
-    into["p2"][-1] += 1
-    into["p3"][-1] += 1
-    source, joiner = make_transport(chunk_bytes=256 * KB), make_transport()
-    source.publish("v", state)
-    joiner.current = {(into[name].data_ptr(), MB) for name in ("p0", "p1", "p2")}
-    joiner.fetch([source.address], "v", into, deadline_s=30, reuse=True)
-    assert [name for name in state if not torch.equal(into[name], state[name])] == ["p2"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Container, Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -119,8 +119,6 @@ class Settings:
     """
     to_device: bool = False
     """Whether the receiving function in the field `stream` can write directly to GPU memory."""
-    current: Container[tuple[int, int]] = ()
-    """See `HTTPTransport.current`."""
     paced: bool = False
     """Whether to download from other hosts on one connection and in short bursts; see `paced.py`."""
     verifies: bool = True

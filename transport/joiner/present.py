@@ -8,8 +8,7 @@ The tensors are compared in pieces, in two passes:
 
 Pieces on a GPU are compared there instead, in one pass. If the sender cannot do that, the two passes follow.
 
-A piece is left out of the download only if the checksums of its whole content are equal, or if the
-caller has compared them (`HTTPTransport.current`).
+A piece is left out of the download only if the checksums of its whole content are equal.
 """
 
 from __future__ import annotations
@@ -79,8 +78,7 @@ class Comparison:
         chosen = [
             n for n, p in enumerate(pieces) if self._memories[p.block] is not None and p.nbytes > HASH_BYTES
         ]
-        equal = self._current(chosen)
-        chosen = [n for n in chosen if n not in equal]
+        equal: dict[int, bool] = {}
         if self._context.settings.reuse and self._context.selection is None:
             equal |= self._equal("sums", [n for n in chosen if on_device(self._memory(pieces[n].block))])
         chosen = [n for n in chosen if n not in equal]
@@ -89,16 +87,6 @@ class Comparison:
         alike = self._equal("probes", sorted(probed))
         equal |= self._equal("pieces", [n for n in chosen if n not in probed or alike.get(n)])
         return [equal.get(number, False) for number in range(len(pieces))]
-
-    def _current(self, chosen: list[int]) -> dict[int, bool]:
-        """Mark the pieces of the tensors that the caller has compared, if their first probe confirms it."""
-        pieces, current = self._pieces, self._context.settings.current
-        firsts = ((n, self._memory(pieces[n].block)) for n in chosen if current and not pieces[n].low)
-        alike = self._equal(
-            "probes", [n for n, memory in firsts if (memory.data_ptr(), len(memory)) in current]
-        )
-        blocks = {pieces[n].block for n, is_alike in alike.items() if is_alike}
-        return {n: True for n in chosen if pieces[n].block in blocks}
 
     def _memory(self, block: int) -> torch.Tensor:
         memory = self._memories[block]

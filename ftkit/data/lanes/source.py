@@ -221,7 +221,7 @@ class LanedSource:
         """Load the batch whose turn it is. Return the report, and the batch with its place."""
         cursors = table.owned_by(me)
         ready = self._pool.ready(cursors, moved, needs_all=not self._is_running)
-        slot = table.owners.index(me) if me in table.owners else -1  # A replica that catches up only listens.
+        slot = table.owners.index(me)
         identity = zlib.crc32(ascii((table.identity, table.batch_size, table.mix, table.revision)).encode())
         report = Report(slot, identity, self._loader.num_workers or 1, self._is_running)
         if abstains or not ready:

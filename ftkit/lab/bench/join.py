@@ -112,9 +112,9 @@ def _trial(job: ChaosJob, steps: int, phase: float, usual_peaks: dict[int, int],
     longest_s = max(pause.seconds for pause in others if life.since < pause.until <= settled)
     # One more member makes the all-reduce slower, so the usual step is the one that the join leads to.
     usual_s = median([pause.seconds for pause in others if pause.until > settled])
-    ahead, rehearsed, swept, healed, (trained,), (state,) = (
+    ahead, rehearsed, healed, (trained,), (state,) = (
         [line.bytes for line in life.lines if line.kind == kind]
-        for kind in ("copied_ahead", "rehearsed", "catching_up", "healed", "trained", "state")
+        for kind in ("copied_ahead", "rehearsed", "healed", "trained", "state")
     )
     ready = next(line.monotonic for line in life.lines if line.kind == "state")
     sizes = sorted(
@@ -127,7 +127,7 @@ def _trial(job: ChaosJob, steps: int, phase: float, usual_peaks: dict[int, int],
         "lost_s": round(timeline.lost_s([ready, settled], groups / usual_s)[-1], 3),
         "copies": len(ahead),
         "rehearsals": len(rehearsed),
-        "catch_ups": len(swept),
+        "catch_ups": 0,  # Programs may read this field.
         "step_before_ms": round(1e3 * before_s, 1),
         "usual_step_ms": round(1e3 * usual_s, 1),
         "longest_step_ms": round(1e3 * longest_s, 1),
@@ -136,6 +136,6 @@ def _trial(job: ChaosJob, steps: int, phase: float, usual_peaks: dict[int, int],
         "extra_memory_percent": round(100 * max(0, extra) / state, 1),
         "bytes_ahead": sum(ahead),
         "bytes_healed": sum(healed[-1:]),
-        "moved_over_trained": round(sum(ahead + swept + healed) / trained, 3),
+        "moved_over_trained": round(sum(ahead + healed) / trained, 3),
         "rejoin_s": round(commits(job, victim, life.since, groups)[0] - life.since, 2),
     }

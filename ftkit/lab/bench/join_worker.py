@@ -103,7 +103,7 @@ def train(args: Any) -> None:
     manager = ftkit.Manager(state={"model": model, "optimizer": adam, "ema": ema})
     net, optimizer = ftkit.DistributedDataParallel(manager, model), ftkit.Optimizer(manager, adam)
     log = open_journal(args.journal, manager)
-    kinds = ("copied_ahead", "rehearsed", "catching_up", "healed")
+    kinds = ("copied_ahead", "rehearsed", "healed")
     manager.on_event(
         lambda e: log("event", kind=e.kind, bytes=e.detail.get("bytes", 0)) if e.kind in kinds else None
     )

@@ -42,7 +42,7 @@ from ftkit.runtime.telemetry import Timeline
 logger = logging.getLogger(__name__)
 
 MARKS = {StepPhase.COMPUTE: "round", StepPhase.VOTING: "vote"}
-EVENTS = {"want": "want", "epoch": "meeting", "closing": "closing", "catching_up": "catch-up"}
+EVENTS = {"want": "want", "epoch": "meeting", "closing": "closing", "healing": "catch-up"}
 SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP}
 SOURCE_S = 2.0
 """How long a joiner stays in its stage for its source to die. The source may be waiting for the joiner."""
@@ -115,7 +115,8 @@ class Saboteur:
 
         def patched(this: object, *args: object, **kwargs: object) -> object:
             result = method(this, *args, **kwargs)
-            self._source = str(kwargs.get("source", self._source))  # The events of a join name it.
+            if isinstance(sources := kwargs.get("sources"), list):  # The event `healing` names them.
+                self._source = sources[-1]
             self.enter(phase_of(*args))
             return result
 

@@ -91,10 +91,10 @@ TABLE: dict[str, Kind] = {
     # -- the stages of a join before the heal --
     "kill-joiner-in-copy": _kill("copy", "SIGKILL to a joining replica while it copies a member's state"),
     "kill-joiner-in-rehearsal": _kill("rehearsal", "SIGKILL to a joining replica while it rehearses"),
-    "kill-joiner-in-catch-up": _kill("catch-up", "SIGKILL to a joining replica while it catches up"),
+    "kill-joiner-in-catch-up": _kill("catch-up", "SIGKILL to a joining replica as its heal begins"),
     "kill-source-in-copy": _kill_peer("copy", "SIGKILL to the member whose state a joiner is copying"),
     "kill-source-in-rehearsal": _kill_peer("rehearsal", "SIGKILL to the source of a joiner that rehearses"),
-    "kill-source-in-catch-up": _kill_peer("catch-up", "SIGKILL to the source of a joiner that catches up"),
+    "kill-source-in-catch-up": _kill_peer("catch-up", "SIGKILL to a joiner's source as the heal begins"),
     # -- inside of a round of local training --
     "kill-in-snapshot": _kill("snapshot", "SIGKILL while a round copies the member's local progress"),
     "kill-in-round": _kill("round", "SIGKILL while a round is summed over the members"),

@@ -29,7 +29,7 @@ PHASES = {
     "meeting": 0.01,
     "copy": 0.01,
     "rehearsal": 0.01,
-    "catch-up": 0.05,
+    "catch-up": 0.0,
     "heal": 0.01,
     "save": 0.0,
     "snapshot": 0.001,
@@ -45,7 +45,8 @@ The durations are for a small model. The phases whose names are not obvious are:
 * `closing`: the current quorum is still running, but the next quorum is already known.
 * `want`: the replica requests to join a quorum.
 * `meeting`: a new quorum has been published, and its rendezvous begins.
-* `copy`, `rehearsal` and `catch-up`: the stages of a joiner before its heal; see docs/joining.md.
+* `copy` and `rehearsal`: the stages of a joiner before its heal; see docs/joining.md.
+* `catch-up`: a joiner's heal begins.
 * `heal`: the training state is being sent or received.
 * `save`: a file of ftkit's own checkpoint, or of `torch.save`, has been written in part.
 * `snapshot`, `round` and `merge` (LocalSGD and DiLoCo): a synchronization round copies the local progress,

@@ -119,7 +119,7 @@ def steps_rise_by_one(history: History) -> Outcome:
             elif line.committed:
                 if at is not None and line.step != at + 1:
                     check.complain(line, f"{life.name} commits step {line.step} directly after step {at}")
-                # While a joiner catches up, the versions already name the next quorum.
+                # In journals up to 0.3.0, the versions name the next quorum while a joiner catches up.
                 is_ahead = line.epoch == epoch and line.state > (line.epoch, line.step)
                 if line.state.step != line.step or (line.state.epoch != line.epoch and not is_ahead):
                     text = f"step {line.step} of quorum {line.epoch} leads to version {line.version}"
@@ -148,7 +148,7 @@ def quorums_rise(history: History) -> Outcome:
         count += len(logged)
         latest: dict[bool, int] = {}
         for line in logged:
-            # While a joiner catches up, the events already name the next quorum, and the steps do not.
+            # In journals up to 0.3.0, only the events name the next quorum while a joiner catches up.
             before = max(latest.values(), default=0) if line.type == "event" else latest.get(False, 0)
             if line.epoch < before:
                 check.complain(line, f"{life.name} went back to quorum {line.epoch} after quorum {before}")

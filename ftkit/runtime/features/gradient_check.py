@@ -107,7 +107,7 @@ class GradientCheck(Feature):
         if step.rank.error or step.collectives.failed:
             return _CALM
         is_finite = step.collectives.finite  # The vote waits for this copy anyway, and it is the last one.
-        counts = step.rank.role.may_contribute and not (self._is_muted and is_finite)
+        counts = not (self._is_muted and is_finite)
         self._own = Report(step.passes.norms.read() if counts else ())
         if self._triage.is_on:
             self._own = self._own._replace(

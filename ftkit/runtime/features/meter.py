@@ -129,7 +129,7 @@ class Meter(Feature):
         votes = quorums.connections.votes
         if votes is not self._channel:
             self._channel, self._votes_left = votes, _FIRST_EXCHANGE
-        self._votes_left -= not (quorums.rank.behind and quorums.rank.has_room)  # A join is no usual step.
+        self._votes_left -= 1
         if self._votes_left:
             return []
         self._votes_left = WINDOW if self._inner is None else 1

@@ -134,7 +134,7 @@ class WrapperInterface(StepInterface):
 
     @property
     def has_peers(self) -> bool:
-        """Whether several copies of the model began the current step, counting those that catch up."""
+        """Whether several copies of the model began the current step."""
         return self._step.has_peers
 
     @property

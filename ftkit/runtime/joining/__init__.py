@@ -5,8 +5,6 @@
 1. It copies a member's state (`copy_ahead.py`; `copy_source.py` has the member's side). The state machines
    only see its version change to `BROKEN`, which marks an incomplete state (invariant I5).
 2. It rehearses one step alone (`rehearsal.py`).
-3. It catches up during the members' steps (`catch_up.py`). `sweep.py` downloads the tensors, and
-   `state_check.py` hashes them.
 
 The stages are features, and only save time. Correctness rests on the heal that follows them
 (`quorum/healing.py`), which also serves members that have missed a step or have diverged.

@@ -54,8 +54,6 @@ REFRESH_S = 2.0
 REST = 50
 """The ratio of a spare's waiting time to its time for refreshing, for which the peer hashes its tensors."""
 
-COMPARED_ON_CPU, COMPARED_ON_GPU = 4e9, 1e11
-"""The assumed bytes per second at which a heal compares tensors."""
 _Fetch = Callable[..., tuple[str, list[str]]]
 """`HTTPTransport.fetch_offer` for one source. It takes the tensors to fill."""
 
@@ -66,26 +64,13 @@ class Copy(NamedTuple):
     version: Version
     """The version of the peer's state when the copy began."""
     quorum_id: int
-    """The id that the peer's script saw. It is below that of `version` while another joiner catches up."""
+    """The id of the peer's quorum."""
     members: tuple[str, ...]
     """The ids of the replicas that were training."""
     num_loops_left: int
     """How many loops over epochs or steps the peer's script had left."""
-    nbytes: int
-    """The size of the largest rank's state."""
-    changing_bytes: int
-    """The same size without the frozen parameters."""
-    seconds: float
-    """The duration of the transfer."""
-    step_s: float
-    """The usual duration of the peer's steps, or 0 if it is unknown."""
     is_exact: bool
     """Whether the copy is a consistent snapshot of `version`."""
-
-    def heal_s(self, changed_bytes: int, *, on_gpu: bool) -> float:
-        """Estimate how long a heal takes that sends `changed_bytes`, and finds the rest equal."""
-        compare_s = (self.nbytes - changed_bytes) / (COMPARED_ON_GPU if on_gpu else COMPARED_ON_CPU)
-        return compare_s + self.seconds * changed_bytes / max(self.nbytes, 1)
 
 
 class CopyAhead(Feature):
@@ -107,6 +92,13 @@ class CopyAhead(Feature):
         """The stages that all ranks of this replica have chosen for its join."""
         self.result: Copy | None = None
         """The copy that this rank has loaded."""
+        if self._settings.catch_up and not self._settings.group_rank:
+            logger.warning(
+                "catch_up (FTKIT_CATCH_UP) is deprecated, because catching up has been removed. A joiner "
+                "heals while the members wait. A spare waits outside the quorum, without a time limit "
+                "while this setting is true, and heals when it is needed. Remove the setting, and raise "
+                "quorum_timeout if the job has spares"
+            )
 
     def copy(self, *, may_rehearse: bool = True) -> Copy | None:
         """Copy and load the state of a training replica. Return None if that is impossible or does not pay.
@@ -140,11 +132,9 @@ class CopyAhead(Feature):
             own = None
         settings = self._settings
         trained = min(live.nbytes, sum(tensor.nbytes for tensor in plain_tensors(self._state.learned())))
-        useful = live.nbytes
-        if settings.catch_up is False:  # The heal sends the trained tensors again.
-            useful -= trained
-        failed, useful = self._agree([own is None, useful])
-        is_large = useful > SMALL_STATE
+        # The heal sends the trained tensors again.
+        failed, untrained = self._agree([own is None, live.nbytes - trained])
+        is_large = untrained > SMALL_STATE
         if failed or settings.copy_ahead is False or not (is_large or may_rehearse or settings.copy_ahead):
             return True
         source = self._choose_source()
@@ -152,7 +142,7 @@ class CopyAhead(Feature):
         highest, lowest = self._agree([name, -name])
         if source is None or lowest > 0 or highest != -lowest:
             return lowest > 0
-        self.stages = self._choose_stages(self._measure(live, source, trained), may_rehearse, is_large)
+        self.stages = self._choose_stages(self._measure(live, source, trained), may_rehearse)
         if not self.stages.copy_ahead:
             return True
         # The first rank decides on the step, so that all ranks get their outlines from one step boundary.
@@ -182,7 +172,7 @@ class CopyAhead(Feature):
         if self._state.is_equal_on_ranks:
             received = self._healer.pass_on(0, received, into=own)
         if self._load(live, received, own):
-            self._conclude(answer, moved + kept, seconds)
+            self._conclude(answer)
         if downloads:
             self._record_copy(source, moved, kept, seconds)
             text = "copied %.1f MB from %s in %.3f s before joining; %.1f MB were already present"
@@ -212,18 +202,16 @@ class CopyAhead(Feature):
         step_s, work_s, warm_up_s, transfer_s, trained_s = (number / 1e6 for number in micros)
         return Conditions(
             *(num_members, step_s, work_s, warm_up_s, transfer_s, trained_s),
-            num_copies=self._settings.group_world_size if self._state.is_equal_on_ranks else 1,
             is_spare=0 < self._settings.max_replicas <= num_members,
             timeout_s=self._settings.timeout,
             compiles=bool(compiles),
         )
 
-    def _choose_stages(self, found: Conditions | None, may_rehearse: bool, is_large: bool) -> Stages:
+    def _choose_stages(self, found: Conditions | None, may_rehearse: bool) -> Stages:
         if found is None:
             return Stages()
         settings = self._settings
-        catch_up = settings.catch_up if is_large else bool(settings.catch_up)
-        stages = choose_stages(found, settings.copy_ahead, may_rehearse and settings.rehearse, catch_up)
+        stages = choose_stages(found, settings.copy_ahead, may_rehearse and settings.rehearse)
         logger.info(
             "joining through %s; %d member(s) will lose about %.2f s (%.2f s with only a heal), because "
             "a step takes %.3g s, a first step %.3g s more, and the state's transfer %.3g s",
@@ -288,36 +276,24 @@ class CopyAhead(Feature):
         live.note(self._state.save())  # Loading may have replaced tensors.
         return True
 
-    def _conclude(self, answer: Answer | None, nbytes: int, seconds: float) -> None:
+    def _conclude(self, answer: Answer | None) -> None:
         """Agree on the result with the other ranks."""
-        changing = nbytes - (answer.frozen_bytes if answer else 0)
-        is_torn: int = answer is not None and not answer.outline.is_whole
-        nbytes, changing, micros, is_torn = self._agree(
-            [nbytes, max(changing, 0), int(seconds * 1e6), is_torn]
-        )
+        is_exact = not self._agree([answer is not None and not answer.outline.is_whole])[0]
         told = msgspec.msgpack.encode(
-            answer
-            and (answer.version, answer.quorum_id, answer.members, answer.num_loops_left, answer.step_s)
+            answer and Copy(answer.version, answer.quorum_id, answer.members, answer.num_loops_left, is_exact)
         )
         if (group := self._connections.group_votes) is not None:
             told = group.all_gather(told)[0]
-        version, quorum_id, members, num_loops_left, step_s = msgspec.msgpack.decode(
-            told, type=tuple[Version, int, tuple[str, ...], int, float]
-        )
-        self.result = Copy(
-            version, quorum_id, members, num_loops_left, nbytes, changing, micros / 1e6, step_s, not is_torn
-        )
-        if not is_torn:  # As after loading a checkpoint, the replica still heals from any that has trained.
-            self._rank.adopt(version)
+        self.result = msgspec.msgpack.decode(told, type=Copy)
+        if is_exact:  # As after loading a checkpoint, the replica still heals from any that has trained.
+            self._rank.adopt(self.result.version)
 
     @contextmanager
     def during_request(self, *, in_step: bool) -> Iterator[None]:
         """Copy the state unless that was considered before, and refresh the copy while the block runs."""
         self.copy(may_rehearse=False)
         live, rank = self._healer.live, self._rank
-        was_hot = self._settings.catch_up and self._settings.max_replicas
-        may_be_spare = rank.plan is None or (was_hot and not in_step)
-        if live is None or rank.version != BROKEN or not may_be_spare:
+        if live is None or rank.version != BROKEN or rank.plan is not None:
             yield
             return
         self._stopping, self._trained = False, {t.data_ptr() for t in plain_tensors(self._state.learned())}

@@ -22,7 +22,6 @@ from ftkit.core.model import FRESH, Version
 from ftkit.core.rank import Phase
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.quorum.quorums import Quorums
-from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.live import LiveState, Outline
 from ftkit.runtime.state.registry import StateRegistry
@@ -34,8 +33,6 @@ NEXT, AGAIN = "next", "again"
 
 The number of a step asks for that step's outline.
 """
-FREED = "freed"
-"""The question for the names of the offered tensors that no longer exist, and so read as zeros."""
 PACE, PROBE = "pace", "probe"
 """The questions for the members' `Pace`, and for zeros that measure the link. Both are answered at once."""
 PROBE_FRACTION, MIN_PROBE, MAX_PROBE = 1 / 32, 1 << 18, 16 << 20
@@ -68,8 +65,6 @@ class Answer(msgspec.Struct, frozen=True):
     quorum_id: int
     members: tuple[str, ...]
     num_loops_left: int
-    step_s: float
-    frozen_bytes: int
     outline: Outline
 
 
@@ -79,16 +74,11 @@ class CopySource(Feature):
     in_local_training = False
 
     def __init__(
-        self,
-        live: LiveState,
-        state: StateRegistry,
-        quorums: Quorums,
-        quorum_id: Callable[[], int],
-        num_loops_left: Callable[[], int],
+        self, live: LiveState, state: StateRegistry, quorums: Quorums, num_loops_left: Callable[[], int]
     ) -> None:
         self._live, self._state = live, state
         self._rank, self._members, self._timer = quorums.rank, quorums.members, quorums.timer
-        self._quorum_id, self._has_one_rank = quorum_id, quorums.settings.group_world_size == 1
+        self._has_one_rank = quorums.settings.group_world_size == 1
         self._num_loops_left = num_loops_left
         self._changed = threading.Condition()
         self._is_asked = self._is_due = False
@@ -103,14 +93,14 @@ class CopySource(Feature):
     def may_serve(self) -> bool:
         """Return whether this replica trains with a complete state (invariant I5)."""
         rank = self._rank
-        return rank.quorum is not None and rank.held >= FRESH
+        return rank.quorum is not None and rank.version >= FRESH
 
-    def step_s(self) -> float:
+    def _step_s(self) -> float:
         """Return the median duration of the latest steps, or 0 if it is unknown."""
         return statistics.median_low(self._steps_s.copy() or [0.0])
 
     def _pace(self) -> Pace:
-        step_s = self.step_s()
+        step_s = self._step_s()
         work_s = min(step_s, statistics.median_low(self._work_s.copy() or [0.0]))
         warm_up_s = max(0.0, self._first_work_s - work_s)
         return Pace(len(self._members()), step_s, work_s, warm_up_s, self._timer.has_compiled)
@@ -121,12 +111,8 @@ class CopySource(Feature):
             return msgspec.msgpack.encode(self._pace()) if self.may_serve() else b""
         if question == PROBE:
             return bytes(min(max(int(self._live.nbytes * PROBE_FRACTION), MIN_PROBE), MAX_PROBE))
-        if question == FREED:
-            return msgspec.msgpack.encode(
-                [name for name, one in self._live.regions.items() if not one.exists]
-            )
         now = time.monotonic()
-        left_s = self._boundary_at + LATE_S + LATE_STEPS * self.step_s() - now
+        left_s = self._boundary_at + LATE_S + LATE_STEPS * self._step_s() - now
 
         def has_it() -> bool:
             if question.isdecimal():
@@ -167,7 +153,7 @@ class CopySource(Feature):
             if self._answer and self._boundary_at > self._answered_at + KEEP_S:
                 self._answer = b""
         elif rank.phase is Phase.READY and not rank.loop.place:
-            answer = self._collect() if rank.held >= FRESH else b""
+            answer = self._collect() if rank.version >= FRESH else b""
             with self._changed:
                 self._is_asked = self._is_due = False
                 self._answer, self._step, self._answered_at = answer, rank.version.step, time.monotonic()
@@ -181,16 +167,8 @@ class CopySource(Feature):
             logger.info("could not collect the training state for a joining replica: %r", error)
             return b""
         self._live.forget_temporaries()
-        frozen = plain_tensors(p for p in self._state.declared_parameters() if not p.requires_grad)
-        offered = {region.address: region.nbytes for region in self._live.regions.values()}
-        frozen_bytes = sum(offered.pop(tensor.data_ptr(), 0) for tensor in frozen)
+        assert self._rank.quorum is not None, "a step is about to begin"
         answer = Answer(
-            self._rank.version,
-            self._quorum_id(),
-            self._members(),
-            self._num_loops_left(),
-            self.step_s(),
-            frozen_bytes,
-            outline,
+            self._rank.version, self._rank.quorum.id, self._members(), self._num_loops_left(), outline
         )
         return msgspec.msgpack.encode(answer)

@@ -98,7 +98,7 @@ class Healer:
         One possible cause is that LocalSGD or DiLoCo changed the tensors during the transfer.
         """
         self.settle: Callable[[Version], bool] = lambda version: False
-        """A callback that tries to catch up without downloading the state.
+        """A callback that tries to reach the newest state without downloading it.
 
         It receives the version of the state to reach, and returns True on success. LocalSGD and DiLoCo use it
         to apply an all-reduce result that this replica already has.
@@ -130,12 +130,11 @@ class Healer:
             isinstance(self._transport, DistributedTransport) or not self._connections.data.takes_host_tensors
         )
 
-    def digest(self, *, skips_large: bool = False) -> int:
+    def digest(self) -> int:
         """Return a hash of this rank's tensors and hyperparameters; see `digest_tensors`."""
         if self._state.beside_training:
             return self.digest_tensors()
-        tensors = self._state.digest(skips_large=True) if skips_large else self.digest_tensors()
-        return (tensors + self._state.hash_hyperparameters(may_wait=True)) % WRAP or 1
+        return (self.digest_tensors() + self._state.hash_hyperparameters(may_wait=True)) % WRAP or 1
 
     def digest_tensors(self) -> int:
         """Return a hash of this rank's part of the parameters and optimizer state.
@@ -252,8 +251,7 @@ class Healer:
         if self._connections.shard_table is not None:
             digest = self.digest() * rank.is_up_to_date
         elif rank.is_up_to_date:
-            own = self.digest(skips_large=rank.drift.is_checked and not differ)
-            digest = digest_of(self._connections.gather(own))
+            digest = digest_of(self._connections.gather(self.digest()))
         return self._connections.votes.highest(rank.holding(digest, finite=finite), timeout_s=self._timeout_s)
 
     @rare_collections()
@@ -327,8 +325,6 @@ class Healer:
             if plan.version.step == 0:
                 flatten(state)  # every member, not only the source, must find what cannot be sent
             self._begin(plan.quorum_id, name)
-            if rank.drift.is_checked and heals and isinstance(self._transport, HTTPTransport):
-                self._transport.current = {(m.data_ptr(), len(m)) for m in self._state.large_memories()}
             if not heals:
                 self._serve(served_as, state)
             elif self.downloads:
@@ -408,21 +404,11 @@ class Healer:
             if self._over >= quorum_id:
                 raise TransportAborted(f"quorum {quorum_id} is over")
 
-    @contextmanager
-    def transferring(self, quorum_id: int, name: str) -> Iterator[None]:
-        """Mark a block that publishes or fetches `name` over HTTP, so that `abort` can cancel the fetch."""
-        try:
-            self._begin(quorum_id, name)
-            yield
-        finally:
-            self.end()
-
     def end(self) -> None:
         """Stop offering the training state to other replicas for download."""
         with self._lock:
             self._name = ""
         if isinstance(self._transport, HTTPTransport):
-            self._transport.current = ()
             self._transport.withdraw(keep=False)  # all have healed, or will in another quorum
         else:
             self._transport.withdraw()

@@ -14,8 +14,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-import msgspec
-
 from ftkit.config import Settings
 from ftkit.config.scrub import scrub
 from ftkit.core import events as ev
@@ -106,7 +104,6 @@ class Quorums:
         self.rank = LockedRank(
             settings.replica_id,
             min_replicas=settings.min_replicas,
-            max_replicas=settings.max_replicas,
             max_retries=settings.max_retries,
             init_sync=settings.init_sync,
             digest_every=settings.digest_every,
@@ -394,7 +391,7 @@ class Quorums:
         if until is None:  # the salvager reports no progress, because the training thread may hang meanwhile
             self.progress.mark(StepPhase.WAITING)
             rank.give_step_up()
-        begun = reported = time.monotonic()
+        begun = reported = counted_from = time.monotonic()
         asked: float | None = None
         unreached: tuple[str, ...] = ()
         version = rank.version
@@ -413,13 +410,15 @@ class Quorums:
             is_outdated = offer is not None or version != rank.version
             if asked is None or is_outdated or (unreached and now - asked >= REPROBE_S):
                 asked, version, unreached = now, rank.version, self._want(offered)
+            if self.settings.catch_up and mailbox.waiting.startswith(ev.SPARE):
+                counted_from = now  # This setting promises a spare for as long as the job trains.
             limit = self.settings.quorum_timeout
             if version == BROKEN:  # a spare may wait for as long as other replicas hold the state
-                served_s = max(0.0, self._holder_seen_at - begun)
+                served_s = max(0.0, self._holder_seen_at - counted_from)
                 limit = min(limit, served_s + self.settings.takeover_after)
             if rank.leaving:
                 return
-            left = (begun + limit if until is None else until) - now
+            left = (counted_from + limit if until is None else until) - now
             if left <= 0:
                 if until is None and rank.version == BROKEN:
                     raise HealError(
@@ -442,10 +441,7 @@ class Quorums:
             named = ", ".join(f"{name} at {host_of(self._unmet[name])}" for name in unreached)
             logger.warning("cannot connect to %s; check the network, and FTKIT_BIND on those hosts", named)
         unsaved = any(feature.is_unsaved for feature in self.features)
-        hot_spare = any(feature.wants_hot_spare for feature in self.features)
-        self._keeper.send(
-            self.rank.want(offered=offered, unreached=unreached, unsaved=unsaved, hot_spare=hot_spare)
-        )
+        self._keeper.send(self.rank.want(offered=offered, unreached=unreached, unsaved=unsaved))
         return unreached
 
     @contextmanager
@@ -504,17 +500,6 @@ class Quorums:
             speaks = self.members()[0] == self.settings.replica_id and not self.settings.group_rank
             text, level = "quorum %d with %d members: %s (%s)", logging.INFO if speaks else logging.DEBUG
             logger.log(level, text, quorum.id, len(quorum.members), names, quorum.reason)
-
-    def note_contributors(self) -> None:
-        """Leave the members that catch up out of `quorum`, and out of the results of small collectives."""
-        quorum, plan, behind = self.rank.quorum, self.rank.plan, self.rank.behind
-        assert quorum is not None and plan is not None, "the members have met"  # noqa: PT018
-        copies = self.connections.copies
-        muted = [at for at, entry in enumerate(quorum.members) if entry.replica_id in behind]
-        own = plan.replica_rank * copies + self.settings.group_rank % copies
-        self.connections.votes.mute({at * copies + copy for at in muted for copy in range(copies)}, rank=own)
-        members = tuple(entry for entry in quorum.members if entry.replica_id not in behind)
-        self.quorum = msgspec.structs.replace(quorum, members=members)
 
     def rehearse_in(self, expected: Quorum | None) -> None:
         """Present the `expected` quorum to the script without connecting to it. None ends the rehearsal."""

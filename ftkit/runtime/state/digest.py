@@ -16,7 +16,7 @@ import torch
 
 from ftkit.core.drift import digest_of
 from ftkit.runtime.state.tree import tensors_in
-from transport.state.tensors import is_ordinary, memory_of
+from transport.state.tensors import is_ordinary
 
 _SMALL = 1 << 16
 """The size in bytes below which tensors are concatenated before they are summed.
@@ -43,13 +43,11 @@ def digest(
     parameters: Iterable[torch.Tensor],
     optimizers: Iterable[torch.optim.Optimizer],
     exempt: Container[torch.Tensor] = frozenset(),
-    *,
-    skips_large: bool = False,
 ) -> int:
     """Return a hash of the parameters and their optimizer state.
 
     Parameters in `exempt` are left out, and so is their state. Missing optimizer state has the same hash as a
-    state of zeros. `skips_large` also leaves out the tensors of `large_memories`.
+    state of zeros.
 
     The hash does not depend on the tensors' devices, because loading a paged optimizer moves its state.
     """
@@ -62,7 +60,7 @@ def digest(
                 if tensor.nbytes < _SMALL:
                     kind = tensor.device, tensor.dtype, whole is parameter
                     small[kind].append(tensor.flatten())
-                elif not (skips_large and _is_dense(tensor)):
+                else:
                     sums[len(sums)].append(_sum(tensor))
         for (_, dtype, is_parameter), tensors in small.items():
             # Summing by element means that an extra tensor of zeros does not shift the other tensors' bytes.
@@ -80,20 +78,6 @@ def _read(sums: list[list[torch.Tensor]]) -> list[list[int]]:
         pending[one.device].append(one)
     read = {device: iter(torch.stack(parts).tolist()) for device, parts in pending.items()}
     return [[next(read[one.device]) for one in parts] for parts in sums]
-
-
-def large_memories(
-    parameters: Iterable[torch.Tensor],
-    optimizers: Iterable[torch.optim.Optimizer],
-    exempt: Container[torch.Tensor],
-) -> list[torch.Tensor]:
-    """Return the memory of the large tensors that `digest` covers, as flat uint8 tensors."""
-    tensors = plain_tensors(tensor for _, tensor in _replicated(parameters, optimizers, exempt))
-    return [memory_of(tensor) for tensor in tensors if tensor.nbytes >= _SMALL and _is_dense(tensor)]
-
-
-def _is_dense(tensor: torch.Tensor) -> bool:
-    return tensor.is_contiguous() or tensor.is_contiguous(memory_format=torch.channels_last)
 
 
 def checksum(tensors: Iterable[torch.Tensor]) -> int:

@@ -14,12 +14,11 @@ import msgspec
 import torch
 
 from ftkit.runtime.state.region import MIN_BYTES, Region
-from transport import HTTPTransport, Progress, TransportAborted, TransportError
+from transport import HTTPTransport
 from transport.source.offer import OFFER
 from transport.state.destination import Destination
 from transport.state.encoded import encode
 from transport.state.manifest import Manifest, TensorEntry, dump, parse
-from transport.state.staging import wait_for_device
 from transport.state.tensors import memory_view
 
 SMALL_STATE = 16 << 20
@@ -41,8 +40,6 @@ class LiveState:
 
     def __init__(self, transport: HTTPTransport) -> None:
         self.transport = transport
-        self.piece_bytes = transport.chunk_bytes
-        """The size of the pieces that `fetch` can choose. The last piece of a tensor may be shorter."""
         self.regions: dict[str, Region] = {}
         """The memory of each large tensor by its name. Tensors that share their memory count once."""
         self.nbytes = 0
@@ -61,7 +58,7 @@ class LiveState:
 
     def outline(self, saved: object) -> Outline:
         """Do what `note` does, and return the outline of the state."""
-        encoded = encode(saved, chunk_bytes=self.piece_bytes)
+        encoded = encode(saved, chunk_bytes=self.transport.chunk_bytes)
         manifest, blocks, room = encoded.manifest, {}, SMALL_STATE
         self._offer(manifest, encoded.memories)
         for block, entry in sorted(_first_entries(manifest).items(), key=lambda item: item[1].nbytes_spanned):
@@ -82,12 +79,9 @@ class LiveState:
         outline: Outline,
         before_write: Callable[[], None],
         into: object,
-        fetch: Callable[[Mapping[str, torch.Tensor]], object] | None = None,
+        fetch: Callable[[Mapping[str, torch.Tensor]], object],
     ) -> object:
-        """Fill the tensors of `into` from an outline, and return the state.
-
-        `fetch` fills the large tensors. Without it, they keep their content.
-        """
+        """Fill the tensors of `into` from an outline, and return the state. `fetch` fills the large ones."""
         manifest = parse(outline.manifest)
         with closing(Destination(manifest, into)) as destination:
             present, memories = destination.memories(new=False), destination.memories(new=True)
@@ -100,41 +94,14 @@ class LiveState:
                     large[entry.name] = memory.zero_() if present[block] is None else memory
                 elif data:
                     memory.copy_(torch.frombuffer(bytearray(data), dtype=torch.uint8))
-            if large and fetch is not None:
+            if large:
                 fetch(large)
             destination.accept_all()
             return destination.result()
 
-    def wait_for_update(self) -> None:
-        """Wait until the GPU has finished writing to the large tensors."""
-        for device in {region.device for region in self.regions.values()}:
-            wait_for_device(device)
-
     def memories(self) -> dict[str, torch.Tensor]:
         """Return the memory of each large tensor that still exists."""
         return {name: found for name, one in self.regions.items() if (found := one.memory()) is not None}
-
-    def fetch(
-        self, address: str, pieces: Mapping[str, range], *, deadline_s: float, stop: Callable[[], bool] = bool
-    ) -> bool:
-        """Overwrite the chosen pieces of the named tensors with a peer's, and return whether all arrived.
-
-        Any thread may call this method. It gives up when `stop` returns True, or when `abort` is called.
-        """
-
-        def check(_: Progress) -> None:
-            if stop():
-                raise TransportAborted("the pieces are no longer needed")
-
-        regions = ((name, self.regions[name]) for name in pieces if name in self.regions)
-        into = {name: memory for name, region in regions if (memory := region.memory()) is not None}
-        try:
-            _, names = self.transport.fetch_offer(
-                address, into, deadline_s=deadline_s, progress=check, verify=False, pieces=pieces, paced=False
-            )
-        except TransportError:
-            return False
-        return len(names) == len(pieces)
 
     def abort(self) -> None:
         """End a running download of a peer's live tensors. Any thread may call this method."""

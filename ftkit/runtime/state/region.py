@@ -72,8 +72,7 @@ class Region:
         """Read the bytes from offset `low` to offset `high`, and yield them in consecutive parts.
 
         Each part is a copy, which the next part may overwrite. Any thread may call this method. Memory that
-        no longer exists reads as zeros, because a script may replace its tensors in every step. A
-        peer that relies on the bytes must therefore ask afterwards whether the region still `exists`.
+        no longer exists reads as zeros, because a script may replace its tensors in every step.
 
         Raises:
             OSError: the memory exists, but the system does not let this process read it safely.

@@ -18,7 +18,7 @@ from torch.distributed.tensor import DTensor
 
 from ftkit.errors import ConfigError, FtkitError, JobMismatch
 from ftkit.groups.mixed_sharding import Part, ShardTable
-from ftkit.runtime.state.digest import digest, large_memories, total
+from ftkit.runtime.state.digest import digest, total
 from ftkit.runtime.state.divergence import Divergence, Highest
 from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.generators import RandomGenerator, find_generators
@@ -386,14 +386,10 @@ class StateRegistry:
         self._optimizers.insert(replaced[0] if replaced else len(self._optimizers), optimizer)
 
     @rare_collections()
-    def digest(self, *, skips_large: bool = False) -> int:
-        """Return a hash of all declared state that must be equal on all replicas, or of its small tensors."""
+    def digest(self) -> int:
+        """Return a hash of all declared state that must be equal on all replicas."""
         exempt = self.divergence.exempt.union(self.compared_in_slices())
-        return digest(self.stored_parameters(), self._optimizers, exempt, skips_large=skips_large)
-
-    def large_memories(self) -> list[torch.Tensor]:
-        """Return the memory of the tensors that `digest` omits with `skips_large`."""
-        return large_memories(self.stored_parameters(), self._optimizers, self.divergence.exempt)
+        return digest(self.stored_parameters(), self._optimizers, exempt)
 
     def hash_hyperparameters(self, *, may_wait: bool) -> int:
         """Return a hash of the optimizers' hyperparameters; see `Hyperparameters.hash`."""
@@ -416,11 +412,6 @@ class StateRegistry:
     def optimized(self) -> list[torch.Tensor]:
         """Return the parameters of the declared optimizers."""
         return [p for optimizer in self._optimizers for p in parameters_of(optimizer)]
-
-    def optimized_models(self) -> list[torch.nn.Module]:
-        """Return the models of which an optimizer updates a parameter."""
-        optimized = set(self.optimized())
-        return [model for model in self.models() if not optimized.isdisjoint(model.parameters())]
 
     def with_optimizer_state(self) -> Iterator[list[torch.Tensor]]:
         """Yield each optimized parameter in a list with the tensors of its optimizer state."""

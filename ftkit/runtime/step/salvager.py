@@ -32,21 +32,11 @@ class Salvager:
     computing meanwhile.
     """
 
-    def __init__(
-        self,
-        quorums: Quorums,
-        collectives: Collectives,
-        may_salvage: Callable[[], bool],
-        can_resume: Callable[[], bool],
-    ) -> None:
-        """Start the thread.
-
-        `may_salvage` returns whether the current step's all-reduce can be redone. `can_resume` answers the
-        same question once the new members are known.
-        """
+    def __init__(self, quorums: Quorums, collectives: Collectives, may_salvage: Callable[[], bool]) -> None:
+        """Start the thread. `may_salvage` returns whether the current step's all-reduce can be redone."""
         self._quorums = quorums
         self._collectives = collectives
-        self._may_salvage, self._can_resume = may_salvage, can_resume
+        self._may_salvage = may_salvage
         self._requests: Queue[bool] = Queue()
         """The thread's work queue.
 
@@ -108,7 +98,7 @@ class Salvager:
                     quorums.agree(can_salvage=self._may_salvage())
                 if not rank.resumes:
                     break
-                quorums.advance(can_resume=self._can_resume)
+                quorums.advance(can_resume=collectives.can_salvage)
                 if rank.phase is not Phase.COMPUTING:
                     break
                 quorums.record("salvaged")

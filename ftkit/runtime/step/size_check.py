@@ -42,7 +42,7 @@ class SizeCheck:
 
         A bucket waits for the last bucket of its pass, so that a backward pass does not block (H1).
         """
-        if self._quorums.connections.votes.size == 1 and not self._quorums.rank.behind:
+        if self._quorums.connections.votes.size == 1:
             return True
         if self._votes is not self._quorums.connections.votes:
             self._votes = self._quorums.connections.votes
@@ -60,7 +60,7 @@ class SizeCheck:
         own, size = self._predictor.unconfirmed, call.tensor.numel()
         votes.reduced = call.owner.num_started
         try:
-            highest, lowest, largest, smallest = votes.highest([own, -own, size, -size], heard=4)
+            highest, lowest, largest, smallest = votes.highest([own, -own, size, -size])
             if highest != -lowest:
                 raise Clash(
                     f"the replicas average different tensors in step {rank.version.step + 1}, as if they "

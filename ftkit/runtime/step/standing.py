@@ -45,32 +45,28 @@ class Standing:
     def participating_rank(self) -> int:
         """Return this replica group's rank in the current step.
 
-        A replica that does not contribute gets the last rank, but never 0, so that it does not log or save.
+        A replica that rehearses gets the last rank, so that it does not log or save.
         """
         self.need_quorum()
         plan = self._step.rank.plan
-        if plan is None or not self._step.rank.role.may_contribute:
+        if plan is None:
             return max(self._step.num_replicas() - 1, 1)
         return plan.replica_rank
 
     def place(self) -> tuple[int, int]:
         """Return the index of this rank's copy of the model in the current step, and the number of copies."""
         copies = self._step.quorums.connections.copies
-        # A replica that catches up takes the place of its source.
-        replica = min(self.participating_rank(), self._step.num_replicas() - 1)
-        index = replica * copies + self._step.quorums.settings.group_rank % copies
+        index = self.participating_rank() * copies + self._step.quorums.settings.group_rank % copies
         return index, self._step.num_copies()
 
     def is_left_out(self) -> bool:
         """Return whether the peers have continued without this replica group.
 
         That happens while a group is suspended, is cut off from the network, or rehearses. The group's state,
-        or the script's epoch, is then out of date. The group catches up with its peers at the next step.
+        or the script's epoch, is then out of date. The group heals before its next step.
         """
         if not self._step.rank.role.may_decide:
             return True
         if self.quorum_id:
             self._step.quorums.mailbox.catch_up()
-        return self._step.rank.left_out or (
-            not self._step.rank.role.may_contribute and self.errored() is not None
-        )
+        return self._step.rank.left_out

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from torch.distributed import Work
 
-from ftkit.core.model import FRESH, Version
+from ftkit.core.model import Version
 from ftkit.core.rank import Phase
 from ftkit.core.role import Role
 from ftkit.errors import Aborted, FtkitError, GroupError
@@ -93,11 +93,8 @@ class TrainingStep:
         self._bound = False
         """Whether this step has used a value that depends on all replicas, such as their total weight.
 
-        If a replica dies, that value is wrong for the remaining ones. They must then repeat the whole step,
-        unless that replica was only catching up.
+        If a replica dies, that value is wrong for the remaining ones. They must then repeat the whole step.
         """
-        self._is_answered = True
-        """False while a small collective is running, and after one has failed."""
         self._num_questions = 0
         """How many collectives the script has run between steps, counted since the last step began."""
         self._is_behind = False
@@ -109,7 +106,7 @@ class TrainingStep:
         """This replica's weight in the averages, or None if `set_weight` was not used in this step."""
         self._size_check = SizeCheck(quorums)
         self.collectives = Collectives(self._launch, self.fail, self._gate, self._timer, self._admits)
-        self._salvager = Salvager(quorums, self.collectives, self._may_salvage, self._can_resume)
+        self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
         self._mailbox.on_abort = lambda message: self.abort(
             message.quorum_id, message.why, left_out=message.left_out
         )
@@ -144,14 +141,7 @@ class TrainingStep:
             self._mailbox.wake()
 
     def _may_salvage(self) -> bool:
-        is_bound = self._bound and not (self._is_answered and self.rank.behind)
-        return self._computing and not (is_bound or self.in_background) and self.collectives.can_salvage()
-
-    def _can_resume(self) -> bool:
-        """Return whether the step can continue in the quorum that this rank has just entered."""
-        members = () if self.rank.quorum is None else self.rank.quorum.members
-        is_same = tuple(entry.replica_id for entry in members) == self.begun_by
-        return (not self._bound or (is_same and self._is_answered)) and self.collectives.can_salvage()
+        return self._computing and not (self._bound or self.in_background) and self.collectives.can_salvage()
 
     def _gate(self, current: Callable[[], bool] = lambda: True) -> bool:
         """Return whether the script may use the averaged gradients of a backward pass.
@@ -282,7 +272,7 @@ class TrainingStep:
         self._features.call(Feature.on_begin)
         begun_in = (self.quorums.quorum.id, len(self.begun_by))
         self.shardings_differ = self._connections.shard_table is not None
-        self._bound, self._is_answered, self._weight = False, True, None
+        self._bound, self._weight = False, None
         self._num_questions, self._is_behind, self.lacks_averages = 0, False, False
         self.started = True
         if self.is_dry:
@@ -329,12 +319,12 @@ class TrainingStep:
 
     @property
     def has_peers(self) -> bool:
-        """Whether several copies of the model began the current step, counting those that catch up."""
-        return len(self.begun_by) > 1 or self._connections.copies > 1 or bool(self.rank.behind)
+        """Whether several copies of the model began the current step."""
+        return len(self.begun_by) > 1 or self._connections.copies > 1
 
     def communicates(self) -> bool:
-        """Return whether the step's all-reduces involve another process, even one that only catches up."""
-        return self.num_copies() > 1 or bool(self.rank.behind)
+        """Return whether the step's all-reduces involve another process."""
+        return self.num_copies() > 1
 
     def num_contributors(self) -> int:
         """Return the number by which a sum over the replicas is divided to get an average.
@@ -393,7 +383,7 @@ class TrainingStep:
         try:
             return self.in_background or not self.rank.has_joiner or self._size_check.admits(call)
         except Clash:
-            self._bound, self._is_answered = True, False  # Another quorum could not salvage this step.
+            self._bound = True  # Another quorum could not salvage this step.
             raise
 
     def _launch(self, call: Collective) -> Work | None:
@@ -405,9 +395,9 @@ class TrainingStep:
                 call.tensor.mul_(factor)
         if not (call.parts or self._connections.represents):
             call.tensor.zero_()  # Only each group's first rank contributes to the script's own reductions.
-        if not self.rank.role.may_contribute or (self._is_muted and call.average):
+        if self._is_muted and call.average:
             call.tensor.zero_()
-        if num == 1 and not self.rank.behind:
+        if num == 1:
             return None
         return self._connections.reduce(call.tensor, call.codec, call.sent, call.parts, is_bucket=call.held)
 
@@ -421,7 +411,6 @@ class TrainingStep:
         join.
         """
         self._salvager.wait_idle()
-        self._is_answered = False
         before, self._bound = self._bound, True  # If it fails, some members may have the answer.
         self._salvager.wait_idle()  # The salvager may have started just before.
         if self._owes_heal or (self.started and (self.rank.error or self.collectives.failed)):
@@ -435,7 +424,7 @@ class TrainingStep:
             return None
         finally:
             self._timer.end_wait(waiting)
-        self._bound, self._is_answered = before or binds, True
+        self._bound = before or binds
         return answer
 
     @property
@@ -521,7 +510,6 @@ class TrainingStep:
         try:
             with self._connections.script_waits():
                 self._end_reductions()
-            self._features.call(Feature.before_ballot)
             self.started = False
             self.rank.loop.end(self.passes.turns.following)
             # In any other phase, salvaging the step has failed.
@@ -587,7 +575,7 @@ class TrainingStep:
             ready = self.quorums.enterable()
             own = rank.ballot(ok=fence is None, ready=ready, digest=digest, taken=ballot.position)
             self._connections.votes.reduced = self.collectives.num_begun
-            reduced = self._connections.votes.highest(own + ballot.across, heard=len(own))
+            reduced = self._connections.votes.highest(own + ballot.across)
         except GroupError as error:
             self.quorums.fail(error)
             self.quorums.abort_collectives()
@@ -609,7 +597,7 @@ class TrainingStep:
         self.rank.applied()
         if self.quorums.settled():
             self.quorums.record("commit")
-        self._progress.committed(self.rank.version if self.rank.role.may_serve else FRESH)
+        self._progress.committed(self.rank.version)
 
     def resume(self, version: Version, batches_committed: int) -> None:
         """Continue from the counters of the script's own checkpoint. Call this before the first quorum."""
@@ -662,8 +650,6 @@ class TrainingStep:
         self.stop()
         if not self.started and self.rank.quorum is not None and not self.rank.error:
             # If a step had begun, the peers would wait for gradients and would not answer.
-            if self.rank.behind:  # A joiner may be downloading the final state.
-                wait_s = self.quorums.settings.heal_timeout
             with suppress(GroupError):
                 self._connections.votes.reduced = ALL  # Peers within a step then notice the exit quickly.
                 self._connections.votes.highest([0], timeout_s=max(wait_s, LAST_WORD_S))

@@ -17,10 +17,27 @@ SMALL = 40_000
 """An upper bound for the bytes of all small tensors."""
 
 
+IMPATIENT = """
+import runpy, sys
+from ftkit.runtime.quorum import quorums
+
+quorums.REPORT_WAIT_S = 4.0
+ask = quorums.Quorums._ask
+
+def ask_impatiently(self, until):
+    object.__setattr__(self.settings, "quorum_timeout", 6.0)  # The job's other limits may stay long.
+    ask(self, until)
+
+quorums.Quorums._ask = ask_impatiently
+sys.path.insert(0, "{script.parent}")
+runpy.run_path("{script}", run_name="__main__")
+"""
+
+
 @pytest.fixture
 def site(cluster, etcd_url):
-    # Neither a digest nor catching up must be what repairs a stale copy.
-    made = cluster(etcd_url, digest_every=0, lease_ttl=10, copy_ahead=1, catch_up=0)
+    # No digest must be what repairs a stale copy.
+    made = cluster(etcd_url, digest_every=0, lease_ttl=10, copy_ahead=1)
     made.trainer = Path(__file__).parents[1] / "frozen_trainer.py"
     return made
 
@@ -75,8 +92,6 @@ def test_a_small_state_is_copied_exactly_and_keeps_its_version(site, ranks):
         copy = event["result"]
         assert copy == joiners[0].events("copy")[0]["result"]
         assert (copy["is_exact"], copy["members"], copy["version"]) == (True, ["a"], event["version"])
-        assert copy["nbytes"] - copy["changing_bytes"] == 4 * LARGE // ranks
-        assert copy["step_s"] > 0.01
         assert [event["state"]] == [
             row["hash"] for row in source.commits() if row["step"] == copy["version"][1]
         ]
@@ -131,6 +146,24 @@ def test_a_spare_follows_changes_and_takes_over_with_a_small_heal(site):
     victim.signal(signal.SIGKILL)
     joined(site, [source, spare], 2)
     assert received(spare, "healed") < LARGE + SMALL
+
+
+@pytest.mark.parametrize("copies", [1, pytest.param(0, marks=pytest.mark.extended)])
+def test_the_spare_of_a_program_that_sets_catch_up_waits_for_as_long_as_the_job_trains(site, copies):
+    """Such a spare used to follow the steps inside the quorum, where `quorum_timeout` does not apply."""
+    site.env |= {"FTKIT_MAX_REPLICAS": "2", "FTKIT_MIN_REPLICAS": "2", "FTKIT_CATCH_UP": "1"}
+    source, victim = training(site, site.start_all(2))
+    site.env |= {"FTKIT_COPY_AHEAD": str(copies), "FTKIT_REHEARSE": "0"}
+    site.train_with(IMPATIENT.format(script=site.trainer))
+    spare = site.start("spare", "--seed", 1)
+    site.wait(lambda: spare.stderr().count("still waiting") > 1, "the spare to outlast its limit", [spare])
+    assert not spare.commits()
+    victim.signal(signal.SIGKILL)
+    joined(site, [source, spare], 2)
+    assert [one.stderr().count("catch_up (FTKIT_CATCH_UP) is deprecated") for one in (source, spare)] == [
+        1,
+        1,
+    ]
 
 
 @pytest.mark.extended

@@ -44,10 +44,9 @@ def test_all_ranks_follow_one_estimate_that_knows_the_first_step(cluster, etcd_u
     assert all(map(is_undisturbed, old + new))
 
 
-@pytest.mark.parametrize("stage", ["rehearse", "catch_up"])
-def test_a_later_stage_cannot_be_forced_without_the_copy(stage):
-    with pytest.raises(ConfigError, match=f"{stage} .* needs the early copy"):
-        Settings.resolve({}, copy_ahead=False, **{stage: True})
+def test_a_rehearsal_cannot_be_forced_without_the_copy():
+    with pytest.raises(ConfigError, match=r"rehearse .* needs the early copy"):
+        Settings.resolve({}, copy_ahead=False, rehearse=True)
 
 
 @pytest.mark.slow

@@ -105,18 +105,22 @@ def test_only_the_chosen_pieces_are_fetched_and_a_changing_tensor_is_no_error(pa
         while not done.is_set():
             theirs["b"].add_(1)
 
+    def fetch(**pieces):
+        into = {name: memory for name, memory in joiner.memories().items() if name in pieces}
+        options = {"deadline_s": 60, "verify": False, "paced": False}
+        return sorted(joiner.transport.fetch_offer(address, into, pieces=pieces, **options)[1])
+
     thread = threading.Thread(target=train)
     thread.start()
     try:
-        assert all(joiner.fetch(address, {"a": range(1, 3), "b": range(4)}, deadline_s=60) for _ in range(5))
+        assert all(fetch(a=range(1, 3), b=range(4)) == ["a", "b"] for _ in range(5))
     finally:
         done.set()
         thread.join()
     assert ours["a"].view(4, -1).mean(1).tolist() == [0, 1, 1, 0]
     assert ours["b"].all()
-    assert not joiner.fetch(address, {"unknown": range(1)}, deadline_s=60)
+    assert not fetch(unknown=range(1))
     assert not ours["c"].any()
-    assert not joiner.fetch(address, {"c": range(1)}, deadline_s=60, stop=lambda: True)
     assert not caplog.records
 
 

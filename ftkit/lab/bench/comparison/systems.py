@@ -15,10 +15,10 @@ from ftkit.etcd.ports import free_port
 from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.figures import Row, write_flags
 
-FTKIT = ("--restart-delay=0", "--lease-ttl=2", "--gather-window=0", "--no-rehearse", "--no-catch-up")
+FTKIT = ("--restart-delay=0", "--lease-ttl=2", "--gather-window=0", "--no-rehearse")
 """The best settings of ftkit, with the lowest times that it accepts.
 
-A rehearsal and catching up spare the survivors a pause, but keep the joiner out for some steps. With three
+A rehearsal spares the survivors a pause, but keeps the joiner out for some steps. With three
 replicas, a fast link and no compilation, those steps cost more than the pause.
 """
 LIGHTHOUSE = {
