@@ -220,7 +220,7 @@ class Simulated:
         elif rank.phase is Phase.MEETING and rank.quorum is not None:
             newest = max(rank.quorum.newest(), rank.version)
             rank.version = newest
-            rank.met([1, 0, 0, 0, *rank.loop.greeting(), *len(rank.quorum.members) * (*newest, 0)])
+            rank.met([1, 0, 0, 0, 0, 0, *len(rank.quorum.members) * (*newest, 0)])
             rank.phase = Phase.READY
             entered = rank.quorum.id
             self._step(None)

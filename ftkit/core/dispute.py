@@ -10,8 +10,9 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from ftkit.core.model import Quorum
+from ftkit.core.status import GroupStatus
 
-SETTLED = 100
+SENIORITY = 100
 """The number of steps after which a joiner counts towards a majority."""
 
 FORGET = 1000
@@ -44,10 +45,10 @@ def rule(parties: Sequence[Party], step: int, holders: Collection[str]) -> Rulin
     camps: dict[int, list[Party]] = {}
     for party in parties:
         camps.setdefault(party.opinion if differ else party.trains_since, []).append(party)
-    settled_by = max(min(party.trains_since for party in parties), step - SETTLED)
+    senior_by = max(min(party.trains_since for party in parties), step - SENIORITY)
 
     def weakness(camp: list[Party]) -> tuple[int, int, int, str]:
-        votes = sum(party.trains_since <= settled_by for party in camp) if differ else 0
+        votes = sum(party.trains_since <= senior_by for party in camp) if differ else 0
         return -votes, min(party.trains_since for party in camp), -len(camp), camp[0].replica_id
 
     leavers = tuple(party.replica_id for party in max(camps.values(), key=weakness))
@@ -79,13 +80,17 @@ class Dispute:
         """Record that the earlier clashes say nothing about the next steps."""
         self._num_clashes = self._clashed_on = 0
 
-    def group_status(self) -> list[int]:
-        """Return the numbers that a group's ranks combine with MAX, so that all planes rule alike."""
-        return [self._opinion, self._clashed_on, self._num_clashes]
+    def group_status(self) -> tuple[int, int, int]:
+        """Return this class's fields of `GroupStatus`, so that all planes rule alike."""
+        return self._opinion, self._clashed_on, self._num_clashes
 
-    def apply_group_status(self, numbers: Sequence[int]) -> None:
+    def apply_group_status(self, status: GroupStatus) -> None:
         """Adopt the all-reduced result of `group_status`."""
-        self._opinion, self._clashed_on, self._num_clashes = numbers
+        self._opinion, self._clashed_on, self._num_clashes = (
+            status.opinion,
+            status.clashed_on,
+            status.num_clashes,
+        )
 
     def greeting(self, quorum: Quorum, replica_id: str, failures: int) -> list[int]:
         """Return this rank's part of a MAX all-reduce. `failures` counts its failed steps in a row.

@@ -11,7 +11,7 @@ iteration.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from ftkit.core.status import Greeting, GroupStatus
 
 
 class Loop:
@@ -59,35 +59,27 @@ class Loop:
         self.place, self._has_begun = following, False
         self.is_out_of_step = self.is_out_of_step and following > 0
 
-    def greeting(self) -> list[int]:
-        """Return this rank's position in the training loop as two integers.
+    @property
+    def position(self) -> int:
+        """This rank's position in the training loop, for its `Greeting`."""
+        return 2 * self.place + self._has_begun if self.has_top else 0
 
-        The replicas combine the integers with a MAX all-reduce. The second integer is negated, so the result
-        holds both the latest and the earliest position. Pass the result to `met`.
-        """
-        position = 2 * self.place + self._has_begun if self.has_top else 0
-        return [position, -position]
-
-    def met(self, greetings: Sequence[int]) -> None:
+    def met(self, greetings: Greeting) -> None:
         """Check whether all replicas are at the same position in the training loop.
 
-        `greetings` is the all-reduced result of `greeting`. If the positions differ, a rank in the middle of
-        an iteration commits nothing more in that iteration.
+        If the positions differ, a rank in the middle of an iteration commits nothing more in that iteration.
         """
-        last, first = greetings
-        self.is_out_of_step = last != -first and (self.place > 0 or self._has_begun)
+        differ = greetings.max_position != greetings.min_position
+        self.is_out_of_step = differ and (self.place > 0 or self._has_begun)
 
-    def group_status(self) -> list[int]:
-        """Encode this rank's position in the training loop as integers, to share it within its group.
+    def group_status(self) -> tuple[int, int]:
+        """Return this class's fields of `GroupStatus`."""
+        return self.is_out_of_step, self._has_begun
 
-        The caller combines the integers with a MAX all-reduce, and passes the result to `apply_group_status`.
-        """
-        return [int(self.is_out_of_step), int(self._has_begun)]
-
-    def apply_group_status(self, numbers: Sequence[int]) -> None:
+    def apply_group_status(self, status: GroupStatus) -> None:
         """Adopt the combined loop status of the replica group, so that all its ranks run the same steps.
 
         Ranks that ran different steps would deadlock in the group's own collectives, such as those of FSDP.
         """
-        is_out_of_step, has_begun = numbers
-        self.is_out_of_step, self.is_ahead = bool(is_out_of_step), has_begun > self._has_begun
+        self.is_out_of_step = bool(status.is_out_of_step)
+        self.is_ahead = status.has_begun > self._has_begun

@@ -21,8 +21,10 @@ from ftkit.core.events import Want
 from ftkit.core.heal_plan import Plan, plan
 from ftkit.core.loop import Loop
 from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version, newest_quorums
+from ftkit.core.packing import pack, unpack
 from ftkit.core.role import Role, RoleEvent
-from ftkit.core.vote import OTHER_POSITIONS, ballot, tally
+from ftkit.core.status import Greeting, GroupStatus
+from ftkit.core.vote import OTHER_POSITIONS, Outcome, ballot, tally
 
 LEAVE_S = 1.0
 """The seconds for which a leaving member keeps training while a quorum without it is prepared.
@@ -304,7 +306,7 @@ class Rank:
     # -- between two steps ---------------------------------------------------------------------------
 
     def group_status(self, now: float, *, can_salvage: bool = False) -> list[int]:
-        """Encode this rank's status as integers for a MAX all-reduce within the replica group.
+        """Encode this rank's `GroupStatus` as integers for a MAX all-reduce within the replica group.
 
         Pass the reduced values to `apply_group_status`. `can_salvage` says whether the gradients of the
         current step can be all-reduced again in another quorum.
@@ -318,12 +320,28 @@ class Rank:
             lost = not can_salvage or self.error_is_own or self.left_out or bool(self.leaving)
         else:
             lost = not self.resumes or (self.quorum is None and bool(self.leaving))
-        left = self._left if self.phase is Phase.MEETING else max(self._left, number)
-        version = self.version
-        numbers = [over, bool(self.leaving), lost, left, number, -number, -version.epoch, -version.step]
-        since = [self.trains_since is None, self.trains_since or 0]
-        more = [*self.dispute.group_status(), *self.loop.group_status()]
-        return [*numbers, *since, int(self.drift.found), int(self.has_waited), *more]
+        opinion, clashed_on, num_clashes = self.dispute.group_status()
+        is_out_of_step, has_begun = self.loop.group_status()
+        status = GroupStatus(
+            is_over=over,
+            is_leaving=bool(self.leaving),
+            is_step_lost=lost,
+            left_quorum=self._left if self.phase is Phase.MEETING else max(self._left, number),
+            max_quorum=number,
+            min_quorum=number,
+            min_version_epoch=self.version.epoch,
+            min_version_step=self.version.step,
+            is_new=self.trains_since is None,
+            trains_since=self.trains_since or 0,
+            states_differ=self.drift.found,
+            has_waited=self.has_waited,
+            opinion=opinion,
+            clashed_on=clashed_on,
+            num_clashes=num_clashes,
+            is_out_of_step=is_out_of_step,
+            has_begun=has_begun,
+        )
+        return pack(status)
 
     def apply_group_status(self, numbers: Sequence[int], now: float) -> None:
         """Update this rank with the combined status of all ranks in its replica group.
@@ -331,38 +349,37 @@ class Rank:
         `numbers` is the all-reduced result of `group_status`. The ranks of a group must act together. If a
         step or a quorum has failed for one rank, it therefore fails for all of them.
         """
-        over, leaving, lost, left, newest, oldest, quorum_id, step, is_new, since, differ, waited, *more = (
-            numbers
-        )
-        self.dispute.apply_group_status(more[:-2])
-        self.drift.found = bool(differ)
-        self.has_waited = self.has_waited or bool(waited)
-        if leaving:
+        status = unpack(GroupStatus, numbers)
+        self.dispute.apply_group_status(status)
+        self.drift.found = bool(status.states_differ)
+        self.has_waited = self.has_waited or bool(status.has_waited)
+        if status.is_leaving:
             self.leave("another rank of the group leaves", now)
         if self.phase is Phase.COMPUTING and not self.resumes:
-            if over and lost:
+            if status.is_over and status.is_step_lost:
                 self.fail("another rank of the group cannot continue")
-            elif over:
+            elif status.is_over:
                 if now - self._salvaged_at >= self._patience_s:  # the peers may be waiting for this member
                     self._failures = 0
                 self._salvaged_at = now
                 self.leave_quorum("another rank of the group cannot continue")
                 self.resumes = True
             return
-        self.version = Version(-quorum_id, -step)  # a group has the version of its slowest rank
-        self.trains_since = None if is_new else since
-        self.loop.apply_group_status(more[-2:])
-        if newest != -oldest:
-            self._void = newest  # one rank has accepted an offer that another has not received yet
-        if over or newest != -oldest:
+        # A group has the version of its slowest rank.
+        self.version = Version(status.min_version_epoch, status.min_version_step)
+        self.trains_since = None if status.is_new else status.trains_since
+        self.loop.apply_group_status(status)
+        if is_split := status.max_quorum != status.min_quorum:
+            self._void = status.max_quorum  # one rank has accepted an offer that another has not received yet
+        if status.is_over or is_split:
             self.leave_quorum("another rank of the group cannot continue")
-            self._left = left  # ranks must accept the same offers, even if only some had connected
+            self._left = status.left_quorum  # all must accept the same offers, even if only some connected
         elif self.phase is Phase.COMPUTING:  # the rendezvous is over, and all know whether the step continues
             self.resumes = False
-            if lost:
-                self._settle()
-        self.resumes = self.resumes and not lost
-        if self.quorum is None and leaving and not self.resumes:
+            if status.is_step_lost:
+                self._choose_phase()
+        self.resumes = self.resumes and not status.is_step_lost
+        if self.quorum is None and status.is_leaving and not self.resumes:
             self.phase = Phase.LEAVING
 
     def leaves_now(self, now: float) -> bool:
@@ -454,8 +471,8 @@ class Rank:
         them with a MAX all-reduce, and passes the result to `met`.
         """
         assert self.quorum is not None, "the rank is in a quorum"
-        numbers = [int(not self.resumes), int(self.drift.found), self.question, -self.question]
-        numbers += self.loop.greeting()
+        question, position = self.question, self.loop.position
+        numbers = pack(Greeting(not self.resumes, self.drift.found, question, question, position, position))
         own = (*self.version, _NEW if self.trains_since is None else self.trains_since)
         for entry in self.quorum.members:
             numbers += own if entry.replica_id == self.replica_id else (*BROKEN, _NEW)
@@ -470,14 +487,14 @@ class Rank:
         """
         assert self.quorum is not None, "the rank is in a quorum"
         self.joins = self._resumed = False
-        lost, differ, last, first, *numbers = greetings
-        self.drift.found = bool(differ)
-        self.all_ask = last == -first > 0
-        self.loop.met(numbers[:2])
-        versions = [Version(*numbers[2:4])] * len(self.quorum.members)
-        if numbers[2:-3:3] != numbers[5::3] or numbers[3:-3:3] != numbers[6::3]:  # usually all are equal
-            versions = list(map(Version, numbers[2::3], numbers[3::3]))
-        since = numbers[4::3]
+        heard, members = unpack(Greeting, greetings), greetings[len(Greeting._fields) :]
+        self.drift.found = bool(heard.states_differ)
+        self.all_ask = heard.max_question == heard.min_question > 0
+        self.loop.met(heard)
+        epochs, steps, since = members[::3], members[1::3], members[2::3]
+        versions = [Version(epochs[0], steps[0])] * len(since)
+        if epochs[:-1] != epochs[1:] or steps[:-1] != steps[1:]:  # usually all are equal
+            versions = list(map(Version, epochs, steps))
         new = {self.quorum.members[at].replica_id for at, step in enumerate(since) if step == _NEW}
         made = plan(self.quorum, self.replica_id, versions=versions, new=new, init_sync=self._init_sync)
         self.plan = made
@@ -489,11 +506,11 @@ class Rank:
         self.has_joiner = len(set(since)) > 1 or (bool(made.healing) and made.version.step > 0)
         self._compare_with_writer(made, since[0])
         self._check_finished(made)
-        self.resumes = self.resumes and not lost and not made.healing
+        self.resumes = self.resumes and not heard.is_step_lost and not made.healing
         if self.resumes:
             self.phase = Phase.COMPUTING
         else:
-            self._settle()
+            self._choose_phase()
         return made
 
     def plead(self) -> list[int]:
@@ -561,7 +578,7 @@ class Rank:
             self.leaving = self.leaving or FINISHED
             self.fail(f"the job has finished at step {final}")
 
-    def _settle(self) -> None:
+    def _choose_phase(self) -> None:
         """Choose what this rank does next after connecting to a new quorum.
 
         If the replicas have to compare state hashes, that comes first. Otherwise the training state is copied
@@ -734,29 +751,30 @@ class Rank:
         assert self.quorum is not None, "there was a vote"
         if reduced is None:
             self.fail("a vote failed")
-            return [1, 0, 0, 0]
+            return pack(Outcome(has_failed=True))
         verdict = tally(reduced, participants=len(self.quorum.members), min_replicas=self._min_replicas)
         if not verdict.commit:
             final = self.quorum.finished_at
             self.fail(verdict.why if final is None else f"the job has finished at step {final}")
         # A joiner's position may differ because its whole state does, and only a heal would repair that.
         may_differ = verdict.why == OTHER_POSITIONS and self.has_joiner and self.drift.every > 0
-        return [int(not verdict.commit), verdict.next, -verdict.next, int(verdict.differ or may_differ)]
+        return pack(Outcome(not verdict.commit, verdict.next, verdict.next, verdict.differ or may_differ))
 
-    def conclude(self, outcome: Sequence[int]) -> bool:
+    def conclude(self, numbers: Sequence[int], *, is_approved: bool = True) -> bool:
         """Return whether the step is committed, so that the caller must apply the optimizer update.
 
-        `outcome` is the result of `count`, all-reduced over the ranks of the replica group.
+        `numbers` is the result of `count`, all-reduced over the ranks of the replica group. All ranks of all
+        replicas must pass the same `is_approved`.
         """
-        no, newest, oldest, differ = outcome
-        if no:
-            self.drift.found = self.drift.found or bool(differ)
+        outcome = unpack(Outcome, numbers)
+        if outcome.has_failed or not is_approved:
+            self.drift.found = self.drift.found or bool(outcome.states_differ)
             self.fail("the vote of another rank of the group failed")
             self.phase = Phase.READY
             return False
         self.drift.committed(self.version.step)
-        self.all_leave = newest == -oldest == ALL_LEAVE
-        if self._next is not None and not newest == -oldest == self._next.id:
+        self.all_leave = outcome.max_next == outcome.min_next == ALL_LEAVE
+        if self._next is not None and not outcome.max_next == outcome.min_next == self._next.id:
             self._next = None  # a member is not ready
         self.phase = Phase.APPLYING
         return True

@@ -6,10 +6,38 @@ The module does no I/O. The caller combines the replicas' ballots with one MAX a
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 
+from ftkit.core.packing import pack, unpack
+
 OTHER_POSITIONS = "the members are at different positions in their data"
+
+
+class Ballot(NamedTuple):
+    """One replica's vote on a step, or the combination of all votes; see `packing.py`."""
+
+    has_failed: bool
+    max_next: int
+    min_next: int
+    max_step: int
+    min_step: int
+    max_quorum: int
+    min_quorum: int
+    max_digest: int
+    min_digest: int
+    max_taken: int
+    min_taken: int
+
+
+class Outcome(NamedTuple):
+    """A rank's `Verdict`, in the form in which the ranks of its group combine it."""
+
+    has_failed: bool
+    max_next: int = 0
+    min_next: int = 0
+    states_differ: bool = False
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,14 +62,11 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 def ballot(*, ok: bool, next: int, quorum_id: int, step: int, digest: int = 0, taken: int = 0) -> list[int]:
     """Encode one replica's vote on whether to commit a step, as integers for a MAX all-reduce.
 
-    Each value is sent twice, once negated. A single MAX all-reduce then yields both the maximum and the
-    minimum of the value. If these two differ, the members disagree.
-
     `next` is the id of the quorum that this member is ready to enter, or else the current quorum's id.
     `taken` identifies the samples of the step. `digest` is a hash of the state before the step. It is given
     only in steps in which the members compare their states.
     """
-    return [int(not ok), next, -next, step, -step, quorum_id, -quorum_id, digest, -digest, taken, -taken]
+    return pack(Ballot(not ok, next, next, step, step, quorum_id, quorum_id, digest, digest, taken, taken))
 
 
 def tally(reduced: Sequence[int], *, participants: int, min_replicas: int) -> Verdict:
@@ -50,20 +75,19 @@ def tally(reduced: Sequence[int], *, participants: int, min_replicas: int) -> Ve
     `reduced` is the element-wise maximum of what `ballot` returned on each replica. All replicas see the same
     numbers, so they all reach the same decision.
     """
-    not_ok, next_max, next_min, step_max, step_min, quorum_max, quorum_min, *more = reduced
-    digest_max, digest_min, taken_max, taken_min = more
+    votes = unpack(Ballot, reduced)
     why, differ = "", False
-    if step_max != -step_min:
-        why = f"members voted on different steps ({-step_min} to {step_max})"
-    elif quorum_max != -quorum_min:
-        why = f"members voted in different quorums ({-quorum_min} to {quorum_max})"
-    elif not_ok:
+    if votes.max_step != votes.min_step:
+        why = f"members voted on different steps ({votes.min_step} to {votes.max_step})"
+    elif votes.max_quorum != votes.min_quorum:
+        why = f"members voted in different quorums ({votes.min_quorum} to {votes.max_quorum})"
+    elif votes.has_failed:
         why = "a member voted no"
     elif participants < min_replicas:
         why = f"{participants} participants, at least {min_replicas} are needed"
-    elif taken_max != -taken_min:
+    elif votes.max_taken != votes.min_taken:
         why = OTHER_POSITIONS
-    elif digest_max != -digest_min:
+    elif votes.max_digest != votes.min_digest:
         why, differ = "the members hold different states", True
-    following = next_max if next_max == -next_min else quorum_max
+    following = votes.max_next if votes.max_next == votes.min_next else votes.max_quorum
     return Verdict(commit=not why, next=following, why=why, differ=differ)

@@ -28,7 +28,8 @@ def greet(rank: Rank, *others: Version, cannot: int = 0, question: int = 0, loop
     """
     mine = rank.greeting()
     asked = [max(mine[2], question), max(mine[3], -question)]
-    places = map(max, mine[4:6], (loop or rank.loop).greeting())
+    position = (loop or rank.loop).position
+    places = map(max, mine[4:6], (position, -position))
     versions = [*mine[6:9], *(x for v in others for x in (*v, mine[8]))]
     greetings = [max(mine[0], cannot), mine[1], *asked, *places, *versions]
     rank.met(greetings)

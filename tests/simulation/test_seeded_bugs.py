@@ -21,6 +21,7 @@ from ftkit.core.loop import Loop
 from ftkit.core.machine import Member
 from ftkit.core.model import BROKEN, Policy, Quorum, Version
 from ftkit.core.rank import Phase, Rank
+from ftkit.core.status import GroupStatus
 from tests.simulation import keeper, trainer
 from tests.simulation.faults import Fault
 from tests.simulation.run import (
@@ -296,8 +297,8 @@ def a_rank_goes_on_without_another_one_of_its_group(patch: pytest.MonkeyPatch) -
     """A rank continues while another rank of its group is still in a step that both have lost."""
     original = Loop.apply_group_status
 
-    def apply(self: Loop, words: Sequence[int]) -> None:
-        original(self, words)
+    def apply(self: Loop, status: GroupStatus) -> None:
+        original(self, status)
         self.is_ahead = False
 
     patch.setattr(Loop, "apply_group_status", apply)

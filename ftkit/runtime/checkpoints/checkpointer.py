@@ -253,12 +253,12 @@ class Checkpointer(Feature):
         if self._rank.quorum is not None and self._rank.quorum.finished_at is not None:
             return
         quorums.progress.mark(StepPhase.HEALING)
-        quorums.blocked_since = time.monotonic()
         before = self._resumer.loaded
         try:
             is_new = has_no_state(plan.version, self._claim.token)
-            if is_new or self._reloads or self._resumer.is_outdated(plan.version, looks=self._leads):
-                self._resumer.resume(plan.version, leads=self._leads)
+            with quorums.waits.regrouping():
+                if is_new or self._reloads or self._resumer.is_outdated(plan.version, looks=self._leads):
+                    self._resumer.resume(plan.version, leads=self._leads)
         except GroupError as error:
             quorums.fail(error)
             quorums.abort_collectives()
@@ -266,8 +266,6 @@ class Checkpointer(Feature):
             self._claim.close(release=True)
             quorums.say_goodbye(how=f"gave up: {first_line(error)}")
             raise
-        finally:
-            quorums.blocked_since = None
         self._keep_claim()
         resumed = self.resumed
         if self._reloads:

@@ -126,7 +126,7 @@ class Peers(Feature):
         """
         greatest = self.in_group(self.agree(values))
         self._rank.rest()
-        self._step.quorums.settled()
+        self._step.quorums.report_entered()
         return greatest
 
     def share_inner_state(self, ask: Callable[[Callable[[], None]], None], *, new: bool, old: bool) -> None:

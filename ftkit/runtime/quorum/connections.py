@@ -419,15 +419,17 @@ class Connections:
         """Whether the process group does not exist yet, and the next call of `formed` creates it."""
         return self._postponed is not None
 
-    @property
-    def blocked_since(self) -> float | None:
-        """The monotonic time since which a thread has been blocked by the process group, or None.
+    def waiting_since(self) -> list[float | None]:
+        """Return since when a thread has been blocked by the process group, and by each vote; see `Waits`.
 
         A thread blocks while the group forms. That wait ends when the group has formed, even if a signal
-        handler still blocks the thread. With NCCL, a launch can block too, inside a native call (H1).
+        handler still blocks the thread. With NCCL, a launch can block too, inside a native call (H1). A group
+        of copies counts as waiting only if all its ranks wait, so its own exchanges count too.
         """
         forming = self._forming
-        return self._launching_since if forming is None or forming.has_ended else self._forming_since
+        blocked = self._launching_since if forming is None or forming.has_ended else self._forming_since
+        boxes = (self.votes, self.group_votes if self.copies > 1 else None)
+        return [blocked, *(box.waiting_since() for box in boxes if box is not None)]
 
     def _wait_formed(self) -> None:
         if self._forming is not None and not self._forming.has_ended:

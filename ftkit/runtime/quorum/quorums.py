@@ -18,8 +18,10 @@ from ftkit.config import Settings
 from ftkit.config.scrub import scrub
 from ftkit.core import events as ev
 from ftkit.core.model import BROKEN, Quorum, newest_quorums
+from ftkit.core.packing import unpack
 from ftkit.core.rank import FINISHED, Fault, Phase
 from ftkit.core.role import RoleEvent
+from ftkit.core.status import GroupStatus
 from ftkit.errors import (
     Aborted,
     AlreadyFinished,
@@ -40,6 +42,7 @@ from ftkit.keeper.messages import Note
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.timer import StepTimer, Use
+from ftkit.runtime.activity.waits import Waits
 from ftkit.runtime.exit_code import describe_error
 from ftkit.runtime.feature import Feature, Features
 from ftkit.runtime.quorum.connections import Connections, first_line
@@ -69,9 +72,6 @@ PREPARE_S = 10.0
 
 The limit leaves time to exit within the 30 s that schedulers usually allow after SIGTERM.
 """
-
-JUST_NOW_S = 0.3
-"""A failure is blamed on slow replicas if it occurs within this many seconds of a long wait for them."""
 
 LOOK_AROUND_S = 1.0
 REPORT_WAIT_S = 10.0
@@ -147,16 +147,11 @@ class Quorums:
         It is set to None when the call is made, so that the group is created only once.
         """
         self._reported_quorum = 0
-        """The id of the last quorum that `settled` has reported to the keeper. Each is reported only once."""
+        """The id of the last quorum that `report_entered` has reported to the keeper."""
         self.error: Exception | None = None
         """The error of the last quorum that failed."""
-        self.blocked_since: float | None = None
-        """The monotonic time since which this rank has waited for its peers, or None."""
-        self.waited_long_at = -math.inf
-        """When the watchdog last saw a collective that had been waiting long for other replicas.
-
-        The time is monotonic. A failure just after it is blamed on slow replicas.
-        """
+        self.waits = Waits()
+        self.waits.sources.append(connections.waiting_since)
         self.finished = False
         """Whether training has reached its end."""
         self.was_asked = False
@@ -191,13 +186,14 @@ class Quorums:
 
         A `quorum_id` of 0 means the current quorum.
         """
-        waited = not own and time.monotonic() - self.waited_long_at < JUST_NOW_S
+        waited = not own and self.waits.was_long
         with self.rank.lock:
             is_first = self.rank.fail(
                 first_line(error), quorum_id=quorum_id, own=own, left_out=left_out, waited=waited
             )
             if is_first:
-                self.error, self.waited_long_at = error, -math.inf
+                self.error = error
+                self.waits.forget_long()
         if is_first:
             self.record("abort", why=first_line(error))
         elif quorum_id:
@@ -355,7 +351,7 @@ class Quorums:
         if before is not None and rank.quorum is None:
             self.connections.abort(rank.failed)
             self.connections.drop_ahead(rank.failed)
-        return bool(numbers[0])
+        return bool(unpack(GroupStatus, numbers).is_over)
 
     @property
     def _peers_prepare(self) -> bool:
@@ -447,10 +443,9 @@ class Quorums:
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Wrap a block that waits for peers, and abort the quorum if that wait fails."""
-        self.blocked_since = time.monotonic()
         quorum = self.rank.quorum
         try:
-            with self.timer.spend(Use.REGROUP):
+            with self.waits.regrouping(), self.timer.spend(Use.REGROUP):
                 yield
         except (GroupError, HealError) as error:
             # A joining replica has lost nothing: the training members only left their quorum differently than
@@ -462,8 +457,6 @@ class Quorums:
                 self.rank.could_not_serve()
             self.fail(error, own=own)
             self.abort_collectives()
-        finally:
-            self.blocked_since = None
 
     def _meet(self, can_resume: Callable[[], bool] | None) -> None:
         """Connect to the other replicas of the new quorum.
@@ -581,7 +574,7 @@ class Quorums:
                 self.rank.version.step,
             )
 
-    def settled(self) -> bool:
+    def report_entered(self) -> bool:
         """Tell the sidecar process that all replicas now have the same version of the training state.
 
         The report is sent only once for each quorum. Return True if this call sent it.

@@ -455,6 +455,11 @@ class Collectives:
         works = [c.work for c in calls if c.work is not None] + list(self._unproven)
         return sum(not work.is_completed() for work in works)
 
+    def waiting_since(self) -> list[float]:
+        """Return the time of the last progress once for each pending all-reduce; see `Waits`."""
+        # The count comes first. An all-reduce that starts in between would otherwise get an old timestamp.
+        return [self.moved_at for _ in range(self.num_pending())]
+
     def is_stuck(self, for_s: float) -> bool:
         """Return True if an all-reduce is pending and none has started or finished for `for_s` seconds.
 

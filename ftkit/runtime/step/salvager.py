@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable
 from queue import Queue
 
@@ -53,6 +54,10 @@ class Salvager:
     def busy(self) -> bool:
         """Whether the recovery thread is handling a failure, or has one in its queue."""
         return self._requests.unfinished_tasks > 0
+
+    def waiting_since(self) -> list[float]:
+        """Count a salvage as a wait for peers that keeps making progress; see `Waits`."""
+        return [time.monotonic()] if self.busy else []
 
     def wait_idle(self) -> None:
         """Wait until this thread has handled every quorum failure that was reported.

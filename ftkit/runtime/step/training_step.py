@@ -17,8 +17,10 @@ from typing import Any, TypeVar
 from torch.distributed import Work
 
 from ftkit.core.model import Version
+from ftkit.core.packing import unpack
 from ftkit.core.rank import Phase
 from ftkit.core.role import Role
+from ftkit.core.vote import Outcome
 from ftkit.errors import Aborted, FtkitError, GroupError
 from ftkit.groups.ballots import ALL, BallotBox
 from ftkit.keeper.progress import StepPhase
@@ -107,6 +109,7 @@ class TrainingStep:
         self._size_check = SizeCheck(quorums)
         self.collectives = Collectives(self._launch, self.fail, self._gate, self._timer, self._admits)
         self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
+        quorums.waits.sources += [self._salvager.waiting_since, self.collectives.waiting_since]
         self._mailbox.on_abort = lambda message: self.abort(
             message.quorum_id, message.why, left_out=message.left_out
         )
@@ -194,25 +197,6 @@ class TrainingStep:
             return
         if self.quorums.fail(error, own=True) and at_once and self._computing:
             self._salvager.wake()
-
-    def waits(self) -> list[float]:
-        """Return one timestamp for each operation that is waiting for other replicas.
-
-        The timestamp is the monotonic time at which the operation last made progress. The watchdog uses it to
-        detect stalls.
-        """
-        since = [
-            self.quorums.blocked_since,
-            self._connections.votes.waiting_since(),
-            self._connections.blocked_since,
-            time.monotonic() if self._salvager.busy else None,
-        ]
-        if (group := self._connections.group_votes) is not None and self._connections.copies > 1:
-            since.append(group.waiting_since())  # Such a group counts as waiting only if all its ranks wait.
-        # The count comes first. An all-reduce that starts in between would otherwise get an old timestamp.
-        num_pending = self.collectives.num_pending()
-        pending = [self.collectives.moved_at] * num_pending
-        return [moved_at for moved_at in since if moved_at is not None] + pending
 
     # -- the step ----------------------------------------------------------------------------------
 
@@ -534,9 +518,9 @@ class TrainingStep:
         if self._connections.group_votes is not None:
             agreed = self._agree(agreed)
         results = dict(ballot.results(across, agreed[len(outcome) :]))
-        for feature in self._features.using(Feature.approves):
-            agreed[0] = agreed[0] or (feature in results and not feature.approves(results[feature]))
-        committed = self.rank.conclude(agreed[: len(outcome)])
+        judges = [feature for feature in self._features.using(Feature.approves) if feature in results]
+        is_approved = not unpack(Outcome, agreed).has_failed and all(f.approves(results[f]) for f in judges)
+        committed = self.rank.conclude(agreed, is_approved=is_approved)
         if committed:
             for feature, numbers in results.items():
                 feature.read_ballot(numbers)
@@ -595,7 +579,7 @@ class TrainingStep:
             return
         self.count_batches()
         self.rank.applied()
-        if self.quorums.settled():
+        if self.quorums.report_entered():
             self.quorums.record("commit")
         self._progress.committed(self.rank.version)
 

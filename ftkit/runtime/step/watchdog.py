@@ -7,7 +7,6 @@ running operations. The training thread then does the recovery.
 from __future__ import annotations
 
 import logging
-import math
 import os
 import threading
 import time
@@ -50,6 +49,7 @@ class Watchdog:
     def __init__(self, step: TrainingStep) -> None:
         self._step = step
         self._mailbox = step.quorums.mailbox
+        self._waits = step.quorums.waits
         self._num_ranks = step.quorums.settings.group_world_size
         self._suspect_grace = step.quorums.settings.suspect_grace
         self._patience_s = patience_s(step.quorums.settings)
@@ -96,12 +96,13 @@ class Watchdog:
 
         The sidecar process reads the report. Without it, a rank that is only waiting would look hung.
         """
-        quorums, waits, now = self._step.quorums, self._step.waits(), time.monotonic()
-        waited_s = now - min(waits, default=now)
-        quorums.progress.pending(len(waits), blocked=waited_s >= min(BLOCKED_S, self._patience_s / 4))
+        waiting = self._waits.read()
+        waited_s = time.monotonic() - waiting.since
+        is_blocked = waited_s >= min(BLOCKED_S, self._patience_s / 4)
+        self._step.quorums.progress.pending(waiting.num_operations, blocked=is_blocked)
         # A rendezvous or a heal may be slow although no script is, and rounds have their own retries.
-        if waited_s >= self._patience_s and quorums.blocked_since is None and not self._step.in_background:
-            quorums.waited_long_at = now
+        if waited_s >= self._patience_s and not (waiting.is_regrouping or self._step.in_background):
+            self._waits.note_long()
 
     def _end_with_group(self) -> None:
         """Exit the process if another rank of the group has died and the training thread is still blocked.
@@ -137,7 +138,7 @@ class Watchdog:
         suspects, since = self._suspects()
         if not suspects or self._step.rank.joins:  # a joining replica waits for a step that may be long
             return None
-        since = max(since, min(self._step.waits(), default=math.inf))
+        since = max(since, self._waits.read().since)
         if time.monotonic() - since < self._suspect_grace:
             return None
         return f"the lease of {', '.join(suspects)} has expired and the collective makes no progress"

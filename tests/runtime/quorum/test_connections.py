@@ -118,10 +118,10 @@ def test_a_launch_that_blocks_in_nccl_counts_as_waiting_for_peers() -> None:
 
     class Connecting(LikeNccl):
         def allreduce(self, tensor: torch.Tensor) -> Any:
-            seen.append(connections.blocked_since)
+            seen.extend(connections.waiting_since())
 
     with closing(Connections(Settings.resolve({}), Connecting())) as connections:
         began = time.monotonic()
         connections.reduce(torch.ones(1))
         assert seen[0] >= began
-        assert connections.blocked_since is None
+        assert not any(connections.waiting_since())
