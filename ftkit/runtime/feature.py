@@ -65,6 +65,9 @@ class Feature:
         """Finish this feature's work in the step. Collectives are allowed, and the step may still fail."""
 
 
+    def before_ballot(self) -> None:
+        """Act after the step's last all-reduce. The optimizer does not step until this method returns."""
+
     def ballot(self) -> Numbers | None:
         """Return this feature's part of the vote, or None if it has no part on any member."""
         return None

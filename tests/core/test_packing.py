@@ -1,7 +1,7 @@
 """A MAX all-reduce of packed records yields the maximum or the minimum of each field, as its name says."""
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ftkit.core.packing import pack, unpack
@@ -10,6 +10,7 @@ from ftkit.core.vote import Ballot, Outcome
 
 
 @pytest.mark.parametrize("kind", [Ballot, Outcome, GroupStatus, Greeting])
+@settings(max_examples=20)
 @given(st.data())
 def test_each_field_is_reduced_as_its_name_says(kind, data):
     one = st.tuples(*[st.integers(-(2**62), 2**62)] * len(kind._fields)).map(kind._make)

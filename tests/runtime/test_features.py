@@ -55,6 +55,7 @@ def test_features_and_hooks_are_called_in_one_order():
         "before_step",
         "on_quorum",
         "on_vote",
+        "before_ballot",
         "read_ballot",
         "on_commit",
         "on_abort",
@@ -65,13 +66,13 @@ def test_features_and_hooks_are_called_in_one_order():
         wrapper_interface(manager).add_feature(recorder)
         manager.on_commit(lambda number: calls.append(f"later hook {number}"))
         assert step(manager)
-        first = ["before_step", "on_quorum", "on_vote", "ballot"]
+        first = ["before_step", "on_quorum", "on_vote", "before_ballot", "ballot"]
         assert calls == [*first, "read_ballot", "earlier hook", "on_commit", "later hook 1"]
         calls.clear()
         manager.start_step()
         manager.report_error(RuntimeError("lost"), at_once=False)
         assert not manager.should_commit()
-        assert calls == ["before_step", "on_vote", "ballot", "on_abort"]
+        assert calls == ["before_step", "on_vote", "before_ballot", "ballot", "on_abort"]
 
 
 def test_each_feature_receives_its_own_part_of_both_rounds():

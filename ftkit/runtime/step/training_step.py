@@ -494,6 +494,7 @@ class TrainingStep:
         try:
             with self._connections.script_waits():
                 self._end_reductions()
+            self._features.call(Feature.before_ballot)
             self.started = False
             self.rank.loop.end(self.passes.turns.following)
             # In any other phase, salvaging the step has failed.
