@@ -179,7 +179,7 @@ class Manager(DeprecatedManagerNames):
         quorum, which is the set of replicas that train together. A replica that is behind also receives the
         current state from its peers. The call needs no communication while the quorum is unchanged.
 
-        The returned number is the same on all replicas, including one that has just caught up. Compute
+        The returned number is the same on all replicas, including one that has just healed. Compute
         step-dependent values from this number, not from an earlier `current_step()`. A script may count on
         from that number, so a replica that enters the job through this method does not rehearse.
 
@@ -353,9 +353,9 @@ class Manager(DeprecatedManagerNames):
     def quorum_id(self) -> int:
         """The id of the current quorum, which is the set of replicas that train this step together.
 
-        The id is 0 until this replica has joined a quorum. A joiner changes it when it begins to contribute.
+        The id is 0 until this replica has joined a quorum.
         """
-        return self._engine.catch_up.shown_id()
+        return self._standing.quorum_id
 
     @property
     def epoch(self) -> int:
@@ -393,11 +393,7 @@ class Manager(DeprecatedManagerNames):
         return self._engine.bootstrap.planned_replicas()
 
     def participating_rank(self) -> int:
-        """Return this replica group's rank among the groups in the current step.
-
-        A replica that is catching up gets the rank of the last group, whose steps it repeats.
-        """
-        self._engine.catch_up.has_read_rank = True
+        """Return this replica group's rank among the groups in the current step."""
         return self._standing.participating_rank()
 
     def data_parallel_rank(self) -> int:
@@ -405,7 +401,6 @@ class Manager(DeprecatedManagerNames):
 
         If the ranks of a group hold parts of one model, the result is `participating_rank()`.
         """
-        self._engine.catch_up.has_read_rank = True
         return self._standing.place()[0]
 
     def data_parallel_size(self) -> int:
@@ -417,7 +412,7 @@ class Manager(DeprecatedManagerNames):
 
         Only those groups contribute gradients to a step.
         """
-        return self._engine.step.rank.plan is not None and self._engine.step.rank.role.may_contribute
+        return self._engine.step.rank.plan is not None
 
     def is_checkpoint_writer(self) -> bool:
         """Return whether this rank should write checkpoints.

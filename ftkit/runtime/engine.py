@@ -13,7 +13,7 @@ import threading
 import weakref
 from contextlib import ExitStack, suppress
 from functools import partial
-from types import FrameType, SimpleNamespace
+from types import FrameType
 
 import torch
 
@@ -222,7 +222,6 @@ class Engine:
             lambda: self.bootstrap.group_store,
         )
         self._add_features()
-        self.catch_up = SimpleNamespace(shown_id=lambda: self.standing.quorum_id)
         opened.callback(Watchdog(self.step).close)
         opened.callback(self.step.stop)  # It runs first, while the watchdog can still unblock it.
         if not settings.alone:

@@ -64,7 +64,6 @@ class Feature:
     def on_vote(self) -> None:
         """Finish this feature's work in the step. Collectives are allowed, and the step may still fail."""
 
-
     def before_ballot(self) -> None:
         """Act after the step's last all-reduce. The optimizer does not step until this method returns."""
 
@@ -112,7 +111,6 @@ class Feature:
     def is_unsaved(self) -> bool:
         """Whether a quorum must form even with fewer than `min_replicas` members, to save the state."""
         return False
-
 
     def during_request(self, *, in_step: bool) -> AbstractContextManager[None]:
         """Return a context in which this rank requests a quorum and waits for it."""
