@@ -113,8 +113,8 @@ class Probe(Recorder, Feature):
         self.update.harmful = original(check, gc.get_objects())
         return self.update.harmful
 
-    def before_step(self) -> None:
-        """Summarize the state. This may run several times per step, and the last call counts."""
+    def on_begin(self) -> None:
+        """Summarize the state."""
         self._summary = summarize(
             state_of(self._manager), has_framework=passes_of(self._manager).has_framework
         )

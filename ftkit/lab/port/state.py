@@ -14,6 +14,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from ftkit.lab.port.records import Update
+from ftkit.lab.port.torch_inside import without_modes
 from ftkit.runtime.state.digest import checksums, plain_tensors
 from ftkit.runtime.state.objects import PlainDict
 from ftkit.runtime.state.registry import StateRegistry
@@ -34,11 +35,12 @@ def describe(tensors: Iterable[torch.Tensor]) -> str:
     """
     total, rows = 0, []
     for tensor in plain_tensors(tensors):
-        total += checksums([tensor])[0]
-        if tensor.is_floating_point() or tensor.is_complex():
-            flat = (torch.view_as_real(tensor) if tensor.is_complex() else tensor).reshape(-1)
-            chunks = (chunk.double().nan_to_num(0, 0, 0) for chunk in torch.split(flat, _CHUNK))
-            rows += torch.stack([one @ _directions(one.device)[: len(one)] for one in chunks]).tolist()
+        with without_modes():
+            total += checksums([tensor])[0]
+            if tensor.is_floating_point() or tensor.is_complex():
+                flat = (torch.view_as_real(tensor) if tensor.is_complex() else tensor).reshape(-1)
+                chunks = (chunk.double().nan_to_num(0, 0, 0) for chunk in torch.split(flat, _CHUNK))
+                rows += torch.stack([one @ _directions(one.device)[: len(one)] for one in chunks]).tolist()
     return " ".join([f"#{total:x}", *(f"{math.fsum(column):.10g}" for column in zip(*rows, strict=True))])
 
 

@@ -1,4 +1,4 @@
-"""Control the random numbers of torch's DataLoader, which has no public hooks (invariant H7)."""
+"""Reach the parts of torch that have no public hooks, such as a DataLoader's random numbers (invariant H7)."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch.utils.data import IterableDataset
 from torch.utils.data._utils import fetch, worker
 from torch.utils.data.dataloader import _BaseDataLoaderIter
@@ -13,6 +14,8 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from ftkit.lab.port.generators import GENERATORS
 
 _worker_loop: Callable[..., None] = worker._worker_loop
+without_modes = torch._C.DisableTorchFunction
+"""A context in which no `TorchFunctionMode` sees, and slows down, the calls of torch."""
 
 
 def surround(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
