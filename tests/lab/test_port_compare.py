@@ -276,6 +276,55 @@ def test_a_survivor_must_take_over_the_writers_files_but_need_not_find_a_best_mo
     assert not alarms(base, make(Kind.ABSENCE, written=lambda s: in_loop))
 
 
+@pytest.mark.parametrize(
+    ("in_port", "in_reference", "fails"),
+    [
+        ([{1}, {1}], [{1}, {2}], True),
+        ([{1, 7}, {1, 8}], [{1, 7}, {2, 8}], True),  # A frozen model has also seen the training batch.
+        ([{1, 2}, {1, 2}], [{1}, {2}], False),
+        ([{3}, {3}], [{1}, {2}], False),  # The batches have other rows.
+        ([{1}, {1}], [{1}, set()], False),
+        ([{1}, {1}], [{1}, {1}], False),
+        ([{1}, {2}], [{1}, {2}], False),
+    ],
+)
+def test_the_replicas_must_not_all_evaluate_the_first_ranks_data(in_port, in_reference, fails):
+    base = make(each=lambda s, p: {"evaluated": in_port[p]})
+    assert bool(alarms(base, make(Kind.REFERENCE, each=lambda s, p: {"evaluated": in_reference[p]}))) == fails
+
+
+@pytest.mark.parametrize(
+    ("of_other", "fails"), [(lambda s: 0, True), (lambda s: s, False), (lambda s: -s, False)]
+)
+def test_a_value_in_the_state_that_only_the_writer_changes_fails(of_other, fails):
+    base = make(each=lambda s, p: {"state": {"ema": tensor(of_other(s) if p else s)}})
+    assert alarms(base, base) == ["only the writer changes ema"] * fails
+
+
+@pytest.mark.parametrize(
+    ("names", "expected"),
+    [(("step-16", "step-16", "step-7"), "FAILED"), (("step-16",) * 3, "OK"), (("t-1", "t-2", "t-3"), "OK")],
+)
+def test_a_resumed_job_must_write_the_files_whose_names_do_not_vary(names, expected):
+    base, repeated, run = (
+        make(kind, each=lambda s, p, name=name: {"written": {name: False} if (s, p) == (16, 0) else {}})
+        for kind, name in zip((Kind.UNDISTURBED, Kind.REPEATED, Kind.LOSS), names, strict=True)
+    )
+    run.ends = {0: Update(), 1: Update()}
+    assert verdict(base, run, repeated) == expected
+
+
+@pytest.mark.parametrize(("drawn", "call"), [({"torch"}, "manager.seed"), (set(), "ftkit.Lanes")])
+def test_a_seed_is_advised_only_if_the_script_draws_random_numbers(drawn, call):
+    base = make(batch=lambda s: [s], drawn=lambda s: drawn)
+    assert call in fix(base, make(Kind.KILL, batch=lambda s: [s % FAULT]))
+
+
+def test_batches_that_the_check_cannot_see_are_not_listed_as_compared():
+    findings = judge(make(batch=lambda s: []), make(Kind.KILL, batch=lambda s: []))
+    assert [one.verdict for one in findings if "batches" in one.text] == [Verdict.NOT_COMPARED]
+
+
 def test_forced_settings_override_arguments_and_variables():
     environ = {FORCED: json.dumps({"job": "check", "alone": None}), "FTKIT_ALONE": "1"}
     settings = Settings.resolve(environ, job="real", timeout=7)

@@ -9,7 +9,7 @@ NEW_WRITER = (
     "any replica can become the writer, so open loggers and define what the writer needs on first use"
 )
 ASK = "the writer can change, so ask {writer} each time"
-ALL_CHANGE = "change the model on every replica, and only log and save under {writer}"
+ALL_CHANGE = "change the model and the state on every replica, and only log and save under {writer}"
 RESTART = "a restarted replica enters the loop in the middle, so define what the loop needs before the loop"
 SCHEDULER = "pass the scheduler to {prepare}"
 LOOP = "replace range() with {epochs}"
@@ -19,6 +19,8 @@ SAMPLER = "keep the original's sampler, seed and set_epoch call, and give the pr
 SAME_DATA = "build the dataset and the sampler from the same seed on all replicas"
 SEED = "replace `seed + rank` with {manager}.seed(seed), after the model is built"
 STEP_SEED = "call {manager}.seed(base + step) in each step before drawing data"
+ITERATOR = "a restart resets your own iterator, so pass DataLoader(ftkit.Lanes(...)) to {loader}"
+EVALUATION = "evaluate all data on every replica"
 MODEL_SEED = "build the model from the seed that rank 0 had, and call {manager}.seed() after that"
 COMMITTED = "change it only {committed}"
 AVERAGE = "put the EMA into {state}"

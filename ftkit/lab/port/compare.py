@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 import math
 import re
+from collections import Counter
 from collections.abc import Iterator
 from itertools import groupby
 from typing import NamedTuple
@@ -219,6 +220,14 @@ def _equal_streams(run: Run, *, are_equal: bool = True) -> set[str]:
     }
 
 
+def _changed(updates: list[Update]) -> set[str]:
+    """Return the names of the registered values that have changed in one process since its first update."""
+    counts = Counter(
+        name for name, _ in {item for one in updates[1:] for item in (one.state | one.own).items()}
+    )
+    return {name for name, count in counts.items() if count > 1}
+
+
 def _alone(base: Run) -> Iterator[Finding]:
     """Check the undisturbed run by itself."""
     ranks = base.plan.ranks
@@ -235,6 +244,8 @@ def _alone(base: Run) -> Iterator[Finding]:
         is_shared = not differs
         if one.num_plateau_steps and one.state and not any("num_bad_epochs" in name for name in one.state):
             yield _failure(one, "a ReduceLROnPlateau is not in the state", advice.SCHEDULER)
+    if names := (_changed(first) - _changed(second)) & _private(base):
+        yield Finding(Verdict.FAILED, f"only the writer changes {_names(names)}", advice.ALL_CHANGE)
     if first[0].has_loader and not base.plan.has_reference:
         yield from _shared_samples(base)
     if not base.has_ended:
@@ -337,12 +348,23 @@ def _through_fault(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
     yield from _too_noisy(noise)
     if own := {name for name in replaced if not _STATISTICS.fullmatch(name)}:
         yield Finding(Verdict.NOT_COMPARED, f"values that differ between the replicas: {_names(own)}")
-    if not any(update.step >= run.plan.fault_step and update.batch for update in run.updates.values()):
+    batches = " batches," * any(one.step >= run.plan.fault_step and one.batch for one in run.updates.values())
+    if not batches:
         yield Finding(Verdict.NOT_COMPARED, "the batches, which reach no layer as a positional argument")
     if not (only_rates or noise.too_large & {BATCH, GRADIENTS}):
+        if run.plan.kind is Kind.LOSS and run.has_ended:
+            yield from _missing_files(base, run, repeated, fault)
         how = f"within {_percent(noise.tolerance)}" if noise.of_training else "exactly"
-        text = f"{run.plan.kind.value}: the rates, batches, gradients, state and hidden EMAs, {how}"
+        text = f"{run.plan.kind.value}: the rates,{batches} gradients, state and hidden EMAs, {how}"
         yield Finding(Verdict.COMPARED, text)
+
+
+def _missing_files(base: Run, run: Run, repeated: Run, fault: int) -> Iterator[Finding]:
+    """Check that a resumed job writes the files that both undisturbed runs have written after that step."""
+    found = {path for process in run.ends for path in _written(run, process)}
+    if missing := (_written(base, 0, fault + 1).keys() & _written(repeated, 0, fault + 1).keys()) - found:
+        fix = advice.COUNTER * any(_NUMBER.search(path) for path in missing)
+        yield Finding(Verdict.FAILED, f"the resumed job has not written {_names(missing)}", fix)
 
 
 def _start(run: Run) -> list[tuple[int, int]]:
@@ -362,12 +384,17 @@ def _lacks_scheduler(update: Update) -> bool:
     return update.has_scheduler and not any("last_epoch" in name for name in update.state)
 
 
+def _data_fix(update: Update) -> str:
+    """Return the fix for the batches of a script that has no prepared loader."""
+    return advice.LOADER if update.is_indexed else advice.STEP_SEED if update.drawn else advice.ITERATOR
+
+
 def _cause(name: str, usual: Update, update: Update, in_survivor: bool, is_private: bool) -> str:
     """Return the fix for the value that has differed first after a fault."""
     is_rate = name in update.rates
     causes = (
         (is_rate and _lacks_scheduler(update), advice.SCHEDULER),
-        (name == BATCH and not update.has_loader, advice.LOADER if usual.is_indexed else advice.STEP_SEED),
+        (name == BATCH and not update.has_loader, _data_fix(usual)),
         (name == UNREGISTERED, advice.AVERAGE),
         (is_private, advice.METRIC),
         (_is_uncounted(update), advice.LOOP),
@@ -386,13 +413,12 @@ def _with_absence(base: Run, run: Run) -> Iterator[Finding]:
     first = usual[0]
     before = [tuple(update.batch) for update in victim if not update.is_restart]
     if len(set(before)) > 1 and before == [tuple(update.batch) for update in survivor[: len(before)]]:
-        fix = advice.LOADER if first.is_indexed else advice.STEP_SEED
-        yield _failure(victim[0], "all replicas train on the same batches", fix)
+        yield _failure(victim[0], "all replicas train on the same batches", _data_fix(first))
     repeats = [update for update in victim if update.is_restart and tuple(update.batch) in before]
     batches = [batch for batch, _ in groupby(tuple(update.batch) for update in usual)]
     has_new_batches = len(set(batches)) == len(batches) and not first.has_loader
     if has_new_batches and len({tuple(update.batch) for update in repeats}) > 1:
-        yield _failure(repeats[0], "the restarted replica repeats its earlier batches", advice.STEP_SEED)
+        yield _failure(repeats[0], "the restarted replica repeats its earlier batches", _data_fix(first))
     is_planned = first.has_planned_epochs or not first.has_loader
     fix = advice.WORLD_SIZE if is_planned else advice.PLANNED
     if any("num_bad_epochs" in name for name in usual[-1].state):
@@ -480,6 +506,7 @@ def _with_reference(base: Run, reference: Run, repeated: Run) -> Iterator[Findin
     if names := _equal_streams(base) & _equal_streams(reference, are_equal=False):
         text = f"all replicas draw the same random numbers from {_names(names)}, unlike the reference"
         yield Finding(Verdict.FAILED, text, advice.SEED)
+    yield from _evaluation(base, reference)
     noise, worst, num_rounded, is_comparable = Noise(), 0.0, 0, True
     for pairs in _walk(base, reference, repeated, noise):
         for update, usual in pairs:
@@ -512,6 +539,20 @@ def _with_reference(base: Run, reference: Run, repeated: Run) -> Iterator[Findin
             f"reference: the rates, batches, random streams, gradients and weights, within {_percent(worst)}"
         )
         yield Finding(Verdict.COMPARED, text)
+
+
+def _evaluation(base: Run, reference: Run) -> Iterator[Finding]:
+    """Check that the replicas do not all evaluate the part of the data that the reference gives to rank 0."""
+    runs = [
+        [*run.of_process(at), run.ends.get(at, Update())]
+        for run in (base, reference)
+        for at in (0, base.plan.ranks)
+    ]
+    for ours, other, first, second in zip(*runs, strict=False):
+        shared = ours.evaluated & other.evaluated
+        if shared and shared <= first.evaluated - second.evaluated and second.evaluated - other.evaluated:
+            text = "all replicas evaluate only the data of the reference's first rank"
+            yield _failure(ours, text, advice.EVALUATION)
 
 
 def _inputs(base: Run, usual: Update, update: Update, noise: Noise) -> Iterator[Finding]:

@@ -44,6 +44,7 @@ class Recorder:
         """How many `step` calls are running. An optimizer may contain other optimizers."""
         self._delivered: list[torch.Tensor] = []
         """The latest batch of any loader, until a training forward pass follows."""
+        self._first_evaluated: torch.nn.Module | None = None
         self._has_optimizer = False
         self._group: object = None
         """Keeps the process group alive. DDP can deadlock if it drops the last reference to a gloo group."""
@@ -135,7 +136,13 @@ class Recorder:
 
     def _before_forward(self, module: torch.nn.Module, args: object) -> None:
         # Only layers count, because the wrappers around a model differ between a script and its port.
-        if module.training and torch.is_grad_enabled() and (weights := [*module.parameters(recurse=False)]):
+        if not (weights := [*module.parameters(recurse=False)]):
+            return
+        if not torch.is_grad_enabled():
+            if not self.update.evaluated or module is self._first_evaluated:
+                self._first_evaluated = module
+                self.update.evaluated.update(map(_hash, plain_tensors(tensors_in(args))))
+        elif module.training:
             # The script or its framework may have changed these since the start.
             torch.use_deterministic_algorithms(True, warn_only=not self.plan.is_strict)
             torch.backends.cudnn.benchmark = False

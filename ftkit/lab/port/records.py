@@ -81,6 +81,8 @@ class Update(msgspec.Struct, kw_only=True):
     """The hashes of the data that has entered the layers."""
     samples: list[int] = []
     """The hash of each sample that a loader has delivered for training."""
+    evaluated: set[int] = set()
+    """The hashes of the inputs of the first layer that has run without gradients."""
     state: Values = {}
     """The registered state at the beginning of the step."""
     own: Values = {}

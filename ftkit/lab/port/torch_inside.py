@@ -1,4 +1,4 @@
-"""Reach the parts of torch that have no public hooks, such as a DataLoader's random numbers (invariant H7)."""
+"""Reach the parts of torch that have no public hooks, such as a loader's random numbers (invariant H7)."""
 
 from __future__ import annotations
 
