@@ -320,6 +320,16 @@ def test_a_seed_is_advised_only_if_the_script_draws_random_numbers(drawn, call):
     assert call in fix(base, make(Kind.KILL, batch=lambda s: [s % FAULT]))
 
 
+def test_another_result_from_the_same_gradient_is_blamed_on_an_optimizer_that_is_not_in_the_state():
+    def advised(state):
+        base = make(trained=lambda s: {WEIGHTS: tensor()}, state=lambda s: state)
+        return fix(
+            base, make(Kind.KILL, trained=lambda s: {WEIGHTS: tensor(s >= FAULT)}, state=lambda s: state)
+        )
+
+    assert advised({}) == "pass the optimizer to ftkit.prepare" != advised({"adam.state.0.step": "1"})
+
+
 def test_batches_that_the_check_cannot_see_are_not_listed_as_compared():
     findings = judge(make(batch=lambda s: []), make(Kind.KILL, batch=lambda s: []))
     assert [one.verdict for one in findings if "batches" in one.text] == [Verdict.NOT_COMPARED]

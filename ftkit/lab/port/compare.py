@@ -202,9 +202,10 @@ def _overlap(base: Run, run: Run) -> int:
 
 def _shared_samples(base: Run) -> Iterator[Finding]:
     if count := _overlap(base, base):
-        first = base.of_process(0)[0]
         text = f"two replicas train on {count} equal samples in one epoch"
-        yield Finding(Verdict.FAILED, text, advice.SAME_DATA if first.has_loader else advice.LOADER)
+        yield Finding(
+            Verdict.FAILED, text, advice.SAME_DATA if base.updates[0, 0].num_draws else advice.LOADER
+        )
 
 
 def _equal_streams(run: Run, *, are_equal: bool = True) -> set[str]:
@@ -401,6 +402,7 @@ def _cause(name: str, usual: Update, update: Update, in_survivor: bool, is_priva
         (name in update.state and in_survivor, advice.COMMITTED),
         (is_rate, advice.COUNTER),
         (name == SAVES, advice.BEST),
+        (name == WEIGHTS and not any(".state." in one for one in update.state), advice.OPTIMIZER),
     )
     return next((fix for applies, fix in causes if applies), advice.HIDDEN)
 

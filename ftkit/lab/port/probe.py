@@ -23,6 +23,8 @@ import safetensors.torch
 import torch
 
 from ftkit.config import REPLICA_INDEX, child_environment
+from ftkit.data.batches import Batches
+from ftkit.data.loader import DataLoader
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.lab.port import files
 from ftkit.lab.port.recorder import Recorder
@@ -80,6 +82,8 @@ class Probe(Recorder, Feature):
         surround(Manager, "__init__", self._create)
         surround(StepDriver, "join_job", self._join)
         self.count(torch, "save", "num_saves")
+        for loader in (Batches, DataLoader):
+            self.count(loader, "__next__", "num_draws")
         self.count(Manager, "allreduce", "num_collectives")
         self.count(StepDriver, "channel", "num_collectives")
         self.count(Manager, "is_checkpoint_writer", "num_writer_queries")

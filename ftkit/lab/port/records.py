@@ -90,6 +90,8 @@ class Update(msgspec.Struct, kw_only=True):
     written: dict[str, bool] = {}
     """The files that the script has opened for writing, and whether it has kept their contents."""
     num_saves: int = 0
+    num_draws: int = 0
+    """How many batches the script has taken from ftkit's loaders."""
     num_writer_queries: int = 0
     harmful: list[str] = []
     """The classes of the objects that take one replica group for the whole job."""
