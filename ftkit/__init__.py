@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from ftkit.groups.nccl import ProcessGroupNCCL
     from ftkit.local.diloco import DiLoCo
     from ftkit.local.local_sgd import LocalSGD
+    from ftkit.loop.savepoint import Savepoint
     from ftkit.manager import Manager
     from ftkit.preparation import prepare
 
@@ -44,6 +45,7 @@ _HOMES = {
     "Optimizer": "ftkit.algorithms.optimizer",
     "ProcessGroupGloo": "ftkit.groups.gloo",
     "ProcessGroupNCCL": "ftkit.groups.nccl",
+    "Savepoint": "ftkit.loop.savepoint",
     "all_gather": "ftkit.algorithms.gather",
     "average_gradients": "ftkit.algorithms.gradients",
     "clip_grad_norm_": "ftkit.algorithms.clip",
@@ -67,6 +69,7 @@ __all__ = [
     "Optimizer",
     "ProcessGroupGloo",
     "ProcessGroupNCCL",
+    "Savepoint",
     "all_gather",
     "average_gradients",
     "clip_grad_norm_",

@@ -308,6 +308,15 @@ class Manager(DeprecatedManagerNames):
         """Return the first error of this step, if any."""
         return self._standing.errored()
 
+    def iteration_counts(self) -> bool:
+        """Return whether the job can keep what the script does in this iteration of its loop.
+
+        The result is False in a rehearsal, in the uncommitted batch after a resume at the end of an epoch,
+        and in the rest of an epoch that the job has left. An adapter should then not log, decide or retry.
+        An iteration that counts may still fail; `on_abort` reports that.
+        """
+        return self._engine.adapters.counts and self._engine.step.rank.role.may_decide
+
     def section(self, name: str, timeout: float | None = None) -> AbstractContextManager[None]:
         """Return a context manager for a phase that is known to be slow, such as validation or saving.
 

@@ -167,9 +167,9 @@ class Steps(CommonStrategy):
             try:
                 output = self._vote_and_update(optimizer, closure, update)
             except _NotCommitted:
-                if not runtime.counts and automatic:
+                if not self.manager.iteration_counts() and automatic:
                     raise _Uncounted from None
-                if not runtime.counts and self._in_training_step:
+                if not self.manager.iteration_counts() and self._in_training_step:
                     if runtime.awaits_optimizer:
                         return None  # The other optimizers get their turns too.
                     raise
@@ -317,13 +317,13 @@ class Steps(CommonStrategy):
             except _NotCommitted:
                 trainer.profiler.stop("optimizer_step")
                 inside.untoggle(module)
-                if not runtime.counts:
+                if not self.manager.iteration_counts():
                     raise _Uncounted from None
                 self._undo_updates()
                 owed += self._num_batches
                 self._begin_again()
             else:
-                if not (runtime.counts or runtime.in_step):
+                if not (self.manager.iteration_counts() or runtime.in_step):
                     raise _Uncounted
                 while self._failed:
                     self._failed.pop().restore()

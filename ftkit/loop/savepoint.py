@@ -33,7 +33,14 @@ _UNKNOWN = (
 
 
 class Savepoint:
-    """Some states as they were when they were added. It can restore them any number of times."""
+    """Some states as they were when they were added. It can restore them any number of times.
+
+    An adapter uses a savepoint to undo a failed step in objects that ftkit does not restore::
+
+        before = ftkit.Savepoint().add(handler.state_dict(), handler.load_state_dict)
+        ...
+        before.restore()
+    """
 
     def __init__(self, *, on_host: bool = False) -> None:
         """With `on_host`, the copies of tensors are kept in host memory."""
