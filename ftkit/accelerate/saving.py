@@ -11,7 +11,7 @@ from typing import Any
 from ftkit.data.proxy import patched
 from ftkit.frameworks.group import first_rank_folders, shared_folder
 from ftkit.frameworks.prepared import Prepared, holds_shards
-from ftkit.frameworks.saving import LoadFailure, numbered, readable, staged, with_older
+from ftkit.frameworks.saving import LoadFailure, folder_to_load, numbered, staged, with_older
 from ftkit.manager import adapter_interface
 
 logger = logging.getLogger(__name__)
@@ -104,7 +104,7 @@ class Checkpoints:
         if not folders:
             read(input_dir)  # raises Accelerate's own error
         elif self._manager.quorum_id:  # for example, the best weights after training; the job's step stays
-            read(str(readable(folders[0])))
+            read(str(folder_to_load(folders[0])))
         else:
             self._resume(read, folders)
 
@@ -114,7 +114,7 @@ class Checkpoints:
                 logger.warning("skipping the checkpoint %s, which is incomplete", folder)
                 continue
             try:
-                read(str(readable(folder)))
+                read(str(folder_to_load(folder)))
             except Exception as error:  # the loaders of the various files raise errors of any type
                 if holds_shards(self._manager):  # the other ranks may be waiting in a collective
                     raise
@@ -129,4 +129,4 @@ class Checkpoints:
 
 def _is_committed(folder: Path) -> bool:
     """Return whether the folder holds a complete checkpoint."""
-    return any(not path.name.startswith(_OF_ANY_REPLICA) for path in readable(folder).glob("*"))
+    return any(not path.name.startswith(_OF_ANY_REPLICA) for path in folder_to_load(folder).glob("*"))

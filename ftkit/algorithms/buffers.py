@@ -227,7 +227,7 @@ class Buffers(Feature):
         known = self._known
         return known.is_active and not known.changing and self.broadcasts and self._has_bucket_flag
 
-    def wants_review(self) -> bool:
+    def needs_recheck(self) -> bool:
         """Return True if the replicas should check again which buffers change.
 
         One reason is that a supposedly constant buffer has changed. Another is that a buffer has a new shape.
@@ -264,11 +264,11 @@ class Buffers(Feature):
             return
         is_periodic = known.age < FIRST_STEPS or known.age % REVIEW_EVERY == 0
         is_requested = any(is_flagged() for is_flagged in reversed(self._flags))
-        if is_periodic or is_requested or (not self.broadcasts and self.wants_review()):
+        if is_periodic or is_requested or (not self.broadcasts and self.needs_recheck()):
             self._review(forgets=is_periodic, defers=True)
         elif self._communicates() and not self.uses_bucket_flag:
             self._broadcast(defers=True)
-        elif not self._runtime.has_peers and self.wants_review():
+        elif not self._runtime.has_peers and self.needs_recheck():
             self._review(forgets=False)
         self._known = replace(self._known, age=known.age + 1)
 
@@ -454,7 +454,7 @@ class Buffers(Feature):
         collectives of different sizes, which crashes gloo. With the small collective first, the watchdog
         fails the step instead.
         """
-        own = [int(self.wants_review())]
+        own = [int(self.needs_recheck())]
         found = self._runtime.ask(lambda votes: votes.highest(own), binds=bool(self._known.changing))
         if found == [1]:
             self._review(forgets=False, defers=defers)

@@ -574,7 +574,7 @@ class Replica:
         two_goes = running.streams or bucket.nbytes <= FIRST_BUCKET_BYTES
         divisor = 1 if two_goes else self._runtime.num_contributors()
         if bucket.has_flag:
-            bucket.flag = self.buffers.wants_review()
+            bucket.flag = self.buffers.needs_recheck()
         buffer = bucket.fill(divisor)
         self._runtime.need_step()
         self._runtime.measure(bucket.gradients, divided_by=divisor, last=last)

@@ -1,4 +1,4 @@
-"""Send an operator's request to a replica group and wait until its keeper (sidecar agent) acknowledges it.
+"""Send an operator's request to a replica group and wait until its keeper acknowledges it.
 
 This module implements `ftkit drain` and `ftkit evict`. Before sending the request, both commands wait until
 at least one other group holds the training state. An incarnation is one run of a replica group, from a start

@@ -53,8 +53,8 @@ def staged(folder: Path, writer: str, *, together: bool) -> Iterator[Path]:
     Args:
         folder: the destination.
         writer: a name that no other live process uses.
-        together: whether the files are valid only as a set. `readable` then still finds the whole set after a
-            crash between two moves. Only one replica at a time should pass True.
+        together: whether the files are valid only as a set. `folder_to_load` then still finds the whole set
+            after a crash between two moves. Only one replica at a time should pass True.
     """
     for complete in _complete_in(folder) if together else ():
         _move_files(complete, may_copy=True)  # otherwise it would later overwrite the new files
@@ -73,7 +73,7 @@ def staged(folder: Path, writer: str, *, together: bool) -> Iterator[Path]:
     _move_files(staging, may_copy=True)
 
 
-def readable(folder: Path) -> Path:
+def folder_to_load(folder: Path) -> Path:
     """Finish any save into `folder` that has written all its files, and return the folder to load from.
 
     Several replicas may call this at the same time, also while the writer is alive. They cannot all copy to

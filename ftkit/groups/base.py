@@ -121,7 +121,7 @@ class ProcessGroup(DeprecatedGroupNames, Closing, ABC):
                 attempt.thread.start()
                 attempt.result()
             finally:
-                if not attempt.settled.is_set():
+                if not attempt.decided.is_set():
                     attempt.give_up("the wait for the rendezvous was interrupted")
                 with self._lock:
                     self._attempt = None

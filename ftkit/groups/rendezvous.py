@@ -63,7 +63,7 @@ class Attempt:
         A forked child process uses the list to close them. The related function `shut_down_parts` shuts the
         connections down on an abort. `_build` sets both functions.
         """
-        self.settled = threading.Event()
+        self.decided = threading.Event()
         """The event that is set once the attempt has succeeded, failed or been aborted; see `take`."""
         self._done = threading.Event()
         self._lock = threading.Lock()
@@ -82,7 +82,7 @@ class Attempt:
         if not self._shut_down_for(_GIVE_UP_GRACE_S, 0.001):
             # gloo reconnects if it is interrupted while connecting, so keep shutting its sockets down.
             threading.Thread(target=self._shut_down_for, args=(math.inf, 0.02), daemon=True).start()
-        self.settled.set()
+        self.decided.set()
 
     def check(self) -> None:
         """Raise GroupError if the attempt has been aborted.
@@ -140,7 +140,7 @@ class Attempt:
 
         A call to `extend` during the wait postpones the timeout.
         """
-        while not self.settled.wait(self.left_s()):
+        while not self.decided.wait(self.left_s()):
             if time.monotonic() >= self.deadline:
                 return False
         return True
@@ -218,7 +218,7 @@ class Attempt:
         finally:
             self.link.close()  # Without a `finish`, this notifies the peers that this rank has failed.
             self._done.set()
-            self.settled.set()
+            self.decided.set()
         try:
             # The destructors of a torch group take about 10 ms and hold the GIL, so delay them while the
             # training thread is busy. Only one thread at a time delays, so that sessions do not pile up when

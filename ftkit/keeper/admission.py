@@ -199,7 +199,7 @@ class Admission:
     def _check_alive(self) -> None:
         """Raise KeeperError if etcd records that this replica group has died since it last started.
 
-        A keeper (the group's sidecar process) makes this check when it replaces a keeper that has died. The
+        A keeper makes this check when it replaces a keeper that has died. The
         group may have been declared dead in the meantime.
         """
         kv = self._etcd.get(self._keys.departed_of(self._replica_id))

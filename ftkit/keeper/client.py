@@ -1,4 +1,4 @@
-"""Start the keeper (the group's sidecar process), communicate with it, and replace it if it dies.
+"""Start the keeper, communicate with it, and replace it if it dies.
 
 This module runs in the trainer, so it imports neither etcd3 nor grpc.
 

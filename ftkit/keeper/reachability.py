@@ -49,7 +49,7 @@ lost.
 class Reachability:
     """Checks whether other replica groups can connect to this group, and acts on the result.
 
-    This class is not thread-safe. Use it only on the event loop of the keeper (the group's sidecar process).
+    This class is not thread-safe. Use it only on the event loop of the keeper.
     """
 
     def __init__(

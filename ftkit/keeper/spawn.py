@@ -1,4 +1,4 @@
-"""Start the keeper, the sidecar process that talks to etcd, either on demand or ahead of time.
+"""Start the keeper either on demand or ahead of time.
 
 A new keeper imports gRPC, which takes about 0.3 s, and then waits for its settings on standard input. Under a
 launcher, `import ftkit` starts the keeper ahead of time, so that a restart does not wait for that import. A

@@ -16,7 +16,7 @@ from ftkit.algorithms.optimizer import Optimizer
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError
 from ftkit.frameworks.group import any_in_group, shared_folder
-from ftkit.frameworks.saving import readable, staged
+from ftkit.frameworks.saving import folder_to_load, staged
 from ftkit.lightning.common import Base
 from ftkit.lightning.ranks import tell_first
 
@@ -71,7 +71,7 @@ class WithinGroup(Base):  # type: ignore[misc]  # the next base class is Lightni
 
     def load_checkpoint(self, path: Any, *args: Any, **kwargs: Any) -> Any:
         """Load a checkpoint, after finishing a save that a crash has interrupted."""
-        return super().load_checkpoint(readable(Path(path)), *args, **kwargs)
+        return super().load_checkpoint(folder_to_load(Path(path)), *args, **kwargs)
 
 
 class TrainerWithinGroup(WithinGroup):

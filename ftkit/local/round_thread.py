@@ -51,11 +51,11 @@ class RoundThread:
         """
         self._request = Request(snapshot=False)
         """The training thread's request that started the current round."""
-        self._healed = self._settled = False
+        self._healed = self._has_completed_round = False
         """What happened while this replica joined the latest quorum.
 
-        `_healed` means that it loaded another replica's state. `_settled` means that it completed an
-        interrupted synchronization.
+        `_healed` means that it loaded another replica's state. `_has_completed_round` means that it completed
+        an interrupted synchronization.
         """
         self._is_new = True
         """Whether this replica has not started training yet."""
@@ -117,7 +117,7 @@ class RoundThread:
             return False
         self._apply()
         self._round.reckon()
-        self._settled = True
+        self._has_completed_round = True
         return True
 
     # -- the round thread ----------------------------------------------------------------------------
@@ -209,8 +209,8 @@ class RoundThread:
                 logger.debug("a quorum ended before its replicas had exchanged their progress: %s", error)
             finally:
                 self._round.joined()
-        received, committed = map(bool, self._peers.in_group([self._healed, self._settled]))
-        self._healed = self._settled = self._is_new = False
+        received, committed = map(bool, self._peers.in_group([self._healed, self._has_completed_round]))
+        self._healed = self._has_completed_round = self._is_new = False
         self.handover.tell(
             self.handover.joined,
             self._round.place(self._peers.version),

@@ -1,6 +1,6 @@
-"""An in-process replacement for the keeper (the sidecar process that talks to etcd) in standalone mode.
+"""An in-process replacement for the keeper in standalone mode.
 
-`Manager(alone=True)` trains without peers, etcd or a sidecar, which is useful for tests and debugging.
+`Manager(alone=True)` trains without peers, etcd or a keeper, which is useful for tests and debugging.
 Everything else works as in a real job, so the script runs the same code.
 """
 
@@ -20,7 +20,7 @@ from ftkit.keeper.client import KeeperAddress, KeeperClient
 
 
 class LoneKeeper(KeeperClient):
-    """A stand-in for the connection to the sidecar process, for training without other replicas.
+    """A stand-in for the connection to the keeper, for training without other replicas.
 
     It answers each request at once, inside the training process.
     """
@@ -65,7 +65,7 @@ class LoneKeeper(KeeperClient):
         return msg.SetupStatus(writes=True, value=question.value)
 
     def send(self, message: msg.ToKeeper) -> None:
-        """Answer a message as the sidecar process would.
+        """Answer a message as the keeper would.
 
         The answer to a join request is a quorum that has only this replica group. A request to leave is
         confirmed.

@@ -1,7 +1,7 @@
 """Set up a rank and connect it to the job.
 
-The rank needs a rendezvous store, a transport for its state, and the keeper (the sidecar process that talks
-to etcd). The rank also connects to the other ranks of its replica group. This module's work is done when the
+The rank needs a rendezvous store, a transport for its state, and the keeper.
+The rank also connects to the other ranks of its replica group. This module's work is done when the
 group is a member of the job.
 """
 
@@ -66,7 +66,7 @@ def _look_for_local_etcd(urls: tuple[str, ...]) -> None:
 class Bootstrap:
     """Connects a newly started process to the job.
 
-    It starts the sidecar process that talks to etcd, and registers the replica group. This happens once,
+    It starts the keeper, and registers the replica group. This happens once,
     before the first step.
     """
 
@@ -79,7 +79,7 @@ class Bootstrap:
         transport_address: str,
         user_data: dict[str, str],
     ) -> None:
-        """Create the client for the sidecar process (the keeper), without starting that process."""
+        """Create the client for the keeper, without starting that process."""
         self._settings = settings
         self._mailbox = mailbox
         self._state = state
@@ -144,7 +144,7 @@ class Bootstrap:
     def move(self, address: Address, transport_address: str) -> None:
         """Switch to a new network address of this host.
 
-        The rendezvous store restarts at that address. The sidecar process (the keeper) then announces the new
+        The rendezvous store restarts at that address. The keeper then announces the new
         addresses of the store and the transport to the other replicas.
         """
         before, self._transport_address = self.store, transport_address
@@ -157,7 +157,7 @@ class Bootstrap:
     def _share(self, address: KeeperAddress | None) -> KeeperAddress:
         """Send two addresses from rank 0 to the other ranks of this replica group, through torchrun's store.
 
-        They are the addresses of the sidecar process (the keeper) and of the rendezvous store. Return the
+        They are the addresses of the keeper and of the rendezvous store. Return the
         keeper's address.
         """
         from ftkit.runtime.group_secrets import receive, send  # A group of one rank needs no cryptography.

@@ -107,7 +107,7 @@ class Engine:
         transport: Transport | None,
         user_data: dict[str, str],
     ) -> None:
-        """Start the keeper (the sidecar process that talks to etcd). The first step joins the job."""
+        """Start the keeper. The first step joins the job."""
         self.settings = settings
         self.state = StateRegistry()
         self.trainer = threading.current_thread()

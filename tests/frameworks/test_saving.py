@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from ftkit.frameworks.saving import readable, staged
+from ftkit.frameworks.saving import folder_to_load, staged
 from tests.frameworks.crashes import Crash, crash_at
 
 NAMES = ("model", "optimizer", "extra/ema")
@@ -44,10 +44,10 @@ def test_a_crash_leaves_all_old_files_or_all_new_files(can_rename, next_event, t
             crash_at(patch, number)
             save(folder, "new")
         if next_event == "load":
-            loaded.append(contents(readable(folder)))
+            loaded.append(contents(folder_to_load(folder)))
         else:
             save(folder, "newest")
-            assert contents(readable(folder)) == {"newest"}
+            assert contents(folder_to_load(folder)) == {"newest"}
             assert sorted(os.listdir(folder)) == ["extra", "model", "optimizer"]
     if next_event == "load":
         old = loaded.count({"old"})
@@ -63,7 +63,7 @@ def test_a_reader_copies_nothing_while_the_writer_copies(tmp_path, monkeypatch):
 
     def read_and_copy(source, target):
         before = contents(tmp_path)
-        seen.append(contents(readable(tmp_path)))
+        seen.append(contents(folder_to_load(tmp_path)))
         assert contents(tmp_path) == before
         copy(source, target)
 
@@ -77,7 +77,7 @@ def test_a_save_that_an_earlier_release_left_half_moved_is_finished(tmp_path):
     fill(tmp_path, "new", NAMES[:1])
     fill(tmp_path / ".ftkit-written-trainer-0", "new", NAMES[1:])
     fill(tmp_path / ".ftkit-writing-trainer-1", "half", NAMES[:1])
-    assert contents(readable(tmp_path)) == {"new"}
+    assert contents(folder_to_load(tmp_path)) == {"new"}
 
 
 def test_only_the_staging_folders_of_dead_writers_are_deleted(tmp_path):

@@ -106,12 +106,12 @@ def _trial(job: ChaosJob, steps: int, phase: float, usual_peaks: dict[int, int],
     wait_commits(job, job.names, steps + 2, life.since, groups, limit_s)
     extra = max(memory("VmHWM", pid) - usual for pid, usual in usual_peaks.items())
     alone = max(commits(job, name, killed, groups - 1)[0] for name in survivors)
-    settled = max(commits(job, name, life.since, groups)[1] for name in survivors)
+    joined_at = max(commits(job, name, life.since, groups)[1] for name in survivors)
     others = [pause for pause in pauses(history) if pause.replica != victim and pause.since >= alone]
     before_s = median([pause.seconds for pause in others if pause.until <= life.since])
-    longest_s = max(pause.seconds for pause in others if life.since < pause.until <= settled)
+    longest_s = max(pause.seconds for pause in others if life.since < pause.until <= joined_at)
     # One more member makes the all-reduce slower, so the usual step is the one that the join leads to.
-    usual_s = median([pause.seconds for pause in others if pause.until > settled])
+    usual_s = median([pause.seconds for pause in others if pause.until > joined_at])
     ahead, rehearsed, healed, (trained,), (state,) = (
         [line.bytes for line in life.lines if line.kind == kind]
         for kind in ("copied_ahead", "rehearsed", "healed", "trained", "state")
@@ -124,7 +124,7 @@ def _trial(job: ChaosJob, steps: int, phase: float, usual_peaks: dict[int, int],
         [Commit(monotonic=at, step=n, batches=num) for n, (at, num) in enumerate(sizes)], groups
     )
     return {
-        "lost_s": round(timeline.lost_s([ready, settled], groups / usual_s)[-1], 3),
+        "lost_s": round(timeline.lost_s([ready, joined_at], groups / usual_s)[-1], 3),
         "copies": len(ahead),
         "rehearsals": len(rehearsed),
         "catch_ups": 0,  # Programs may read this field.

@@ -1,4 +1,4 @@
-"""Publish the training thread's progress in shared memory, where the keeper (the sidecar) reads it.
+"""Publish the training thread's progress in shared memory, where the keeper reads it.
 
 Each update is one copy of a small record, which is cheap enough for every phase of every step.
 """

@@ -21,7 +21,7 @@ def section(
 ) -> Iterator[None]:
     """Mark the `with` block as a named phase of the script, with its own time limit.
 
-    The sidecar process then does not mistake the slow phase for a hang. See `Manager.section`.
+    The keeper then does not mistake the slow phase for a hang. See `Manager.section`.
     """
     if not (isinstance(name, str) and name):
         raise ConfigError(f"the name of a section must be a string that is not empty, got {name!r}")

@@ -46,7 +46,7 @@ ATTEMPTS = 3
 """How many times a new replica tries to copy the state before it joins without a copy."""
 
 ANSWER_S = 2.0
-"""How many seconds to wait for the sidecar process (the keeper) to list the replicas that are training."""
+"""How many seconds to wait for the keeper to list the replicas that are training."""
 
 REFRESH_S = 2.0
 """The seconds between two checks, by a waiting spare replica, of whether a peer still holds the state."""

@@ -1,4 +1,4 @@
-"""Store the messages that this rank has received from the keeper, the sidecar process that talks to etcd.
+"""Store the messages that this rank has received from the keeper.
 
 The keeper client's reader thread writes them, and the training thread reads them. The mailbox keeps the
 newest message of each kind and makes no decisions.
@@ -20,7 +20,7 @@ from ftkit.keeper import messages as msg
 QUIET_S = 1.5
 """If no heartbeat arrives for this many seconds, this process assumes that it was suspended.
 
-The sidecar process (the keeper) normally sends two heartbeats per second.
+The keeper normally sends two heartbeats per second.
 """
 OLD_S = 0.25
 """For how many seconds messages are treated as possibly outdated after this process resumes.
@@ -30,7 +30,7 @@ Messages queue up while a process is suspended. The suspension shows as a gap be
 
 
 class Mailbox:
-    """Holds the latest messages from the keeper, the sidecar process that talks to etcd.
+    """Holds the latest messages from the keeper.
 
     A reader thread stores the messages here. The training thread reads them or waits for them.
     """
@@ -74,7 +74,7 @@ class Mailbox:
         self._last_word = time.monotonic()
         """The time of the last response from etcd. The value survives a restart of the keeper process."""
         self._heartbeat = math.inf
-        """The time of the last heartbeat from the sidecar process (the keeper).
+        """The time of the last heartbeat from the keeper.
 
         The value is infinite before the first heartbeat and while the keeper is down. This stops `catch_up`
         from waiting for a heartbeat that will not come.
@@ -131,7 +131,7 @@ class Mailbox:
             self.on_leave(message.what)
 
     def fail(self, error: Exception) -> None:
-        """Record that the sidecar process (the keeper) is gone and cannot be restarted."""
+        """Record that the keeper is gone and cannot be restarted."""
         with self._changed:
             self._end(KeeperError(str(error)))
             self._changed.notify_all()

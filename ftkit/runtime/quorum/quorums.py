@@ -56,7 +56,7 @@ logger = logging.getLogger(__name__)
 LAST_WORD_S = 2.0
 """The timeout in seconds for two short waits that occur when a process exits.
 
-When another rank closes its connections, this rank waits for the sidecar process to report why. At shutdown,
+When another rank closes its connections, this rank waits for the keeper to report why. At shutdown,
 the replicas wait for each other, so that all of them receive the last commit vote.
 """
 
@@ -128,7 +128,7 @@ class Quorums:
         time.
         """
         self.offers: dict[int, ev.Offer] = {}
-        """The sets of replicas (quorums) that the sidecar process has announced most recently, by quorum id.
+        """The sets of replicas (quorums) that the keeper has announced most recently, by quorum id.
 
         Each announcement includes details such as the replicas' addresses.
         """
@@ -378,7 +378,7 @@ class Quorums:
     # -- the phases --------------------------------------------------------------------------------------
 
     def _ask(self, until: float | None) -> None:
-        """Ask the sidecar process for a new set of replicas (quorum), and wait for the answer.
+        """Ask the keeper for a new set of replicas (quorum), and wait for the answer.
 
         If a failure has interrupted a step, `until` is the monotonic time at which to give up on that step.
         """
@@ -575,7 +575,7 @@ class Quorums:
             )
 
     def report_entered(self) -> bool:
-        """Tell the sidecar process that all replicas now have the same version of the training state.
+        """Tell the keeper that all replicas now have the same version of the training state.
 
         The report is sent only once for each quorum. Return True if this call sent it.
         """
@@ -632,7 +632,7 @@ class Quorums:
     def say_goodbye(
         self, *, planned: bool = False, how: str = "left", finished: bool = False, reached_end: bool = False
     ) -> None:
-        """Tell the sidecar process that this replica exits on purpose. Wait until etcd has recorded that.
+        """Tell the keeper that this replica exits on purpose. Wait until etcd has recorded that.
 
         `finished` means that training is complete. A replica that restarts later then has nothing left to do.
         `reached_end` only keeps such a replica from training again from step 0. Neither is recorded unless

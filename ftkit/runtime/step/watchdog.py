@@ -94,7 +94,7 @@ class Watchdog:
     def _report_waits(self) -> None:
         """Report how many operations are waiting for other replicas.
 
-        The sidecar process reads the report. Without it, a rank that is only waiting would look hung.
+        The keeper reads the report. Without it, a rank that is only waiting would look hung.
         """
         waiting = self._waits.read()
         waited_s = time.monotonic() - waiting.since
