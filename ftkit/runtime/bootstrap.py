@@ -1,8 +1,7 @@
 """Set up a rank and connect it to the job.
 
-The rank needs a rendezvous store, a transport for its state, and the keeper.
-The rank also connects to the other ranks of its replica group. This module's work is done when the
-group is a member of the job.
+The rank needs a rendezvous store, a transport for its state, and the keeper. It also connects to the other
+ranks of its replica group. This module's work is done when the group is a member of the job.
 """
 
 from __future__ import annotations

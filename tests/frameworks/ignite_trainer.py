@@ -79,10 +79,9 @@ evaluator.add_event_handler(Events.COMPLETED, stopping)
 @trainer.on(Events.ITERATION_STARTED)
 def die():
     if trainer.state.iteration == args.die_at:
-        if args.die_at > 12:  # A total loss must find the checkpoint that the test expects.
-            folder = Path(manager.settings.checkpoint_dir)
-            while not any(folder.glob("step-*/manifest.json")):
-                time.sleep(0.02)
+        folder, every = Path(manager.settings.checkpoint_dir), manager.settings.checkpoint_every
+        while manager.current_step() >= every and not any(folder.glob(f"step-{every:09d}-*/manifest.json")):
+            time.sleep(0.02)  # The job must resume from the checkpoint that the test expects.
         os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -34,10 +34,12 @@ def test_the_example_is_short_and_uses_public_names_only():
         pytest.param(2, 16, marks=pytest.mark.extended, id="accumulated and saved within an epoch"),
     ],
 )
-def test_it_equals_ddp_through_a_kill_and_a_total_loss(cluster, etcd_url, tmp_path, accumulate, saved_at):
+def test_it_equals_ddp_through_a_kill_and_a_total_loss(
+    plain_cluster, etcd_url, tmp_path, accumulate, saved_at
+):
     saves = {"checkpoint_dir": tmp_path / "checkpoints", "checkpoint_every": saved_at // accumulate}
-    job = cluster(etcd_url, min_replicas=2, lease_ttl=10, **saves)
-    job.trainer = Path(__file__).with_name("ignite_trainer.py")
+    job = plain_cluster(etcd_url, min_replicas=2, lease_ttl=10, **saves)
+    job.trainer, job.loaded = Path(__file__).with_name("ignite_trainer.py"), ("ignite",)
 
     def start(number, *args):
         return job.start(f"trainer-{number}", "--accumulate", accumulate, *args)
@@ -57,8 +59,8 @@ def test_it_equals_ddp_through_a_kill_and_a_total_loss(cluster, etcd_url, tmp_pa
 
 @needs_ignite
 @pytest.mark.slow
-def test_the_example_runs_although_it_has_the_name_of_its_framework(cluster, etcd_url):
-    job = cluster(etcd_url, alone=1, rehearse="")
+def test_the_example_runs_although_it_has_the_name_of_its_framework(plain_cluster, etcd_url):
+    job = plain_cluster(etcd_url, alone=1, rehearse="")
     job.trainer = EXAMPLE
     one = job.start("trainer-0")
     job.wait(lambda: not one.alive, "the end", timeout=PATIENCE_S)
