@@ -145,8 +145,8 @@ class Manager(DeprecatedManagerNames):
         job's total, so a second loop continues the count. `start` is the first epoch of a new job, for a
         script that has loaded a checkpoint of its own.
         """
-        if start > self._loops.epoch:
-            self._loops.load_state_dict({"epoch": start})
+        if start > self._loops.script.epoch:
+            self._loops.move_to({"epoch": start})
         return self._loops.epochs(number)
 
     def steps(

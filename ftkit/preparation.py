@@ -64,7 +64,8 @@ def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_opt
 
     A loader yields this rank's batches from the job's position on, and yields a batch again if its step has
     failed. With a `DistributedSampler`, these are DDP's batches. Otherwise the loader's batches are dealt out
-    in turn, and each rank reads a stream in full. Under `torch.no_grad()`, every rank gets all batches.
+    in turn, and each rank reads a stream in full. Under `torch.no_grad()`, every rank gets all batches. A
+    loader may also be prepared in the body of `manager.epochs`, and then serves for that epoch.
 
     Args:
         manager: the manager of this replica.
@@ -208,9 +209,9 @@ class _Loader(PreparedLoader):
     def __iter__(self) -> Iterator[Any]:
         manager = self._prepared.manager
         runtime, loops, trains = adapter_interface(manager), loops_of(manager), self._prepared.is_training()
-        if trains and self._was_read and not loops.is_running:
+        if trains and self._was_read and not loops.script.is_running:
             loops.warn(_OWN_LOOP)
         yield from super().__iter__()
         self._was_read |= trains and runtime.committed
-        if trains and loops.is_in_epoch and runtime.in_step and passes_of(manager).num_begun:
+        if trains and loops.script.is_in_epoch and runtime.in_step and passes_of(manager).num_begun:
             loops.warn(_OPEN_STEP)

@@ -70,6 +70,7 @@ class Batches(LoaderProxy):
             planned ranks, and the batches of any other loader are dealt out in turn.
         sets_epoch: returns whether to call the samplers' `set_epoch`, which the script may do itself.
         is_rebuilt: whether `replace` may bring other data, so that an epoch cannot leave batches to the next.
+        registers: whether to make the position a part of the state. Otherwise the caller replicates it.
     """
 
     def __init__(
@@ -87,6 +88,7 @@ class Batches(LoaderProxy):
         is_plain: bool = False,
         sets_epoch: Callable[[], bool] = lambda: True,
         is_rebuilt: bool = False,
+        registers: bool = True,
     ) -> None:
         self._is_rebuilt = is_rebuilt
         self._manager, self._runtime, self._follow = manager, loader_interface(manager), follow
@@ -97,7 +99,8 @@ class Batches(LoaderProxy):
         self._is_plain = is_plain
         if not is_plain:
             self._passes.note_framework()
-        manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
+        if registers:
+            manager.register_state_dict_fn(name, self.load_state_dict, self.state_dict)
         self._feed = Dealer(manager, name, tensor_parallel, self._describe_left)
         self._ledger = self._feed.ledger
         self._epochs = Epochs(

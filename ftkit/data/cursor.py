@@ -64,6 +64,8 @@ class Cursor(Feed):
         name: distinguishes this stream from the job's other streams.
     """
 
+    repeats_steps = True
+
     def __init__(
         self,
         manager: Manager,
@@ -98,6 +100,7 @@ class Cursor(Feed):
         )
         check_group_rank(group_rank, group_world_size)
         self.stream = stream
+        self.name = name
         self.batch_size = batch_size
         self._loop: int | None = None
         """The epoch of `manager.epochs` in which the latest draw was made, if any."""
@@ -225,6 +228,10 @@ class Cursor(Feed):
         is_planned = total is not None and self._loop is None and self._manager.settings.planned_epochs
         is_due = is_planned and self.ledger.place.index * self._planned_size >= (total or 0)
         return (is_due or self.place.ended(total)) and self._runtime.counts
+
+    def example(self) -> Draw:
+        """Return the first batch of the data, without moving the job's position."""
+        return Draw.at(StreamPosition(), batch_size=self.batch_size, num_slots=1, slot=0)
 
     def draw(self, loop: int | None = None) -> Draw | None:
         """Return this rank's samples from the next global batch, and begin a step if none is in progress.

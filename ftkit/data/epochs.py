@@ -80,7 +80,8 @@ class Epochs:
         The framework may build a new loader before the next batch is read. The RNG states are then loaded
         again, for the new loader.
         """
-        self._runtime.around_load(lambda: self._positions.not_loading())
+        if not self._runtime.joined:  # A later loader lasts for one epoch, and must not be kept alive.
+            self._runtime.around_load(lambda: self._positions.not_loading())
 
     def _use(self, loader: Any) -> None:
         split, planned = None, self._planned_size()
@@ -367,7 +368,7 @@ class Epochs:
                 # The job began with a sampler without a length, and keeps that order.
                 self.source = StreamedSource(self.loader, self._replay, lambda _: iterate(self.loader), 1)
             theirs, own = state["order"], self.source.state_dict()
-            # In a rehearsal, this replica may have shuffled an epoch before its peers did.
+            # This replica may have shuffled an epoch before its peers did.
             if theirs != own and (
                 not self._ledger.place.within.position or theirs.get("starts") != own.get("starts")
             ):

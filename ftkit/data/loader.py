@@ -22,7 +22,7 @@ from ftkit.data.allocator import SampleAllocator
 from ftkit.data.counting import announce
 from ftkit.data.cursor import Cursor
 from ftkit.data.prefetch import MapDataset, Plan, Prefetcher
-from ftkit.data.stream import Draw, Part, Stream, StreamPosition, mixed
+from ftkit.data.stream import Draw, Part, Stream, mixed
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.manager import Manager, loader_interface, loops_of, passes_of
 
@@ -237,9 +237,7 @@ class DataLoader:
         self._runtime = loader_interface(manager)
         self._part: Part | None = None
         """The micro-batch that the script received last."""
-        self._name = name
-        self._warnings = {_READ_EARLY, _ENDLESS} if epochs is ... else {_READ_EARLY}
-        """The warnings that may still be logged."""
+        self._may_be_endless = epochs is ...
         self._stream = Stream(
             len(dataset), shuffle=shuffle, seed=seed, epochs=None if epochs is ... else epochs
         )
@@ -313,43 +311,25 @@ class DataLoader:
         With `accumulate` or `global_batch_size`, the result is a `MicroBatches` object with all batches of
         the step.
         """
-        cursor, loop = self._cursor, None
-        loops = loops_of(self._manager)
-        if loops.pace.waits:
-            loops.end_batch()
-        if not passes_of(self._manager).has_loop:
-            if cursor.place.position >= self._stream.length:
-                self._warn(_ENDLESS)
-        elif isinstance(cursor, Cursor) and loops.runs_dry(self._name):
-            return self._example(cursor)
-        elif loops.is_in_epoch and isinstance(cursor, Cursor):
-            if not loops.begin_step(self._name, lambda: cursor.has_ended(loops.epoch)):
-                raise StopIteration
-            loop = loops.epoch
-        draw = cursor.draw(loop) if isinstance(cursor, Cursor) else cursor.draw()
+        cursor, loops = self._cursor, loops_of(self._manager)
+        if (
+            self._may_be_endless
+            and cursor.place.position >= self._stream.length
+            and not passes_of(self._manager).has_loop
+        ):
+            loops.warn(_ENDLESS)
+        draw = loops.next_batch(cursor) if isinstance(cursor, Cursor) else cursor.draw()
         if draw is None:
-            self.close()
+            if not loops.script.is_in_epoch or cursor.finished:
+                self.close()
             raise StopIteration
-        if isinstance(cursor, Cursor) and self._sized_for not in (0, cursor.takers_per_group):
-            raise ConfigError(_SIZED_EARLY)
         if isinstance(cursor, Cursor):
+            if self._sized_for not in (0, cursor.takers_per_group):
+                raise ConfigError(_SIZED_EARLY)
             announce(self.index or 0)
-            if batch := cursor.place_in_plan(loops.later_epochs):
-                loops.note_batch(batch)
-        if isinstance(cursor, Cursor) and cursor.whole:
-            return MicroBatches(draw, self._load, lambda: cursor.lost)
+            if cursor.whole:
+                return MicroBatches(draw, self._load, lambda: cursor.lost)
         return self._load(Part(draw, 0))
-
-    def _example(self, cursor: Cursor) -> Any:
-        """Return the first batch of the data, without moving the job's position."""
-        draw = Draw.at(StreamPosition(), batch_size=cursor.batch_size, num_slots=1, slot=0)
-        announce(self.index or 0)
-        return MicroBatches(draw, self._load, lambda: False) if cursor.whole else self._load(Part(draw, 0))
-
-    def _warn(self, message: str) -> None:
-        if message in self._warnings:
-            self._warnings.remove(message)
-            logger.warning(message)
 
     def _load(self, part: Part) -> Any:
         self._part = part
@@ -431,7 +411,7 @@ class DataLoader:
     def epoch(self) -> int:
         """The epoch that the job has reached in the data, counted from 0. Only committed steps advance it."""
         if not (self._runtime.joined or self._runtime.allocator is not None):
-            self._warn(_READ_EARLY)
+            loops_of(self._manager).warn(_READ_EARLY)
         return self._cursor.place.position // self._stream.length
 
     @property

@@ -2,15 +2,15 @@
 
 Fabric and Accelerate wrap these objects for a fixed number of processes. This module prepares them for
 replicas that join and leave: a joining replica receives their state and the position in the loop. The module
-works with both frameworks, and `plain.py` uses it for scripts without a framework.
+works with both frameworks, and `preparation.py` uses it for scripts without a framework.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
-from itertools import takewhile
+from itertools import count, islice, takewhile
 from typing import Any, cast
 
 import torch
@@ -22,7 +22,7 @@ from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
-from ftkit.core.role import Role
+from ftkit.core.script import Stage
 from ftkit.data.batches import Batches, planned_world_size, real_loader
 from ftkit.data.counting import announce
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
@@ -31,11 +31,12 @@ from ftkit.data.sharding import unsharded
 from ftkit.data.stateful import redirect_state
 from ftkit.data.streamed import iterate_whole
 from ftkit.errors import ConfigError, JobMismatch, Overtaken
-from ftkit.frameworks.rounds import Round, part_of
 from ftkit.frameworks.torch_inside import device_of
 from ftkit.frameworks.unprepared import OptimizerCheck
+from ftkit.loop.batch_backup import BatchBackup, part_of
 from ftkit.loop.pace import Batch
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, state_of
+from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.objects import PlainDict
 from ftkit.runtime.state.optimizer_state import is_zero
 
@@ -52,6 +53,10 @@ _NO_LENGTH = (
 _NESTED = (
     "the script has begun another iteration over a prepared loader inside its training loop, which has ended "
     "the epoch. To look at a batch there, call next(iter(loader)) under torch.no_grad()"
+)
+_OTHER_EPOCH = (
+    "the script trains on a loader that it has prepared after the job began, but not in this epoch, so a "
+    "restarted replica would not have it. Prepare the loader before the loop, or in each epoch of epochs()"
 )
 _WHOLE_LENGTH = (
     "len(loader) was %d while the loader served for evaluation, but training on it takes %d steps per epoch. "
@@ -143,6 +148,7 @@ class Prepared:
             passes_of(self.manager).note_loop()
         self._replicas: dict[nn.Module, Replica] = {}
         self._num_optimizers = self._num_schedules = 0
+        self._loader_numbers = count()
         self._loaders: list[PreparedLoader] = []
         self._places: list[Any] = []
         """The data positions from a loaded checkpoint, one for each loader.
@@ -150,18 +156,14 @@ class Prepared:
         A script may load the checkpoint before it prepares its loaders. Each loader then takes its position
         from here.
         """
-        self.parts: list[Any] = [self._loops.iterations]
+        self.parts: list[Any] = []
         """The objects to back up when a script steps several optimizers on each batch.
 
         If one update is committed and another fails, these objects are restored before the batch is repeated.
         """
-        self._round = Round(self.manager, self._undone_parts)
-        self._loops.on_iteration.append(self._round.begin)
-        self._loops.on_step.append(self._end_iteration)
+        runtime = adapter_interface(self.manager)
+        self._loops.backup = BatchBackup(runtime, passes_of(self.manager), self._undone_parts)
         self._loops.on_epoch.append(OptimizerCheck(self.manager).end_epoch)
-        self._lengths: dict[str, int | None] = {}
-        """The planned length of each loader in this epoch. A sampler may be slow to compute it."""
-        self._loops.on_epoch.append(self._lengths.clear)
         self.has_trained = False
         """Whether this process has committed a step on the batches of any loader."""
         self.is_dealing = False
@@ -169,18 +171,10 @@ class Prepared:
 
         Training batches are divided among the ranks. In evaluation, every rank reads all batches.
         """
-        self.on_batch: Callable[[bool], None] = lambda repeats: None
-        """A callback that runs at the start of each training step, before the first batch is fetched.
-
-        Its argument is True if the step is a retry of a failed step.
-        """
-        self._has_failed = self.needs_equal_ranks = False
+        self.needs_equal_ranks = False
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
-        self.manager.on_abort(self._note_failure)
         self.read_ahead = ReadAhead(passes_of(self.manager))
-        adapter_interface(self.manager).add_feature(self.read_ahead)
-        # A peer may be healed before the next batch, for example while the script reduces its loss.
-        adapter_interface(self.manager).before_save(self._take_back)
+        runtime.add_feature(self.read_ahead)
 
     def _undone_parts(self) -> list[Any]:
         """Return `parts` and the other objects in `state`, such as an EMA. The loaders rewind any stream."""
@@ -190,7 +184,8 @@ class Prepared:
             for item in objects
             if isinstance(item, nn.Module) or not isinstance(item, Iterable | PlainDict)
         ]
-        return [*{id(part): part for part in (*self.parts, *others)}.values()]
+        loaders = self._loops.epoch_loaders.in_use.values()
+        return [*{id(part): part for part in (*self.parts, *others, *loaders)}.values()]
 
     def _save_epoch(self) -> dict[str, Any]:
         return {"ranks": self.manager.settings.group_world_size}
@@ -199,8 +194,7 @@ class Prepared:
         if self.needs_equal_ranks:
             check_ranks(self.manager, state)
         if "epoch" in state:  # Older releases kept the position in the loop here.
-            self._loops.load_state_dict({**state, "epoch": state["epoch"] + state["has_ended"]})
-        self._round.note_heal()
+            self._loops.move_to({**state, "epoch": state["epoch"] + state["has_ended"]})
 
     # -- called by the framework -----------------------------------------------------------------------
 
@@ -242,13 +236,18 @@ class Prepared:
         self.manager.register_state_dict_fn(name, schedule.load_state_dict, schedule.state_dict)
 
     def loader(self, loader: Any, kind: type[PreparedLoader] | None = None, **more: Any) -> PreparedLoader:
-        """Wrap a data loader so that its training batches are divided among the replicas."""
-        number = len(self._loaders)
-        self._loaders.append((kind or PreparedLoader)(self, loader, f"data{number}", **more))
-        if number < len(self._places):
-            self._loaders[-1].batches.load_state_dict(self._places[number])
-        self.parts.append(self._loaders[-1].batches)
-        return self._loaders[-1]
+        """Wrap a data loader so that its training batches are divided among the replicas.
+
+        A loader that is prepared within an epoch serves for training in that epoch only.
+        """
+        number = next(self._loader_numbers)
+        found = (kind or PreparedLoader)(self, loader, f"data{number}", **more)
+        if not adapter_interface(self.manager).joined:
+            self._loaders.append(found)
+            self.parts.append(found.batches)
+            if number < len(self._places):
+                found.batches.load_state_dict(self._places[number])
+        return found
 
     def scaler(self, scaler: torch.amp.GradScaler) -> GradScaler:
         """Return a copy of a gradient scaler whose scale changes only with committed steps."""
@@ -278,91 +277,89 @@ class Prepared:
         """Return True if any prepared trainable model is in training mode, or if none is prepared yet."""
         return any(module.training for module in self._replicas or [nn.Identity()])
 
-    def _note_failure(self) -> None:
-        self._has_failed = True
-
-    def _take_back(self) -> None:
-        """Undo the effects of a failed training step.
-
-        The scheduler steps that followed the failure are undone. With several optimizers, the updates that
-        were already committed for the same batch are undone too.
-        """
-        if self._round.is_partial and self._round.can_undo:
-            self._round.undo()
-            self._loops.keep()
-        self._loops.take_back()
-
-    def _end_iteration(self) -> None:
-        if self._loops.iterations.current is not None:
-            self._take_back()
-        self._round.end()
-
-    def draw(self, name: str, batches: Batches) -> Any:
-        """Return the next training batch of the loader `name`, or raise StopIteration.
-
-        If the previous step failed, its effects on the schedulers and optimizers are undone first.
-        """
-        for example in batches.look() if self._loops.runs_dry(name) else ():
-            announce((length_of(batches) or 1) - 1)
-            return example
-        if batches.is_at_end:
-            adapter_interface(self.manager).end_data()
-        self.is_dealing, begins = True, not adapter_interface(self.manager).in_step
-        begins &= self._loops.iterations.current is None  # Such an iteration is undone as a whole.
-        if begins:
-            self.manager.finish_step()
-            self._take_back()
-            self._round.end()
-            self.on_batch(self._has_failed)
-            self._has_failed = False
-        if not self._loops.begin_step(name, lambda: batches.is_at_end):
-            batches.end_loop()
-            raise StopIteration
-        try:
-            batch = next(batches)
-        except StopIteration:  # the loader is empty, or the peers have left the epoch
-            self._loops.end_data(name)
-            raise
-        if begins:
-            self._round.begin()
-        announce(batches.index)
-        if name not in self._lengths or not batches.index:
-            self._lengths[name] = length_of(batches)
-        later = self._loops.later_epochs
-        planned = self._lengths[name]
-        if planned and later is not None:
-            self._loops.note_batch(Batch(batches.index + 1, planned, batches.is_at_end, later))
-        elif planned and batches.index >= planned and not self._loops.is_running:
-            self._loops.warn(_UNCOUNTED_OVERRUN, planned)
-        elif later is not None and self._loops.small.schedules() and self._lacks_replicas():
-            self._loops.warn(_NO_LENGTH)
-        self.read_ahead.note_draw(name, ends=later is not None and self._lengths[name] is not None)
-        return batch
-
-    def _lacks_replicas(self) -> bool:
-        runtime = adapter_interface(self.manager)
-        is_member = runtime.role is Role.MEMBER
-        return is_member and len(runtime.step_members()) < self.manager.planned_replicas()
-
     # -- a checkpoint ------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step, the epoch, and the position of each data loader, for a checkpoint."""
-        data = [loader.batches.state_dict() for loader in self._loaders]
+        script, data = self._loops.script, [loader.batches.state_dict() for loader in self._loaders]
         return {
             "manager": self.manager.state_dict(),
-            "epoch": self._loops.num_ended,
+            "epoch": script.epoch + (script.stage is Stage.TAIL),
             "data": data,
             "pace": self._loops.pace.state_dict(),
-        }
+        } | (
+            {"loaders": new}
+            if script.stage is Stage.DATA and (new := self._loops.epoch_loaders.state_dict())
+            else {}
+        )
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a checkpoint; call this before the first step."""
         self.manager.load_state_dict(state["manager"])
-        self._loops.load_state_dict({"epoch": state["epoch"], "pace": state.get("pace")})
+        self._loops.move_to(state)
         self._places = [{"epoch": state["epoch"], **place} for place in state["data"]]  # old states lack it
         for loader, place in zip(self._loaders, self._places, strict=False):
             loader.batches.load_state_dict(place)
+
+
+class _TrainingBatches:
+    """The `Source` of a prepared loader. It yields each batch in a list, because a batch may be None."""
+
+    repeats_steps = False
+
+    def __init__(self, prepared: Prepared, batches: Batches, name: str, features: list[Feature]) -> None:
+        """`features` is empty unless the loader is new in this epoch, and they are not in the step yet."""
+        self._prepared = prepared
+        self._batches = batches
+        self._name = name
+        self._features = features
+        self._loops = loops_of(prepared.manager)
+        self._epoch = self._loops.script.epoch if self._loops.script.is_in_epoch else None
+        self._length: int | None = None
+        self._measured_in = -1
+        """The epoch for which `_length` is the planned length. A sampler may be slow to compute it."""
+
+    @property
+    def name(self) -> str:
+        return self._loops.epoch_loaders.name_of(self._batches) if self._features else self._name
+
+    def has_ended(self, _epoch: int) -> bool:
+        return self._batches.is_at_end
+
+    def example(self) -> list[Any] | None:
+        announce((length_of(self._batches) or 1) - 1)
+        return [*islice(self._batches.look(), 1)] or None
+
+    def draw(self, _epoch: int | None) -> list[Any] | None:
+        if self._features and self._epoch != self._loops.script.epoch:
+            raise ConfigError(_OTHER_EPOCH)
+        self._loops.epoch_loaders.attach(self._features)
+        self._prepared.is_dealing = True
+        try:
+            found = [next(self._batches)]
+        except StopIteration:
+            return None
+        announce(self._batches.index)
+        return found
+
+    def place_in_plan(self, later_epochs: int | None) -> Batch | None:
+        loops, batches = self._loops, self._batches
+        if not batches.index or self._measured_in != loops.script.epoch:
+            self._length, self._measured_in = length_of(batches), loops.script.epoch
+        planned = self._length
+        self._prepared.read_ahead.note_draw(self._name, ends=later_epochs is not None and planned is not None)
+        if planned and later_epochs is not None:
+            return Batch(batches.index + 1, planned, batches.is_at_end, later_epochs)
+        if planned and batches.index >= planned and not loops.script.is_running:
+            loops.warn(_UNCOUNTED_OVERRUN, planned)
+        elif later_epochs is not None and loops.small.schedules() and self._lacks_replicas():
+            loops.warn(_NO_LENGTH)
+        return None
+
+    def _lacks_replicas(self) -> bool:
+        manager = self._prepared.manager
+        runtime = adapter_interface(manager)
+        return runtime.counts and len(runtime.step_members()) < manager.planned_replicas()
 
 
 class PreparedLoader(LoaderProxy):
@@ -376,21 +373,26 @@ class PreparedLoader(LoaderProxy):
 
     def __init__(self, prepared: Prepared, loader: Any, name: str, splits: Any = None) -> None:
         """Wrap a loader. `splits` has the same meaning as in `Batches`."""
-        self._prepared, self._name = prepared, name
-        loops = loops_of(prepared.manager)
-        self._batches = Batches(
-            prepared.manager,
-            loader,
-            lambda _: None,
-            name=name,
-            splits=splits,
-            restarts=True,
-            tensor_parallel=prepared.tensor_parallel,
-            is_plain=self._is_plain,
-            sets_epoch=lambda: not (self._is_plain and loops.is_in_epoch),
-        )
+        self._prepared = prepared
+        self._loops = loops = loops_of(prepared.manager)
+        runtime = adapter_interface(prepared.manager)
+        with loops.epoch_loaders.collecting() if runtime.joined else nullcontext([]) as features:
+            self._batches = Batches(
+                prepared.manager,
+                loader,
+                lambda _: None,
+                name=name,
+                splits=splits,
+                restarts=True,
+                tensor_parallel=prepared.tensor_parallel,
+                is_plain=self._is_plain,
+                sets_epoch=lambda: not (self._is_plain and loops.script.is_in_epoch),
+                registers=not runtime.joined,
+            )
+            prepared.manager.on_commit(self._note_commit)
+        self._source = _TrainingBatches(prepared, self._batches, name, features)
         self._loader = real_loader(self._batches)
-        redirect_state(loader, self._batches, adapter_interface(prepared.manager).in_state_callback)
+        redirect_state(loader, self._batches, runtime.in_state_callback)
         self._num_iterations = self._cut_iteration = 0
         """How many training iterations have begun, and the latest one whose epoch another one has ended."""
         self._looked_in: int | None = None
@@ -403,9 +405,9 @@ class PreparedLoader(LoaderProxy):
         self._whole_length = 0
         """The number of all batches, if `len()` has returned it."""
         passes_of(prepared.manager).note_loop()
-        prepared.manager.on_commit(self._note_commit)
-        loops.on_epoch.append(self._end_epoch)
-        adapter_interface(prepared.manager).declare_position(name)
+        if not runtime.joined:
+            loops.on_epoch.append(self._end_epoch)
+            runtime.declare_position(name)
 
     @property
     def batches(self) -> Batches:
@@ -421,9 +423,9 @@ class PreparedLoader(LoaderProxy):
         if self._is_open and not self._has_trained:
             self._has_trained = self._prepared.has_trained = True
             if self._whole_length and self._whole_length != len(self._batches):
-                loops_of(self._prepared.manager).warn(_WHOLE_LENGTH, self._whole_length, len(self._batches))
+                self._loops.warn(_WHOLE_LENGTH, self._whole_length, len(self._batches))
         if self._is_open and self._batches.has_committed_end:
-            loops_of(self._prepared.manager).note_last_batch(self._name)
+            self._loops.script.commit_last_batch(self._source.name)
 
     def _end_epoch(self) -> None:
         if self._was_left:
@@ -433,9 +435,7 @@ class PreparedLoader(LoaderProxy):
     @property
     def is_at_end(self) -> bool:
         """Whether the current training loop has drawn its last batch from this loader."""
-        return self._prepared.is_training() and (
-            self._batches.is_at_end or adapter_interface(self._prepared.manager).is_dry
-        )
+        return self._prepared.is_training() and self._loops.is_at_end(self._source)
 
     def __len__(self) -> int:
         """Return the length under DDP, whatever the model's mode.
@@ -471,43 +471,44 @@ class PreparedLoader(LoaderProxy):
             yield from self._evaluate()
             return
         self._has_evaluated = False
-        loops, name = loops_of(self._prepared.manager), self._name
-        if not self._prepared.read_ahead.admits_thread() and loops.is_running:
+        loops, script = self._loops, self._loops.script
+        if not self._prepared.read_ahead.admits_thread() and script.is_running:
             yield from self._batches.look()  # An error here would leave the training thread waiting.
             return
         number = self._begin_iteration()
         try:
-            batch = self._prepared.draw(name, self._batches)
-            self._looked_in = None if loops.is_running else passes_of(self._prepared.manager).step
-            while True:
-                yield batch
+            found = loops.next_batch(self._source)
+            self._looked_in = (
+                None if script.is_running or not found else passes_of(self._prepared.manager).step
+            )
+            while found:
+                yield found.pop()
                 if number == self._cut_iteration:
                     raise ConfigError(_NESTED)
                 self._is_open, self._was_left = True, False
                 self._prepared.read_ahead.admits_thread()
-                batch = self._prepared.draw(name, self._batches)
-        except StopIteration:
-            if loops.has_yet_to_pass(name):
-                yield from takewhile(lambda _: loops.has_yet_to_pass(name), self._batches.look())
+                found = loops.next_batch(self._source)
+            self._batches.end_loop()
+            if script.has_yet_to_pass(name := self._source.name):
+                yield from takewhile(lambda _: script.has_yet_to_pass(name), self._batches.look())
         except GeneratorExit:
-            if number == self._num_iterations:  # A script may keep the iterator of a peek for a long time.
+            # A script may keep the iterator of a peek for a long time.
+            if number == self._num_iterations and found is not None:
                 self._was_left = True
-                loops.leave_data()
+                loops.break_out()
             raise
         finally:
             self._is_open &= number != self._num_iterations
 
     def _begin_iteration(self) -> int:
         """Put back the batches that the script has only looked at, and return the new iteration's number."""
-        loops = loops_of(self._prepared.manager)
         if (
-            loops.is_running
+            self._loops.script.is_running
             and adapter_interface(self._prepared.manager).in_step
             and self._looked_in == passes_of(self._prepared.manager).step
         ):
             self._batches.put_back()
-            loops.take_back()
-            loops.keep()  # A failure of this step must not undo the code since the peek.
+            self._loops.forget_peek()
         self._looked_in = None
         self._prepared.manager.finish_step()
         epoch = None if self._batches.has_committed_end else self._batches.data_epoch

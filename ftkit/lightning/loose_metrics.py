@@ -18,7 +18,7 @@ from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import Prepared
 from ftkit.lightning.metrics import save_totals, wrap_all_metrics
 from ftkit.loop.savepoint import Savepoint
-from ftkit.manager import adapter_interface
+from ftkit.manager import adapter_interface, loops_of
 
 _IS_DIVIDED = "_ftkit_is_divided"
 """The name of a flag that ftkit sets on a metric.
@@ -89,7 +89,7 @@ def connect_metrics(prepared: Prepared) -> None:
     """
     if importlib.util.find_spec("torchmetrics"):
         job = _Job(prepared)
-        prepared.on_batch, _Job.latest = job.begin_step, weakref.ref(job)
+        loops_of(prepared.manager).on_batch, _Job.latest = job.begin_step, weakref.ref(job)
         _Job.unwrap = _Job.unwrap or wrap_all_metrics(_before_update, _gather_for)
 
 

@@ -146,7 +146,6 @@ class SharedState:
         If that replica is in the middle of an epoch, a copy is kept. The epoch start hooks may change the
         state here, so the copy is loaded again after them.
         """
-        self._strategy.round.note_heal()
         self.was_healed, self.is_behind = True, self._in_loop and state["in_epoch"]
         self._received = host_copy(state) if state["in_epoch"] else None
         self._load_tensors(state, final=not state["in_epoch"])

@@ -18,12 +18,12 @@ import torch
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError
-from ftkit.frameworks.rounds import Round
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import metrics_of, save_totals
 from ftkit.lightning.progress import count_batches, count_updates
+from ftkit.loop.batch_backup import BatchBackup
 from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
 from ftkit.runtime.features.update_draws import has_script_hooks
@@ -48,7 +48,7 @@ class Steps(CommonStrategy):
 
     manager: Manager | None
     loaders: TrainingLoaders
-    round: Round
+    backup: BatchBackup
     _replica: Replica | None
 
     def _reset_steps(self) -> None:
@@ -177,7 +177,7 @@ class Steps(CommonStrategy):
                     buffers.restore()
                     self._repeat_accumulation(optimizer, closure)
                     continue
-                can_repeat = not self._spans_epochs and (self.round.can_undo or not self._stepped)
+                can_repeat = not self._spans_epochs and (self.backup.before is not None or not self._stepped)
                 if can_repeat and self._in_training_step:
                     raise  # `_run_manually` repeats the batches
                 self._drop(optimizer)
@@ -311,7 +311,7 @@ class Steps(CommonStrategy):
         while True:
             self._stepped = []
             if self._num_batches == 1:
-                self.round.begin()
+                self.backup.begin()
             try:
                 output = self._forward(*args)
             except _NotCommitted:
@@ -346,7 +346,8 @@ class Steps(CommonStrategy):
         assert self.manager is not None, "a step was voted on"
         adapter_interface(self.manager).restart_turns()
         if self._stepped:
-            self.round.undo()
+            assert self.backup.before is not None, "otherwise the batch is not repeated"
+            self.backup.before.restore()
             count_updates(self.lightning_module.trainer, begun=-len(self._stepped), ended=-len(self._stepped))
             self._num_batches = self._stepped[0]
 

@@ -14,7 +14,6 @@ from ftkit.data.proxy import patched
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import is_sharded, place_to_save
-from ftkit.frameworks.rounds import Round
 from ftkit.frameworks.trainings import settings_of_training
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import past
@@ -27,7 +26,8 @@ from ftkit.lightning.options import check_converted, check_trainer
 from ftkit.lightning.place import one_at_a_time, tell_rank
 from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
-from ftkit.manager import Manager, adapter_interface
+from ftkit.loop.batch_backup import BatchBackup
+from ftkit.manager import Manager, adapter_interface, passes_of
 
 
 class ReplicaStrategy(Steps, Collectives):
@@ -124,7 +124,7 @@ class ReplicaStrategy(Steps, Collectives):
             load_state_dict=self._shared.load, state_dict=self._shared.save, **settings
         )
         self.loaders = TrainingLoaders(manager, trainer, splits=self._splits_data, on_step=self._follow)
-        self.round = Round(manager, self._updated_parts)
+        self.backup = BatchBackup(adapter_interface(manager), passes_of(manager), self._updated_parts)
         adapter_interface(manager).on_quorum(self._share_folders)
         manager.__enter__()  # this allows skipping a fit that the peers have finished
         if not self.shards:

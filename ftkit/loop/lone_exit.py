@@ -26,11 +26,11 @@ class LoneExit:
         self._state, self._copy_ahead, self._stop = state, copy_ahead, stop
         self._hooks: ExitStack | None = None
 
-    def note_exit(self, num_loops_left: int, *, is_alone: bool) -> None:
-        """Record that the script leaves its outermost loop. `is_alone` means that it may not decide so."""
+    def watch(self, num_loops_left: int) -> None:
+        """Record that the script has left its outermost loop alone, as the last of so many."""
         copy = self._copy_ahead.result
         # A script with several loops must pass through those that its peers have left before.
-        if not is_alone or (copy is not None and copy.num_loops_left >= num_loops_left):
+        if copy is not None and copy.num_loops_left >= num_loops_left:
             return
         self._hooks, hook = ExitStack(), UncopiedHook(lambda _: self.check())
         for model in self._state.models():

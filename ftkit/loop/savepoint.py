@@ -6,12 +6,14 @@ values of any size and depth. It warns once about each type of value that it can
 
 from __future__ import annotations
 
+import copy
 import logging
 import math
 import sys
 from collections import deque
 from collections.abc import Callable, Collection
 from functools import cache
+from itertools import chain, repeat
 from operator import is_
 from types import NoneType, SimpleNamespace
 from typing import Any
@@ -89,6 +91,17 @@ class Savepoint:
             if load is not None:
                 load(state)
 
+    def export(self) -> Any:
+        """Return the last state as it was when it was added. It shares only the copied tensors and arrays."""
+        known = {
+            key: copy.copy(one) if isinstance(one, _CONTAINERS) else saved
+            for key, (one, saved) in self.copies.items()
+        }
+        for key, (value, content) in self.copies.items():
+            if isinstance(value, _CONTAINERS):
+                _refill(known[key], copy.deepcopy(content, known))
+        return copy.deepcopy(self._states[-1][0], known)
+
     def equals(self, state: Any) -> bool:
         """Return whether `state` has exactly the values that the last state had when it was added."""
         waiting, seen = [(self._states[-1][0], state)], set()
@@ -106,6 +119,25 @@ class Savepoint:
                 return False
             waiting += () if isinstance(now, set) else zip(old, new, strict=True)
         return True
+
+
+def with_memory_of(own: Any, received: Any, used: set[int]) -> Any:
+    """Return a received state, with each tensor or array moved into the one at its place in `own`."""
+    if isinstance(received, dict) and isinstance(own, dict):
+        for key, value in received.items():
+            received[key] = with_memory_of(own.get(key), value, used)
+    elif type(own) is type(received) and type(own) in (list, tuple):
+        return type(own)(map(with_memory_of, chain(own, repeat(None)), received, repeat(used)))
+    elif (
+        type(own) is type(received)
+        and _is_array(own)
+        and id(own) not in used
+        and (own.shape, own.dtype) == (received.shape, received.dtype)
+    ):
+        used.add(id(own))
+        overwrite(own, received)
+        return own
+    return received
 
 
 def _is_array(value: Any) -> bool:

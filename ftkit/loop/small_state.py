@@ -6,20 +6,15 @@ This state consists of the schedulers, the values that they set in the optimizer
 
 from __future__ import annotations
 
-import copy
-import logging
-from collections import deque
-from itertools import chain, repeat
-from typing import Any, Protocol
+from collections.abc import Callable
+from copy import copy, deepcopy
+from typing import Any
 
-import numpy as np
 import torch
 
-from ftkit.loop.savepoint import Savepoint, overwrite
+from ftkit.loop.savepoint import Savepoint, with_memory_of
 from ftkit.runtime.state.objects import PlainDict, StateObjects, load_object, save_object
-from transport.state.subclasses import clone
-
-logger = logging.getLogger(__name__)
+from ftkit.runtime.step.updates import Updates
 
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 """The keys of a parameter group that schedules change."""
@@ -29,11 +24,6 @@ _SLOW = (
     "tensors with %d MiB. To save that time and memory, keep a history as a list of numbers, and keep values "
     "that steps do not change, such as the best weights, in a module or another object with a state_dict()"
 )
-
-
-class _HasWrappers(Protocol):
-    @property
-    def wrappers(self) -> list[Any]: ...
 
 
 def is_scheduler(item: object) -> bool:
@@ -46,10 +36,10 @@ def is_scheduler(item: object) -> bool:
 class SmallState:
     """The schedulers, learning rates and plain dicts of a script."""
 
-    def __init__(self, objects: StateObjects, updates: _HasWrappers) -> None:
+    def __init__(self, objects: StateObjects, updates: Updates, warn: Callable[..., None]) -> None:
         self._objects, self._updates = objects, updates
         self._schedules: list[Any] = []
-        self._has_warned = False
+        self._warn = warn
 
     def add(self, schedule: Any) -> None:
         """Include a scheduler that is not replicated through `state=`, or a metric."""
@@ -92,40 +82,28 @@ class SmallState:
             if not is_scheduler(item):  # A metric replaces its totals, and its lists grow in each step.
                 found.add(state["items"].get(f"/{number}"), below=0)
         found.add(state, self._load)
-        if (found.nbytes > _MANY_BYTES or len(found.copies) > _MANY_COPIES) and not self._has_warned:
-            self._has_warned = True
-            logger.warning(_SLOW, len(found.copies), found.nbytes >> 20)
+        if found.nbytes > _MANY_BYTES or len(found.copies) > _MANY_COPIES:
+            self._warn(_SLOW, len(found.copies), found.nbytes >> 20)
         return found
 
     def has_changed(self, since: Savepoint) -> bool:
         """Return whether the state differs from a result of `savepoint`."""
         return not since.equals(self._save())
 
-    def export(self) -> dict[str, Any]:
-        """Return a copy of the state that can be sent to a peer."""
-        return dict(_copied(self._save(), None, set()))
-
     def adopt(self, state: dict[str, Any]) -> None:
-        """Load a result of `export`, which stays usable. The script's tensors and arrays are reused."""
-        self._load(_copied(state, self._save(), set()))
+        """Load a savepoint that a peer has exported. The script's tensors and arrays are reused."""
+        self._load(with_memory_of(self._save(), state, set()))
+
+    def numbers(self) -> dict[str, dict[Any, Any]]:
+        """Return a copy of the numbers and lists of numbers in the dicts, such as an early stop's count."""
+        dicts = {name: item.state_dict() for name, item in self._items().items() if type(item) is PlainDict}
+        return {name: {k: copy(v) for k, v in one.items() if _is_numeric(v)} for name, one in dicts.items()}
+
+    def set_numbers(self, numbers: dict[str, dict[Any, Any]]) -> None:
+        """Put a result of `numbers` into the dicts."""
+        for name in numbers.keys() & (items := self._items()):
+            items[name].load_state_dict(items[name].state_dict() | deepcopy(numbers[name]))
 
 
-def _copied(value: Any, live: Any, used: set[int]) -> Any:
-    """Return a deep copy of `value`, in which each tensor or array of `live` that fits is used once."""
-    if isinstance(value, dict):
-        found = copy.copy(value)
-        for key, item in value.items():
-            found[key] = _copied(item, live.get(key) if isinstance(live, dict) else None, used)
-        return found
-    if type(value) in (list, tuple, deque):
-        known = chain(live if type(live) is type(value) else (), repeat(None))
-        items = map(_copied, value, known, repeat(used))
-        return deque(items, value.maxlen) if isinstance(value, deque) else type(value)(items)
-    is_array = type(value) in (torch.Tensor, np.ndarray) and type(live) is type(value)
-    if is_array and (live.shape, live.dtype) == (value.shape, value.dtype) and id(live) not in used:
-        used.add(id(live))
-        overwrite(live, value)
-        return live
-    if isinstance(value, torch.Tensor):
-        return clone(value)
-    return copy.copy(value) if isinstance(value, np.ndarray | set | bytearray) else value
+def _is_numeric(value: object) -> bool:
+    return all(isinstance(one, int | float) for one in (value if type(value) is list else [value]))

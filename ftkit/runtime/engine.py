@@ -20,7 +20,7 @@ import torch
 from ftkit.config import Settings
 from ftkit.config.addresses import Address
 from ftkit.core.role import Role
-from ftkit.core.script import Script
+from ftkit.core.script import Exit, Script
 from ftkit.errors import (
     AlreadyFinished,
     ConfigError,
@@ -148,7 +148,7 @@ class Engine:
 
         def trains() -> bool:
             return self.driver.joined and not (
-                self.driver.closed or self.mailbox.gone or self._has_completed_loop()
+                self.driver.closed or self.mailbox.gone or self.script.exit is Exit.COMPLETED
             )
 
         shared = SharedSignals(notify, save, trains)
@@ -451,7 +451,7 @@ class Engine:
                 self.driver.join(may_rehearse=False)
             quorum = self.step.quorums.quorum
             goes_on = quorum is not None and quorum.finished_at is None and self.step.communicates()
-            if goes_on and self.script.has_left_alone and not self.driver.closed:
+            if goes_on and self.script.exit is Exit.ALONE and not self.driver.closed:
                 raise FtkitError(_LEFT_ALONE)
         except BaseException:
             self.leave(ended=False)
@@ -464,15 +464,12 @@ class Engine:
         """
         return isinstance(error, AlreadyFinished) and self.step.rank.holds_result
 
-    def _has_completed_loop(self) -> bool:
-        return self.script.has_completed(self.driver.current_step())
-
     def exits_at_end(self) -> bool:
         """Return whether the script's `sys.exit()` call means that training is complete.
 
         That is assumed only if all data loaders are exhausted, or if `epochs` or `steps` has ended.
         """
-        if self.loaders.data_has_ended() or self._has_completed_loop():
+        if self.loaders.data_has_ended() or self.script.exit is Exit.COMPLETED:
             return True
         if self.writer.saves and not (self.driver.closed or self.mailbox.gone):
             logger.warning(
@@ -515,10 +512,10 @@ class Engine:
 
     def _forbids_new_start(self, *, ended: bool) -> bool:
         """Return whether a replica that restarts without a state must exit, should the writer fail."""
-        is_complete = self._has_completed_loop() or self.loaders.data_has_ended()
+        is_complete = self.script.exit is Exit.COMPLETED or self.loaders.data_has_ended()
         if self.checkpoints is not None:  # The writer resumes at the end, unless it needs its peers.
             return ended and is_complete and self.settings.min_replicas > 1
-        is_over = is_complete or (self.script.has_stopped_early and not self.step.signalled)
+        is_over = is_complete or (self.script.exit is Exit.STOPPED and not self.step.signalled)
         return self.writer.committed and (ended or (is_over and has_crashed()))
 
     def _before_exit(self, *, ended: bool) -> None:
@@ -554,7 +551,7 @@ def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None
         if engine.checkpoints is not None and not engine.step.rank.leaving:
             engine.checkpoints.contents.is_exit_unknown = True
     try:
-        if ended and (engine.script.has_left_alone or engine.driver.keeps_failing):
+        if ended and (engine.script.exit is Exit.ALONE or engine.driver.keeps_failing):
             with suppress(AlreadyFinished, Left):
                 engine.confirm_end()
     except FtkitError as error:

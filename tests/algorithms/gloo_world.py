@@ -5,6 +5,7 @@ The test decides the membership. The collectives, their futures and their salvag
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -16,11 +17,11 @@ import torch
 
 from ftkit.config import Settings
 from ftkit.core.role import Role
+from ftkit.core.script import Script
 from ftkit.errors import GroupError
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.groups.quantized import Codec, QuantizedWork
 from ftkit.groups.store import RendezvousStore
-from ftkit.loop.pace import Pace
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.collectives import Collective, Collectives
 from ftkit.runtime.step.passes import Passes
@@ -56,7 +57,11 @@ class GlooManager:
         self.measure = self.passes.norms.add
         self.spend = self.passes.timer.spend
         self.around_load = self.state.around_load.append
-        self._loops = SimpleNamespace(pace=Pace(), later_epochs=None, note_batch=lambda _: None)
+        self._loops = SimpleNamespace(
+            script=Script(),
+            next_batch=lambda source: source.draw(None),
+            warn=logging.getLogger(__name__).warning,
+        )
         self.form("first", rank, size)
 
     def form(self, prefix: str, rank: int, size: int) -> None:

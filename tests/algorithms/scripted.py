@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import copy
 import itertools
+import logging
 from collections.abc import Callable
 from contextlib import nullcontext
 from types import SimpleNamespace
 
 from ftkit.config import Settings
 from ftkit.core.role import Role
+from ftkit.core.script import Script
 from ftkit.errors import FtkitError
-from ftkit.loop.pace import Pace
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.step.passes import Passes
@@ -47,7 +48,11 @@ class ScriptedManager:
         self.measure = self.passes.norms.add
         self.spend = self.passes.timer.spend
         self.around_load = self.state.around_load.append
-        self._loops = SimpleNamespace(pace=Pace(), later_epochs=None, note_batch=lambda _: None)
+        self._loops = SimpleNamespace(
+            script=Script(),
+            next_batch=lambda source: source.draw(None),
+            warn=logging.getLogger(__name__).warning,
+        )
         self.role = Role.MEMBER
         self.counts = True
         self.weight: float | None = None

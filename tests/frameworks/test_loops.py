@@ -375,3 +375,27 @@ def test_a_break_after_unaveraged_metrics_gets_a_warning(script: Any, caplog: An
         if manager.average_metrics({"loss": 0.0})["loss"] < 1:
             break
     assert ("left its loop in a failed step" in caplog.text) == fails
+
+
+def stop_early(hook: Hook) -> list[int]:
+    """Stop after three epochs without an improvement, and return the epochs that have ended."""
+    model, stats = nn.Linear(1, 1), {"bad": 0, "ended": []}
+    with ftkit.Manager(alone=True, state={"stats": stats}) as manager:
+        parts = model, torch.optim.SGD(model.parameters(), lr=0.1), DataLoader(DATA, 4)
+        model, optimizer, loader = ftkit.prepare(manager, *parts)
+        for epoch in manager.epochs(9):
+            for batch in loader:
+                run(model, optimizer, [batch])
+                hook(manager, f"after {manager.current_step()}")
+            stats["bad"] += 1
+            stats["ended"].append(epoch)
+            if stats["bad"] == 3:
+                break
+    return stats["ended"]
+
+
+def test_a_tail_that_runs_without_peers_does_not_stop_early() -> None:
+    """The job has counted two bad epochs. The tail of the epoch that it has left must not add the third."""
+    states = []
+    stop_early(once("after 5", do=lambda manager: states.append(copy.deepcopy(state_of(manager).save()))))
+    assert stop_early(once("after 1", do=lambda manager: state_of(manager).load(states[0]))) == [0, 1, 2]

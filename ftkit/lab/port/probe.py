@@ -23,6 +23,7 @@ import safetensors.torch
 import torch
 
 from ftkit.config import REPLICA_INDEX, child_environment
+from ftkit.core.script import Exit
 from ftkit.data.batches import Batches
 from ftkit.data.loader import DataLoader
 from ftkit.errors import ConfigError, FtkitError
@@ -172,7 +173,7 @@ class Probe(Recorder, Feature):
 
     def before_exit(self, *, ended: bool) -> None:
         """Report a loop that has run to its end."""
-        if loops_of(self._manager).is_complete:
+        if loops_of(self._manager).script.exit is Exit.COMPLETED:
             (self._folder / COMPLETE).touch()
 
     def complete(self) -> bool:
@@ -196,7 +197,7 @@ class Probe(Recorder, Feature):
             # A process that repeats a step, or has missed the previous one, has run other code since then.
             own={} if self._is_after_fault else self._summary.own | saves,
             framework=self._framework,
-            is_counted=loops_of(self._manager).is_running,
+            is_counted=loops_of(self._manager).script.is_running,
             has_loader=runtime.has_loader(),
             has_planned_epochs=self._manager.settings.planned_epochs,
         )

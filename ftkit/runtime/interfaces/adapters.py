@@ -31,14 +31,12 @@ class AdapterInterface(StepInterface):
         self._writer = writer
         self.reports_validation = False
         self.join = driver.join
-        self.end_data = driver.end_data
         self.ask = step.ask
         self.is_left_out = standing.is_left_out
         self.participating_rank = standing.participating_rank
         self.replicate_ranks = copies.declare
         self.restart_turns = step.passes.turns.restart
         self.follow_scaler = step.passes.norms.follow
-        self.before_save = state.before_save.append
         self.declare_position = state.positions.add
 
     @property
@@ -55,11 +53,6 @@ class AdapterInterface(StepInterface):
     def is_committing(self) -> bool:
         """Whether the replicas have voted to commit the step, but the update is not applied yet."""
         return self._step.committing
-
-    @property
-    def is_dry(self) -> bool:
-        """Whether the script is inside `StepDriver.dry_run`."""
-        return self._step.is_dry
 
     @property
     def awaits_optimizer(self) -> bool:

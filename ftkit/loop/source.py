@@ -1,0 +1,32 @@
+"""Define what the loop needs from a loader."""
+
+from __future__ import annotations
+
+from typing import Protocol, TypeVar
+
+from ftkit.loop.pace import Batch
+
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Source(Protocol[T_co]):
+    """A supplier of training batches. `Loops.next_batch` decides which of these methods to call."""
+
+    repeats_steps: bool
+    """Whether the source begins and gives up steps itself, so that the loop only ends its epochs."""
+
+    @property
+    def name(self) -> str:
+        """The name of the source's data loop, which is the same on all replicas."""
+
+    def has_ended(self, epoch: int, /) -> bool:
+        """Return whether the data loop of this epoch has drawn its last batch."""
+
+    def example(self) -> T_co | None:
+        """Return any batch without moving the job's position, or None if there is no data."""
+
+    def draw(self, epoch: int | None, /) -> T_co | None:
+        """Return this rank's next batch, or None at the end. `epoch` is None outside the body of `epochs`."""
+
+    def place_in_plan(self, later_epochs: int | None, /) -> Batch | None:
+        """Return the place of the latest batch, if the schedulers may have to wait for the plan."""
