@@ -11,13 +11,11 @@ from enum import Enum, auto
 class Role(Enum):
     """What a replica is to its job. All ranks of a group have the same role."""
 
-    MEMBER = ("trains with its peers", "contribute", "decide", "serve", "save")
+    MEMBER = ("trains with its peers", "decide", "serve", "save")
     REHEARSING = ("runs a step alone on a copy of the state, and has not asked to join yet",)
-    STALE = ("holds the state, but its script is in an epoch that the job has left", "contribute", "serve")
+    STALE = ("holds the state, but its script is in an epoch that the job has left", "serve")
 
     def __init__(self, _meaning: str, *rights: str) -> None:
-        self.may_contribute = "contribute" in rights
-        """Whether its gradients, metrics and ballots count."""
         self.may_decide = "decide" in rights
         """Whether its script gets the same answers as its peers' scripts, and so decides as they do.
 
@@ -31,9 +29,6 @@ class Role(Enum):
     def after(self, event: RoleEvent) -> Role:
         """Return the role that follows `event`. An event that does not concern this role leaves it as is."""
         return _TRANSITIONS.get((self, event), self)
-
-
-STALE_ROLES = (Role.STALE,)
 
 
 class RoleEvent(Enum):

@@ -234,7 +234,7 @@ class Batches(LoaderProxy):
             self._stop_at_end()
             if self._epochs.lanes:
                 return self._draw_from(self._epochs.lanes)
-            own = self._runtime.acts_for, self._feed.rank
+            own = self._manager.replica_id, self._feed.rank
             owners = self._feed.owners() if self._epochs.source.is_shared else [own]
             epoch, total = self._epochs.read(len(owners))
             start = self._ledger.head
@@ -250,7 +250,6 @@ class Batches(LoaderProxy):
     def _stop_at_end(self) -> None:
         if self.is_at_end:
             self.end_loop()
-            self._runtime.end_loop()
             raise StopIteration
 
     def end_loop(self) -> None:
@@ -283,7 +282,7 @@ class Batches(LoaderProxy):
                 self._restart(self._place.loop + 1)
 
     def _draw(self, epoch: Epoch, start: Place, owners: list[tuple[str, int]], total: int | None) -> Any:
-        count, me = len(owners), self._runtime.acts_for
+        count, me = len(owners), self._manager.replica_id
         spans, within = start.within.take(count, total)
         positions = [at for span in spans for at in range(*span)]
         after = start.drawn(within).wrapped(total, self._planned)
@@ -345,7 +344,7 @@ class Batches(LoaderProxy):
             skipped_in_lane=draw.num_skipped,
         )
         self._index = start.index
-        self._stands_in = (self._runtime.acts_for, self._feed.rank) not in draw.served
+        self._stands_in = (self._manager.replica_id, self._feed.rank) not in draw.served
         # A rank may stand in for many steps, and a weight cannot single out a rank of a sharded group.
         self._passes.begin_batch(is_last=True, stands_in=self._stands_in, mutes=True)
         self._follow(0 if draw.is_last else None)

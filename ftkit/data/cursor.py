@@ -185,7 +185,7 @@ class Cursor(Feed):
     def has_ended(self, loop: int) -> bool:
         """Return whether the data loop in this epoch of `manager.epochs` is complete."""
         if self._manager.settings.planned_epochs:
-            return self.ledger.place.in_loop(loop).index * self._planned_size >= self.stream.length
+            return self.ledger.place.continued_by(loop).index * self._planned_size >= self.stream.length
         return self.place.position // self.stream.length > loop
 
     def place_in_plan(self, later_epochs: int | None) -> Batch | None:
@@ -248,7 +248,7 @@ class Cursor(Feed):
                 self._give_up()
             self._runtime.start_step()
             follows = bool(self.draws) and not self._voted
-            start = self.ledger.head if loop is None else self.ledger.head.in_loop(loop)
+            start = self.ledger.head if loop is None else self.ledger.head.continued_by(loop)
             if not start.within.ended(self.stream.total):
                 return self._draw_at(start)
             if follows:
@@ -262,7 +262,6 @@ class Cursor(Feed):
             self._passes.skip_gradients()
             if self._manager.should_commit():
                 self._manager.finish_step()
-        self._runtime.end_loop()
         return None
 
     def _draw_at(self, start: Place) -> Draw:
@@ -270,7 +269,7 @@ class Cursor(Feed):
             self._forget_draws()
         per_group = self.takers_per_group
         takers = [member for member in self.takers() for _ in range(per_group)]
-        taker = takers.index(self._runtime.acts_for) + self._manager.settings.group_rank % per_group
+        taker = takers.index(self._manager.replica_id) + self._manager.settings.group_rank % per_group
         drawn = Draw.at(
             start.within,
             batch_size=self._at_once,

@@ -53,7 +53,7 @@ class Place:
         """Return the place at which the loop with this number begins a new pass over the data."""
         return Place(loop - self.lag, lag=self.lag, skipped_before=self.num_skipped)
 
-    def in_loop(self, loop: int) -> Place:
+    def continued_by(self, loop: int) -> Place:
         """Return the place at which the loop with this number continues the current pass."""
         return self if loop == self.loop else replace(self, lag=loop - self.epoch, index=0)
 
@@ -70,8 +70,8 @@ class Place:
         if not planned or total == 0:
             return place
         if self.index >= planned:
-            return place.in_loop(self.loop + 1)
-        return replace(place.in_loop(self.loop), index=self.index)
+            return place.continued_by(self.loop + 1)
+        return replace(place.continued_by(self.loop), index=self.index)
 
 
 class Deal(NamedTuple):

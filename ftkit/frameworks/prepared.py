@@ -358,8 +358,8 @@ class _TrainingBatches:
 
     def _lacks_replicas(self) -> bool:
         manager = self._prepared.manager
-        runtime = adapter_interface(manager)
-        return runtime.counts and len(runtime.step_members()) < manager.planned_replicas()
+        members = adapter_interface(manager).step_members()
+        return manager.iteration_counts() and len(members) < manager.planned_replicas()
 
 
 class PreparedLoader(LoaderProxy):

@@ -82,7 +82,7 @@ class SharedState:
 
         If so, this replica's loop may still be in an earlier epoch than the peers.
         """
-        self._in_loop = False
+        self._is_in_epoch = False
         self.was_healed = False
         self._before_validation: dict[str, Any] = {}
         """The parts of the state that the running validation may change, as they were before it."""
@@ -116,7 +116,7 @@ class SharedState:
         strategy, trainer = self._strategy, self._trainer
         module = strategy.lightning_module
         place = save_place(trainer)
-        if self._in_loop:
+        if self._is_in_epoch:
             progress.end_epoch(place["loops"])
         schedulers = [config.scheduler for config in strategy.lr_scheduler_configs]
         return {
@@ -135,7 +135,7 @@ class SharedState:
             "accumulate_grad_batches": trainer.accumulate_grad_batches,
             "should_stop": bool(trainer.should_stop),
             "loaders_epoch": inside.loaders_epoch(trainer),
-            "in_epoch": self._in_loop,
+            "in_epoch": self._is_in_epoch,
             **self._replaced,
             **({"epoch_metrics": inside.epoch_metrics(trainer)} if self._replaced else {}),
         }
@@ -146,12 +146,12 @@ class SharedState:
         If that replica is in the middle of an epoch, a copy is kept. The epoch start hooks may change the
         state here, so the copy is loaded again after them.
         """
-        self.was_healed, self.is_behind = True, self._in_loop and state["in_epoch"]
+        self.was_healed, self.is_behind = True, self._is_in_epoch and state["in_epoch"]
         self._received = host_copy(state) if state["in_epoch"] else None
         self._load_tensors(state, final=not state["in_epoch"])
         if not self.is_behind:
             self._load_trainer(state, final=not state["in_epoch"])
-            if self._in_loop:  # The first step after a resume may load a final checkpoint once more.
+            if self._is_in_epoch:  # The first step after a resume may load a final checkpoint once more.
                 progress.open_epoch(self._trainer)
 
     def enter_epoch(self) -> None:
@@ -160,7 +160,7 @@ class SharedState:
         This is called after joining, before Lightning's epoch loop starts. It runs the epoch start hooks, and
         then loads the received state again.
         """
-        loop, self._in_loop = self._trainer.fit_loop, True
+        loop, self._is_in_epoch = self._trainer.fit_loop, True
         if self.owes_validation or (self._received is not None and not loop.done):
             self._repeat_epoch_start()
             self._load_again()
@@ -192,7 +192,7 @@ class SharedState:
 
         The final checkpoint then does not count as a checkpoint from the middle of an epoch.
         """
-        self._received, self._in_loop = None, False
+        self._received, self._is_in_epoch = None, False
 
     def follow(self) -> None:
         """Move Lightning's loop counters to the epoch and batch that the other replicas have reached.

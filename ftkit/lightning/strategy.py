@@ -235,7 +235,7 @@ class ReplicaStrategy(Steps, Collectives):
             self._shared.attributes.observe()
             runtime = adapter_interface(self.manager)
             runtime.join()
-            if not runtime.counts:
+            if not self.manager.iteration_counts():
                 self._update_rank()
                 if self._trainer.fit_loop.done:  # The rest of the script needs the job's own result.
                     self.manager.join()

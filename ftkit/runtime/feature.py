@@ -145,9 +145,6 @@ class Feature:
 
     # -- at any time, and at the exit --------------------------------------------------------------------
 
-    def on_loop_end(self) -> None:
-        """Act when the script leaves a training loop, after which it may evaluate or save the model."""
-
     def on_validation_batch(self) -> None:
         """Act before a validation batch that an adapter reports, outside of any forward pass."""
 

@@ -119,7 +119,7 @@ class PromptBatches:
             position.update(epoch=position["epoch"] + 1, first=0)
             if self._batch(position["epoch"], len(members) - 1) is None:
                 raise ConfigError(f"train_dataset has too few prompts for {len(members)} replicas")
-        batch = self._batch(position["epoch"], position["first"] + members.index(self._runtime.acts_for))
+        batch = self._batch(position["epoch"], position["first"] + members.index(self._manager.replica_id))
         position["count"] += 1
         if position["count"] % self._repeats == 0:
             position["first"] += len(members)

@@ -89,9 +89,6 @@ class ScriptedManager:
     def section(self, name: str) -> nullcontext[None]:
         return nullcontext()
 
-    def end_loop(self) -> None:
-        """No replica catches up here."""
-
     def declare_data(self, has_ended: Callable[[], bool], close: Callable[[], None]) -> None:
         """Do nothing, because the test decides when training ends."""
 

@@ -14,4 +14,4 @@ def test_only_the_end_of_its_own_cause_makes_a_replica_a_member_again() -> None:
             what, _, change = event.name.rpartition("_")
             if cause in (None, what):
                 cause = what if change == "BEGAN" else None
-        assert (role.may_contribute, role.may_decide) == (cause != "REHEARSAL", cause is None)
+        assert (role.may_serve, role.may_decide) == (cause != "REHEARSAL", cause is None)

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 
 from ftkit.runtime.drivers.driver import StepDriver
-from ftkit.runtime.feature import Feature
 from ftkit.runtime.interfaces.base import StepInterface
 from ftkit.runtime.quorum.copies import Copies
 from ftkit.runtime.state.registry import StateRegistry
@@ -73,7 +72,3 @@ class LoaderInterface(StepInterface):
     def allocator(self) -> object:
         """The object that assigns the samples in local training, and otherwise None."""
         return self._driver.allocator
-
-    def end_loop(self) -> None:
-        """Report that a training loop ends. A replica that catches up then gets the rest of the state."""
-        self._step.quorums.features.call(Feature.on_loop_end)
