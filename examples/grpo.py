@@ -2,11 +2,9 @@
 
 ftkit launch --groups 2 -- examples/grpo.py
 
-The task is to answer a digit with the next digit. Each round samples answers from a frozen copy of the
-policy, and then makes several updates on them. docs/loops.md explains the loop.
+The task is to answer a digit with the next digit. Each round samples answers from the policy, and then
+makes several updates on them. docs/loops.md explains the loop.
 """
-
-import copy
 
 import torch
 from torch import nn
@@ -18,31 +16,28 @@ ROUNDS, UPDATES = 10, 4
 DIGITS, PROMPTS, ANSWERS, CLIP = 10, 32, 8, 0.2
 
 model = nn.Sequential(nn.Embedding(DIGITS, 32), nn.Tanh(), nn.Linear(32, DIGITS))
-old_policy = copy.deepcopy(model).requires_grad_(False)
 adam = torch.optim.Adam(model.parameters(), lr=0.03)
 
 
+@torch.no_grad()
 def roll_out() -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor]:
     """Sample a group of answers to each prompt, and compare the rewards within each group."""
     prompts = torch.randint(DIGITS, (PROMPTS,))
-    distribution = Categorical(logits=old_policy(prompts))
+    distribution = Categorical(logits=model(prompts))
     answers = distribution.sample((ANSWERS,))
     rewards = (answers == (prompts + 1) % DIGITS).float()
     advantages = (rewards - rewards.mean(0)) / (rewards.std(0) + 1e-4)
     return prompts, answers, distribution.log_prob(answers), advantages
 
 
-manager = ftkit.Manager(state={"old_policy": old_policy})  # ftkit
+manager = ftkit.Manager()  # ftkit
 policy, optimizer = ftkit.prepare(manager, model, adam)  # ftkit
 
-for number in manager.epochs(ROUNDS):  # ftkit
-    # A replica that joins later in the round has received the frozen copy.
-    if manager.current_step() == number * UPDATES:  # ftkit
-        old_policy.load_state_dict(model.state_dict())
+for number in manager.steps(ROUNDS, count="iterations"):  # ftkit
     manager.seed(number)  # ftkit
     prompts, answers, old_log_probs, advantages = roll_out()
 
-    for _ in manager.steps((number + 1) * UPDATES):  # ftkit
+    for _ in range(UPDATES):
         optimizer.zero_grad()
         ratio = (Categorical(logits=policy(prompts)).log_prob(answers) - old_log_probs).exp()
         clipped = ratio.clamp(1 - CLIP, 1 + CLIP)

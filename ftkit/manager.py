@@ -158,8 +158,10 @@ class Manager(DeprecatedManagerNames):
         schedulers and to the plain dicts in `state` are undone, and the same number is yielded again. `start`
         is the first step of a new job, for a script that has loaded a checkpoint of its own.
 
-        With `count="iterations"`, the loop counts as `range` does. Its body may then step several optimizers
-        in turn, as in a GAN, or none, if all replicas skip a batch.
+        With `count="iterations"`, the loop counts as `range` does. Its body may then make several updates,
+        as in a GAN or in PPO, or none, if all replicas skip a batch. If an update fails, the whole iteration
+        is undone and repeated. ftkit expects as many updates as the longest of the last eight iterations has
+        made. If a replica joins just as an iteration exceeds that number, its further updates are skipped.
 
         Raises:
             FtkitError: the loop counts updates, but its body keeps ending without `optimizer.step()`.

@@ -46,9 +46,10 @@ class Loop:
         report position 0.
         """
 
-    def begin(self) -> None:
-        """Record that a step begins."""
+    def begin(self, *, can_commit: bool = True) -> None:
+        """Record that a step begins. A quorum that cannot commit skips the rest of an iteration."""
         self._has_begun = True
+        self.is_out_of_step |= self.place > 0 and not can_commit
 
     def end(self, following: int) -> None:
         """Record that the current optimizer step is over, whether it was committed or discarded.

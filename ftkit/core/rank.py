@@ -700,7 +700,8 @@ class Rank:
         assert self.phase is Phase.READY, self.phase
         self.rests = False
         self.loop.has_top = has_top
-        self.loop.begin()
+        too_few = self.quorum is not None and len(self.quorum.members) < self._min_replicas
+        self.loop.begin(can_commit=not too_few)
         self.phase = Phase.READY if self.loop.is_out_of_step else Phase.COMPUTING
 
     def give_step_up(self) -> None:

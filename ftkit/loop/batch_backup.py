@@ -1,6 +1,6 @@
 """Undo all optimizer updates of a batch if one of the updates fails.
 
-This matters for scripts with several optimizers, such as a GAN. The replicas commit each update separately,
+This matters for a GAN, and for the inner loop of PPO. The replicas commit each update separately,
 so the first update may succeed and the second may fail. A replica can join only at the start of a loop
 iteration, so the whole batch must be repeated, from a savepoint of the state before the first update.
 """
@@ -29,7 +29,7 @@ def part_of(owner: Any) -> tuple[Callable[[Any], None], Callable[[], Any]]:
 
 
 class BatchBackup(Feature):
-    """A savepoint of the training state, for scripts that step several optimizers on each batch."""
+    """A savepoint of the training state, for scripts that make several updates from each batch."""
 
     def __init__(self, runtime: StepInterface, passes: Passes, parts: Callable[[], Iterable[Any]]) -> None:
         """Start recording which updates are committed. `parts` returns the objects to back up."""
@@ -49,10 +49,14 @@ class BatchBackup(Feature):
         return len(self._results) == 2
 
     def begin(self, start: Callable[[], Savepoint] = Savepoint) -> None:
-        """After a step's first draw, add the parts to `start()` if the script steps several optimizers."""
+        """After a step's first draw, save the parts and `start()` if the script makes several updates."""
         self.end()
-        if self._passes.turns.has_top:
-            self.before = start()
+        turns = self._passes.turns
+        if turns.has_top:
+            # Several updates of one optimizer follow a long rollout, which needs the device's memory.
+            self.before = Savepoint(on_host=len(turns.optimizers) < 2).add(turns.lengths)
+            small = start()
+            self.before.add(None, lambda _: small.restore())
             for load, save in map(part_of, self._parts()):
                 self.before.add(save(), load)
 

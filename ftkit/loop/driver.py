@@ -232,7 +232,8 @@ class Loops(Feature):
         def num_done() -> int:
             return self._driver.current_step() if script.num_iterations is None else script.num_iterations
 
-        with self._loop("steps", number, num_done) as runs:
+        turns = self._step.passes.turns
+        with self._loop("steps", number, num_done) as runs, turns.declared():
             if self._needs_example("steps"):
                 yield number - 1
             while runs and self._begin_step("steps", lambda: num_done() >= number):
@@ -246,6 +247,7 @@ class Loops(Feature):
                 num_idle = num_idle + 1 if self._step.started and self._step.passes.step == begun else 0
                 if not num_idle:
                     self._end_iteration()
+                    turns.restart()
 
     @contextmanager
     def _loop(self, kind: str, limit: int, position: Callable[[], int]) -> Iterator[bool]:
@@ -438,6 +440,8 @@ class Loops(Feature):
         """Keep the small state, and warn if the script counts steps from an outdated number."""
         self.pace.commit()
         self.script.commit()
+        if self.script.iteration is not None:
+            self._step.passes.turns.commit(self.script.iteration)
         self._mark = self._tail_mark = Savepoint()  # The copies may be large.
         self._saved_after_break = False
         is_outdated = self._read_before_join and self.script.num_commits == 2 < self._driver.current_step()
@@ -459,7 +463,8 @@ class Loops(Feature):
         found = script.position(
             has_finished=self._driver.has_finished, skips_tail=self._step.passes.has_framework
         )
-        optional = {"last_tail": self._last_tail_numbers}
+        optional: dict[str, object] = {"last_tail": self._last_tail_numbers}
+        optional["updates"] = script.num_iterations and [*self._step.passes.turns.lengths]
         if "stage" in found:
             found["rewind"] = self._tail_mark.export() if script.has_tail_mark else None
             optional["loaders"] = self.epoch_loaders.state_dict()
@@ -477,6 +482,7 @@ class Loops(Feature):
         self.pace.load_state_dict(position.get("pace"))
         self.epoch_loaders.load_state_dict(position.get("loaders", {}))
         self._last_tail_numbers = position.get("last_tail", {})
+        self._step.passes.turns.lengths[:] = position.get("updates", self._step.passes.turns.lengths)
         self._received_tail, self._saved = position.get("rewind"), None
 
     def _protect_received(self) -> None:

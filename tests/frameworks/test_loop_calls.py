@@ -169,6 +169,42 @@ def test_a_loop_over_iterations_resumes_at_its_iteration(tmp_path):
         assert train_in_turns(once(done, do=pytest.fail), checkpoint_dir=tmp_path) == train_in_turns()
 
 
+def train_in_rounds(hook=None, lengths=(3, 3, 2, 3, 1), **settings):
+    """Update one model several times on targets that it has computed itself, as PPO does."""
+    torch.manual_seed(0)
+    model = net = nn.Linear(1, 1)
+    optimizer, at = sgd(net), hook or (lambda *_: None)
+    prompts = ftkit.Lanes(lambda lane, num_lanes: iter(DATA), 1) if hook else DATA
+    with ftkit.Manager(alone=True, **settings) if hook else nullcontext() as manager:
+        if manager:
+            model, optimizer, prompts = ftkit.prepare(manager, net, optimizer, DataLoader(prompts, None))
+        batches = iter(prompts)
+        for number in manager.steps(5, count="iterations") if manager else range(5):
+            x = next(batches)
+            target = net(x).detach() + 1
+            for update in range(lengths[number]):
+                optimizer.zero_grad()
+                (model(x) - target).square().mean().backward()
+                at(manager, f"{number}.{update}")
+                optimizer.step()
+    return weights(net)
+
+
+@pytest.mark.parametrize("point", ["0.0", "0.2", "1.0", "1.1", "2.1", "3.2", "4.0"])
+def test_an_iteration_with_several_updates_of_one_optimizer_is_repeated_as_a_whole(point):
+    assert train_in_rounds(once(point, do=fail)) == train_in_rounds()
+
+
+@pytest.mark.parametrize("point", ["1.1", "3.2"])
+def test_no_checkpoint_divides_an_iteration_with_several_updates(point, tmp_path):
+    def crash(_):
+        raise Crash
+
+    with pytest.raises(Crash):
+        train_in_rounds(once(point, do=crash), checkpoint_dir=tmp_path, checkpoint_every=1)
+    assert train_in_rounds(once("0.0", do=pytest.fail), checkpoint_dir=tmp_path) == train_in_rounds()
+
+
 def test_a_loop_over_updates_keeps_its_count_and_names_the_other_one(caplog):
     assert train_in_turns(once(do=fail), "updates", ())[1]["seen"] == [0, 2, 4, 6]
     assert caplog.text.count('count="iterations"') == 1

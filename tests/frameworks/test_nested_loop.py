@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "grpo.py"
+NESTED = Path(__file__).with_name("nested_script.py")
 PATIENCE_S = 120.0
 
 SCRIPT = """
@@ -46,7 +47,7 @@ def commits(group):
 @pytest.mark.timeout(400)
 def test_a_replica_rejoins_within_a_round_and_none_commits_after_the_end(cluster, etcd_url):
     job = cluster(etcd_url, min_replicas=2, run_id="steady")
-    job.train_with(f"EXAMPLE = {str(EXAMPLE)!r}{SCRIPT}")
+    job.train_with(f"EXAMPLE = {str(NESTED)!r}{SCRIPT}")
     expected, _ = job.wait_end([job.start("trainer-0"), job.start("trainer-1")], PATIENCE_S)
     assert expected["accuracy"] >= 0.8
 
@@ -61,3 +62,20 @@ def test_a_replica_rejoins_within_a_round_and_none_commits_after_the_end(cluster
     late = job.start("trainer-1")
     job.wait(lambda: not late.alive, "the replica that restarts after the end", timeout=PATIENCE_S)
     assert (late.process.returncode, commits(late)) == (0, [])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_round_with_many_updates_is_repeated_as_a_whole(cluster, etcd_url, tmp_path):
+    long_rounds = tmp_path / "grpo.py"  # More updates follow the kill than may fail in a row.
+    long_rounds.write_text(EXAMPLE.read_text().replace("UPDATES = 10, 4", "UPDATES = 4, 40"))
+    job = cluster(etcd_url, min_replicas=2, max_retries=3, run_id="steady")
+    job.train_with(f"EXAMPLE = {str(long_rounds)!r}{SCRIPT}")
+    expected, _ = job.wait_end([job.start("trainer-0"), job.start("trainer-1")], PATIENCE_S)
+
+    job.env["FTKIT_JOB"] += "-killed"
+    first, second = job.start("trainer-0"), job.start("trainer-1", 83)
+    job.wait(lambda: not second.alive, "the kill in the third round", [first], PATIENCE_S)
+    second = job.start("trainer-1")
+    assert job.wait_end([first, second], PATIENCE_S) == [expected, expected]
+    assert commits(second) == list(range(84, 164))

@@ -77,6 +77,7 @@ def choose_fault(base: Run) -> Update:
         return (
             before.step == update.step - 1,
             update.rates.keys() == updates[0].rates.keys() != before.rates.keys(),  # Optimizers take turns.
+            not update.is_within_iteration,
             position > 0 and updates[index + 1].epoch == update.epoch,
             update.epoch != updates[0].epoch,
             # A counter that starts again must not be in phase with an interval such as "every 10 steps".
@@ -429,8 +430,9 @@ def _with_absence(base: Run, run: Run) -> Iterator[Finding]:
         yield from _schedules(usual, survivor, fix)
         yield Finding(Verdict.COMPARED, "absent replica: the rates")
     may_stop_early = not (COMPLETE in base.signals and (COMPLETE in run.signals or run.length > base.length))
-    # If optimizers take turns, ftkit undoes and repeats the updates of an interrupted iteration.
-    may_repeat = run.length > base.length and len({tuple(update.rates) for update in usual}) > 1
+    # If an iteration has several updates, ftkit undoes and repeats those of an interrupted one.
+    has_turns = len({tuple(one.rates) for one in usual}) > 1 or any(one.is_within_iteration for one in usual)
+    may_repeat = run.length > base.length and has_turns
     if is_planned and not (may_stop_early or may_repeat):
         yield from _length(base, run, fix)
     elif run.length != base.length:

@@ -124,6 +124,7 @@ class Probe(Recorder, Feature):
             state_of(self._manager), has_framework=passes_of(self._manager).has_framework
         )
         self._summary.step = loader_interface(self._manager).current_step()
+        self._summary.is_within_iteration = passes_of(self._manager).turns.following > 0
         self._summary.own[UNREGISTERED] = describe(self._averages.tensors())
 
     def on_quorum(self) -> None:
@@ -193,6 +194,7 @@ class Probe(Recorder, Feature):
             is_restart=self._is_restart,
             step=self._summary.step,
             epoch=self._summary.epoch,
+            is_within_iteration=self._summary.is_within_iteration,
             state=self._summary.state,
             # A process that repeats a step, or has missed the previous one, has run other code since then.
             own={} if self._is_after_fault else self._summary.own | saves,

@@ -76,6 +76,8 @@ class Update(msgspec.Struct, kw_only=True):
     index: int = 0
     step: int = 0
     epoch: int = 0
+    is_within_iteration: bool = False
+    """Whether earlier updates belong to the same iteration of the loop, so that no replica can join here."""
     rates: Values = {}
     batch: list[int] = []
     """The hashes of the data that has entered the layers."""

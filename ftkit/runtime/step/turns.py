@@ -1,11 +1,14 @@
 """Decide when a replica may join a training loop that alternates between optimizers, as in a GAN.
 
 A joining replica starts at the top of the loop, with the first optimizer. If its peers continued with the
-second optimizer, the replicas would average the gradients of different parameters.
+second optimizer, the replicas would average the gradients of different parameters. A script that counts its
+iterations declares that top, and may then also step one optimizer many times, as in PPO.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from weakref import WeakSet
 
 PATIENCE = 100
@@ -66,6 +69,14 @@ class Turns:
         represented.
         """
         self._num_votes = self._waits = 0
+        self.is_declared = False
+        """Whether the script counts its iterations, so that `restart` is called at the top of each."""
+        self.lengths = [0] * 8
+        """How many updates the recent counted iterations have committed. This is replicated.
+
+        The longest one predicts the end of an iteration, because a join must be agreed in its last vote.
+        """
+        self._num_taken = 0
 
     @property
     def has_top(self) -> bool:
@@ -75,6 +86,8 @@ class Turns:
         that cannot have happened yet. For the first `ALONE` steps, any script with several optimizers is
         therefore assumed to cycle.
         """
+        if self.is_declared:
+            return max(self.lengths) != 1 or self.following > 0
         return len(self.optimizers) > 1 and (self._knows_top or self._num_votes < ALONE)
 
     def merge(self, optimizer: object) -> None:
@@ -83,16 +96,36 @@ class Turns:
         This is for an optimizer that shares its training step with another optimizer.
         """
         self.optimizers.discard(optimizer)
-        if len(self.optimizers) < 2:
+        if len(self.optimizers) < 2 and not self.is_declared:
             self.following = 0
 
     def restart(self) -> None:
-        """Record that a framework has abandoned the loop iteration, so the next step begins a new one."""
-        self.following, self._waits, self._place = 0, 0, (0, 0)
+        """Record that the loop iteration has ended or was abandoned, so the next step begins a new one."""
+        self.following = self._waits = self._num_taken = 0
+        self._place = (0, 0)
+
+    @contextmanager
+    def declared(self) -> Iterator[None]:
+        """Follow a loop whose iterations the script counts."""
+        self.is_declared = True
+        self.restart()
+        try:
+            yield
+        finally:
+            self.is_declared = False
+            self.restart()
+
+    def commit(self, iteration: int) -> None:
+        """Record that an update of a counted iteration is committed."""
+        if self._num_taken:
+            self.lengths[iteration % len(self.lengths)] = self._num_taken
 
     def take(self, optimizer: object) -> None:
         """Record that `optimizer` is stepping now, and predict whether a new loop iteration follows."""
-        if len(self.optimizers) < 2:
+        if self.is_declared:
+            self._num_taken += 1
+            self.following = 0 if self._num_taken == max(self.lengths) else self._num_taken
+        if self.is_declared or len(self.optimizers) < 2:
             return
         number, (before, times) = id(optimizer), self._place
         self._first = self._first or number

@@ -147,6 +147,7 @@ class Updates:
     def _decide(self, optimizer: torch.optim.Optimizer, voter: Voter) -> bool:
         if len(self._wrappers) == 1:  # Most scripts have one optimizer, which needs no bookkeeping.
             self._is_open = False
+            self._passes.turns.take(optimizer)
             self._run_vote(voter)
             self._stepped = [optimizer]
             return self.committed
