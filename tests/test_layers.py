@@ -200,6 +200,11 @@ def test_the_runtime_has_no_import_cycle():
     graphlib.TopologicalSorter(uses).prepare()
 
 
+def test_the_runtime_does_not_import_the_loop():
+    wrong = [found for found in all_imports("ftkit/runtime") if unit_of(found.module) == "ftkit.loop"]
+    assert not wrong, listed(wrong)
+
+
 def test_only_the_manager_sees_the_engine():
     """Wrappers and adapters that reach through the engine would depend on every part of the runtime."""
     allowed = {"ftkit.manager", "ftkit.compat.manager", "ftkit.torchft"}  # The last two extend `Manager`.
@@ -487,11 +492,11 @@ def test_only_the_runtime_the_loop_and_the_manager_see_the_driver():
     hidden = re.compile(r"ftkit\.runtime\.(drivers\.driver|step\.(training_step|standing|writer))")
     found = {
         module_name(path)
-        for path in set(sources("ftkit")) - set(sources("ftkit/runtime"))
+        for path in set(sources("ftkit")) - set(sources("ftkit/runtime", "ftkit/loop"))
         if any(hidden.fullmatch(one.module) for one in imports_of(path))
         or any(isinstance(node, ast.Attribute) and node.attr == "_driver" for node in nodes_of(path))
     }
-    assert found == {"ftkit.loop.driver", "ftkit.manager", "ftkit.lab.port.probe"}
+    assert found == {"ftkit.manager", "ftkit.lab.port.probe"}
 
 
 def test_the_driver_and_the_interfaces_stay_small_and_hand_out_no_part():
