@@ -376,7 +376,7 @@ class PreparedLoader(LoaderProxy):
         self._prepared = prepared
         self._loops = loops = loops_of(prepared.manager)
         runtime = adapter_interface(prepared.manager)
-        with loops.epoch_loaders.collecting() if runtime.joined else nullcontext([]) as features:
+        with loops.epoch_loaders.collecting(has_joined=runtime.joined) as features:
             self._batches = Batches(
                 prepared.manager,
                 loader,

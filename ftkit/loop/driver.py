@@ -101,7 +101,7 @@ class Loops(Feature):
         self._watch = watch
         self._save_final = save_final
         self._lone_exit = lone_exit
-        self.small = SmallState(state.objects, step.passes.updates, self.warn)
+        self.small = SmallState(state.objects, lambda: step.passes.updates.wrappers, self.warn)
         self.pace = Pace()
         self.epoch_loaders = EpochLoaders(script, step)
         self.backup: BatchBackup | None = None
@@ -315,7 +315,9 @@ class Loops(Feature):
             return None
         batch = source.draw(script.epoch if script.is_in_epoch else None)
         if batch is None:  # The loader is empty, or the peers have left the epoch.
-            return self._end_data(name) if is_led else None
+            if is_led:
+                self._end_data(name)
+            return None
         if is_first:
             self._back_up_batch()
         if place := source.place_in_plan(script.later_epochs):

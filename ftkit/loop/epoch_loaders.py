@@ -41,14 +41,15 @@ class EpochLoaders:
         self.in_use, self._received = {}, {}
 
     @contextmanager
-    def collecting(self) -> Iterator[list[Feature]]:
-        """Yield a list that gets the features of a loader which the block creates, in place of the step."""
-        features, found = self._step.quorums.features, []
+    def collecting(self, *, has_joined: bool) -> Iterator[list[Feature]]:
+        """Yield a list, which takes the block's new features out of the step if the job was joined."""
+        features = self._step.quorums.features
         before = [*features]
+        found: list[Feature] = []
         try:
             yield found
         finally:
-            found += [feature for feature in features if feature not in before]
+            found += [feature for feature in features if has_joined and feature not in before]
             for feature in found:
                 features.remove(feature)
 

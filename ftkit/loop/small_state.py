@@ -14,7 +14,6 @@ import torch
 
 from ftkit.loop.savepoint import Savepoint, with_memory_of
 from ftkit.runtime.state.objects import PlainDict, StateObjects, load_object, save_object
-from ftkit.runtime.step.updates import Updates
 
 _SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
 """The keys of a parameter group that schedules change."""
@@ -36,8 +35,11 @@ def is_scheduler(item: object) -> bool:
 class SmallState:
     """The schedulers, learning rates and plain dicts of a script."""
 
-    def __init__(self, objects: StateObjects, updates: Updates, warn: Callable[..., None]) -> None:
-        self._objects, self._updates = objects, updates
+    def __init__(
+        self, objects: StateObjects, wrappers: Callable[[], list[Any]], warn: Callable[..., None]
+    ) -> None:
+        self._objects = objects
+        self._wrappers = wrappers
         self._schedules: list[Any] = []
         self._warn = warn
 
@@ -52,11 +54,11 @@ class SmallState:
     def _items(self) -> dict[str, Any]:
         named = self._objects.by_name.items()
         items = {name: item for name, item in named if isinstance(item, PlainDict) or is_scheduler(item)}
-        others = [*self._schedules, *(one for owner in self._updates.wrappers for one in owner.schedulers)]
+        others = [*self._schedules, *(one for owner in self._wrappers() for one in owner.schedulers)]
         return items | {f"/{number}": schedule for number, schedule in enumerate(others)}
 
     def _groups(self) -> list[dict[str, Any]]:
-        return [group for wrapper in self._updates.wrappers for group in wrapper.param_groups]
+        return [group for wrapper in self._wrappers() for group in wrapper.param_groups]
 
     def _save(self, *, only_schedules: bool = False) -> dict[str, Any]:
         named = self._items().items()
