@@ -401,7 +401,7 @@ class Loops(Feature):
 
     def _end_iteration(self) -> None:
         self._driver.finish_step()
-        if self.backup is not None:
+        if self.backup is not None and self.backup.before is not None:
             self._take_back_batch()
             self.backup.end()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from ftkit.core.role import Role
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.interfaces.base import StepInterface
@@ -38,6 +39,11 @@ class AdapterInterface(StepInterface):
         self.restart_turns = step.passes.turns.restart
         self.follow_scaler = step.passes.norms.follow
         self.declare_position = state.positions.add
+
+    @property
+    def role(self) -> Role:
+        """What this replica may do."""
+        return self._step.rank.role
 
     @property
     def closed(self) -> bool:

@@ -35,11 +35,6 @@ class StepInterface:
         return self._step.started
 
     @property
-    def role(self) -> Role:
-        """What this replica may do."""
-        return self._step.rank.role
-
-    @property
     def counts(self) -> bool:
         """Whether this iteration of the script's loop can be committed.
 
@@ -88,6 +83,6 @@ class StepInterface:
         replica dies later in the step, the survivors repeat the step.
         """
         self._driver.need_step()
-        if self.role is Role.REHEARSING:  # The shapes that follow should be those of a real step.
+        if self._step.rank.role is Role.REHEARSING:  # The shapes that follow should be those of a real step.
             return [number] * self._step.num_copies()
         return self._step.ask(lambda votes: gather_integers(votes, number), binds=True) or []
