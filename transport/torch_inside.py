@@ -17,11 +17,25 @@ from torch.utils._python_dispatch import is_traceable_wrapper_subclass as is_tra
 
 quantized_per_tensor = torch._make_per_tensor_quantized_tensor
 quantized_per_channel = torch._make_per_channel_quantized_tensor
+_offsets: dict[tuple[object, ...], tuple[int, ...]] = {}
 
 
 def shard_offset(value: DTensor) -> tuple[int, ...]:
-    """Return the position of the local shard's first element in the global tensor."""
-    return compute_local_shape_and_global_offset(value.shape, value.device_mesh, value.placements)[1]
+    """Return the position of the local shard's first element in the global tensor.
+
+    The result is cached, because torch builds an index of the whole shard for it. The key leaves out the mesh
+    itself, which would keep its process groups alive.
+    """
+    mesh = value.device_mesh
+    key = value.shape, value.placements, mesh.shape, *(mesh.get_coordinate() or ())
+    if key not in _offsets:
+        _offsets[key] = compute_local_shape_and_global_offset(value.shape, mesh, value.placements)[1]
+    return _offsets[key]
+
+
+def without_sharding(value: torch.Tensor) -> torch.Tensor:
+    """Return a DTensor's local shard, much faster than `to_local` does, or any other tensor as it is."""
+    return value._local_tensor if isinstance(value, DTensor) else value
 
 
 def strided_shard(placement: Placement) -> tuple[int, int] | None:

@@ -28,6 +28,7 @@ from transport.state.manifest import TensorEntry
 from transport.state.staging import beside_training, host_buffer, on_device, wait_for_device
 from transport.state.tensors import device_type, is_gapless, memory_view, overlaps_itself
 from transport.state.tree import Leaf, flatten
+from transport.torch_inside import without_sharding
 
 CHUNK_BYTES: Final = 4 << 20
 """The maximum size of a chunk, which is a slice of a tensor that is stored with its own checksum.
@@ -261,7 +262,7 @@ def identity(tensor: torch.Tensor) -> tuple[object, ...]:
 
 def dense_parts(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
     """Yield the dense tensors among these, and the inner tensors of the subclasses."""
-    for one in tensors:
+    for one in map(without_sharding, tensors):
         if type(one) not in _PLAIN:
             yield from (leaf.tensor for leaf in flatten(one)[1])
         elif one.layout is torch.strided:

@@ -5,10 +5,15 @@ functions for process groups, which otherwise run only with NCCL.
 """
 
 import ast
+import itertools
+import math
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import Shard, zeros
+from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from transport import torch_inside
 
@@ -45,3 +50,18 @@ def test_a_process_group_reveals_its_backends_and_they_can_batch():
         assert callable(backend._end_coalescing)
     finally:
         dist.destroy_process_group()
+
+
+def test_cached_offsets_equal_torchs_on_every_rank_of_every_mesh():
+    """One process may take several places, for example if its script forms a new process group."""
+    for size, rank in ((2, 0), (2, 1), (4, 1), (4, 3)):
+        dist.init_process_group("fake", store=FakeStore(), rank=rank, world_size=size)
+        try:
+            mesh = init_device_mesh("cpu", (size,))
+            for rows, dim in itertools.product((8, 9), (0, 1)):
+                value = zeros(rows, 12, device_mesh=mesh, placements=[Shard(dim)])
+                start = rank * math.ceil(value.shape[dim] / size)
+                assert torch_inside.shard_offset(value) == ((start, 0), (0, start))[dim]
+                assert torch_inside.without_sharding(value).data_ptr() == value.to_local().data_ptr()
+        finally:
+            dist.destroy_process_group()
