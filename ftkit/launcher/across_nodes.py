@@ -35,6 +35,8 @@ from ftkit.launcher.tracebacks import LastTraceback
 
 CRASH_GRACE_S = 1.0
 """The seconds that the remaining ranks have to exit after a failure. The whole group waits for them."""
+KILL_GRACE_S = 0.2
+"""The same if a rank was killed or a node was lost. The keeper needs it to see which rank was first."""
 _BEAT_S = 0.25
 _LEFT = Exit(LEFT_EXIT, "this node has left on request and should be started again", is_replaced=True)
 
@@ -57,6 +59,7 @@ class RestartingRunner(Runner):
         self._places = places
         self._restarts = Restarts(spec)
         self._standbys = Standbys(spec)
+        self._machine = self._new_machine()
         self._beat = Beat()
         """What node 0 has last said about the current start."""
         self._beat_at = self._started_at = 0.0
@@ -83,12 +86,15 @@ class RestartingRunner(Runner):
                 if places is None or places.ended is not None:
                     return None if places is None else places.ended
                 if (place := places.current) is not None:
-                    if place.node != self._node.me.node:  # The standbys have the variables of other ranks.
+                    if place.node != self._node.me.node and not self._standbys.fit_any_node:
                         self._standbys.stop()
                     self._node = self._node.at(*place)
                     self._say(f"this host is node {place.node} of {self._settings.replica_id}")
                     return None
-                since = time.monotonic() if places.is_spare else since
+                if places.is_spare:
+                    since = time.monotonic()
+                    if self._standbys.are_due:
+                        self._say(*self._standbys.start(self._environments(), fit_any_node=True))
                 if time.monotonic() > since + self._settings.quorum_timeout:
                     return Exit(1, f"quorum_timeout has passed while {places.why}", is_replaced=True)
                 if places.why != told:
@@ -131,6 +137,7 @@ class RestartingRunner(Runner):
             machine.lets_ranks_fail = True
         else:
             machine.grace_s = CRASH_GRACE_S
+            machine.short_grace_s = KILL_GRACE_S
         return machine
 
     def _receive(self, node: int, message: Message) -> None:
@@ -138,7 +145,7 @@ class RestartingRunner(Runner):
             super()._receive(node, message)
         elif node == 0 and self._started_at:
             self._beat = message
-            self._machine.note(Outcome(joined=bool(message.incarnation)))
+            self._machine.note(Outcome(joined=bool(message.incarnation), trained=message.trains))
 
     def _starters(self, group: NodeMachine) -> Starters:
         self._started_at = time.monotonic()
@@ -174,6 +181,7 @@ class RestartingRunner(Runner):
         machine, name = self._machine, self._machine.name
         if machine.me.node == 0 and self._started_at:
             self._beat = Beat(self._status.incarnation(name), self._status.trains(name))
+            machine.note(Outcome(trained=self._beat.trains))
             if machine.outcome.code:  # Until then, the message may come from the previous start's keeper.
                 machine.note(Outcome(evidence=Evidence(first=self._status.failed_rank(name))))
         if self._links is not None and now >= self._beat_at + _BEAT_S:

@@ -25,8 +25,9 @@ def visible_gpus(environ: Mapping[str, str]) -> list[str]:
 
 def need_gpus(environ: Mapping[str, str], groups: int, per_group: int) -> None:
     """Raise ConfigError if the groups cannot have GPUs of their own. Some would train on the CPU instead."""
-    if per_group and 0 < (count := len(visible_gpus(environ))) < groups * per_group:
+    count = len(visible_gpus(environ)) if per_group else 0
+    if count < groups * per_group and (count or "CUDA_VISIBLE_DEVICES" in environ):
         raise ConfigError(
             f"{groups} groups with {per_group} GPU(s) each need {groups * per_group} GPUs, but only {count} "
-            "can be used on this machine; lower --groups or --devices-per-group"
+            "can be used on this machine; start fewer groups or ranks, or check CUDA_VISIBLE_DEVICES"
         )

@@ -208,7 +208,8 @@ class OtherNode:
                 if not self.is_open:
                     time.sleep(timeout_s)
                     return []
-                at, deadline = self._rendezvous, time.monotonic() + _CONNECT_S
+                at = self._rendezvous  # If that host is lost, a spare soon offers another address.
+                deadline = time.monotonic() + min(_CONNECT_S, at.silence_s / 2)
                 self._connection = net.connect(
                     at.host, at.port, at.key, deadline=deadline, hello=self._hello, lost_s=_LOST_S
                 )

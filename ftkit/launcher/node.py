@@ -12,6 +12,7 @@ with the same code, so a scheduler restarts either all of them or none. The phas
 from __future__ import annotations
 
 import math
+import signal
 from typing import TypeAlias
 
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT
@@ -52,6 +53,8 @@ class NodeMachine:
         self.outcome = Outcome()
         self.grace_s = RANKS_GRACE_S
         """The seconds from a failure until the remaining ranks are killed."""
+        self.short_grace_s = RANKS_GRACE_S
+        """The same if the failure is a SIGKILL, a hang or the loss of a node."""
         self.lets_ranks_fail = False
         """Whether those ranks get no SIGTERM, so that they can show whether they fail in the same way."""
         self.has_killed = False
@@ -162,7 +165,9 @@ class NodeMachine:
             return [Report(self.outcome, is_last=True)] if self.me.node == 0 else []
         # After exit code 75 the whole group is leaving, and another rank may be writing a checkpoint.
         if outcome.code not in (0, LEFT_EXIT):
-            self._due = min(self._due, now + self.grace_s)
+            # After a kill or the loss of a node, the other ranks' exit codes cannot explain the failure.
+            is_clear = outcome.code == shell_code(-signal.SIGKILL) or outcome.evidence.first == NOBODY
+            self._due = min(self._due, now + (self.short_grace_s if is_clear else self.grace_s))
             self._waits_until = min(self._waits_until, now + LAST_REPORT_S)
         if self.outcome == before or not (outcome.code or outcome.asked):  # A node may just have finished.
             return []

@@ -36,6 +36,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """A description of the failure that `code` belongs to, for the user."""
     joined: bool = False
     """Whether the group's script has contacted the job."""
+    trained: bool = False
+    """Whether the group has committed a step since its last start."""
     asked: bool = False
     """Whether a signal or an operator has asked the group to leave."""
     finished: bool = False
@@ -63,6 +65,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             code=counts.code,
             cause=counts.cause,
             joined=self.joined or later.joined,
+            trained=self.trained or later.trained,
             asked=self.asked or later.asked,
             finished=self.finished or later.finished,
             unsaved=self.unsaved or later.unsaved,

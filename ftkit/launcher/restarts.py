@@ -86,6 +86,7 @@ class Restarts:
         )
         if is_bug and most >= 0 and self._count > EARLY_RESTARTS:
             return Exit(code, f"{why}; the script has failed {self._count} times before it joined the job")
-        delay_s = 0.0 if self._count == 1 else restart_delay(self._spec, self._count, 0.5)
+        # The whole group waits for the delay, which only has to slow down starts that get nowhere.
+        delay_s = 0.0 if self._count == 1 or outcome.trained else restart_delay(self._spec, self._count, 0.5)
         limit = "" if most < 0 else f" of {most}"
         return Restart(delay_s, f"{why}; restart {self._count}{limit} in {delay_s:.1f} s")

@@ -40,7 +40,7 @@ class Saving:
             )
         if self._step is None:
             return "there was no checkpoint yet, so training starts from scratch"
-        return "training resumes from the newest checkpoint"
+        return "training resumes from the newest checkpoint, or from a later snapshot"
 
     def at_end(self, step: int, unit: str, *, is_complete: bool) -> list[str]:
         """Return the closing messages that tell the user whether a checkpoint holds `step`.

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from ftkit.config import REPLICA_INDEX
 from ftkit.errors import ConfigError
+from ftkit.launcher.gpus import need_gpus, visible_gpus
 
 _OTHER_GROUP = (
     *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
@@ -198,15 +199,7 @@ def rank_environment(
 def _devices(spec: LaunchSpec, base: Mapping[str, str], index: int) -> list[str]:
     """Return the GPUs of group `index`, or all visible GPUs if `devices_per_group` is 0."""
     first, count = index * spec.devices_per_group, spec.devices_per_group
-    visible = base.get("CUDA_VISIBLE_DEVICES")
-    if visible is None:
+    if "CUDA_VISIBLE_DEVICES" not in base:
         return [str(d) for d in range(first, first + (count or spec.num_ranks))]
-    devices = [d.strip() for d in visible.split(",") if d.strip()]
-    if not count:
-        return devices
-    if len(devices) < spec.num_groups * count:
-        raise ConfigError(
-            f"{spec.num_groups} groups with {count} GPU(s) each need {spec.num_groups * count} GPUs, "
-            f"but CUDA_VISIBLE_DEVICES={visible} has {len(devices)}"
-        )
-    return devices[first : first + count]
+    need_gpus(base, spec.num_groups, count)
+    return visible_gpus(base)[first : first + count if count else None]

@@ -17,7 +17,7 @@ from ftkit.launcher.processes import kill, start_rank
 from ftkit.launcher.spec import LaunchSpec
 
 _CODE = "from ftkit.launcher.standby_rank import main; main()"
-_CHANGING = ("MASTER_ADDR", "MASTER_PORT")
+_CHANGING = ("MASTER_ADDR", "MASTER_PORT", "RANK", "GROUP_RANK")
 """The variables that may differ from one start of a group to the next."""
 
 
@@ -33,6 +33,11 @@ class Standbys:
 
         The value is 0 if no standbys were started since the group's last restart.
         """
+        self.fit_any_node = False
+        """Whether the standbys belong to a spare host, which does not know its ranks yet.
+
+        They leave out the user's modules, because some read `RANK` when they are imported.
+        """
 
     @property
     def are_due(self) -> bool:
@@ -43,10 +48,11 @@ class Standbys:
         """
         return self._spec.standby is not None and not self._num_ranks
 
-    def start(self, environments: Sequence[Mapping[str, str]]) -> list[str]:
+    def start(self, environments: Sequence[Mapping[str, str]], *, fit_any_node: bool = False) -> list[str]:
         """Start a standby process for each rank, and return any error messages for the user."""
         python, *script = self._spec.argv
-        argv = [python, "-c", _CODE, ",".join(self._spec.standby or ()), *script]
+        argv = [python, "-c", _CODE, "" if fit_any_node else ",".join(self._spec.standby or ()), *script]
+        self.fit_any_node = fit_any_node
         self._num_ranks = len(environments)
         try:
             for rank, env in enumerate(environments):

@@ -116,6 +116,8 @@ class StatusTracker:
     def started(self, name: str, now: float) -> None:
         """Record that the group's processes were started."""
         group = self._groups[name]
+        if not group.missed:  # A spare host may have waited for days before its first start.
+            group.out_since = now
         group.runs, group.joined, group.why, group.why_since = True, False, "", now
         group.end, group.was_in_quorum, group.overdue_at = None, False, math.inf
         group.incarnation = ""

@@ -125,7 +125,7 @@ def test_a_repeated_sigterm_kills_nothing_and_the_node_asks_for_a_restart(node, 
         ("--max-restarts 0 --master-port 1234", "--master-port cannot be combined"),
         ("--replicas-per-node 2 --alone", "standalone mode cannot be combined"),
         ("--replicas-per-node 2 --nproc-per-node 3", "not a multiple of --replicas-per-node 2"),
-        ("--replicas-per-node 4", "need 4 GPUs, but CUDA_VISIBLE_DEVICES=0,1 has 2"),
+        ("--replicas-per-node 4", "need 4 GPUs, but only 2 can be used"),
         ("--standby", "--standby cannot run the command true"),
     ],
 )

@@ -159,3 +159,18 @@ def test_a_node_with_several_groups_is_restarted_if_any_of_them_needs_that(codes
     """Otherwise one broken GPU would take the node's other replicas out of the job."""
     verdicts = {f"g{i}": (code, "why") for i, code in enumerate(codes)}
     assert combine(verdicts)[0] == expected
+
+
+@pytest.mark.parametrize(
+    ("code", "is_short"), [(-signal.SIGKILL, True), (-signal.SIGABRT, False), (1, False)]
+)
+def test_the_other_ranks_get_time_to_exit_unless_the_cause_is_clear(code, is_short):
+    """A rank that raises or aborts may be the victim of one that is still exiting with a final code."""
+    group = Group(2)
+    for node in group.nodes:
+        node.short_grace_s = 0.2
+    group.exit(3, code)
+    group.settle()
+    group.now = 0.3
+    group.settle()
+    assert [Action.KILL in acts for acts in group.acts] == [is_short] * 2

@@ -74,3 +74,11 @@ def play(failures, *, most=10, ran_s=10.0, joined=True, **more):
 )
 def test_only_a_node_that_keeps_causing_failures_exits_alone(failures, options, expected):
     assert play(failures, **options) == expected
+
+
+@pytest.mark.parametrize("trained", [False, True])
+def test_only_starts_that_get_nowhere_are_slowed_down(trained):
+    """The whole job stands still during the delay, which would grow to a minute in a burst of preemptions."""
+    restarts = Restarts(LaunchSpec(argv=("x",), num_groups=1))
+    outcome = Outcome(code=137, joined=True, restarts=8).merge(Outcome(trained=trained))
+    assert (restarts.decide(outcome, Hello(0, 2, 1), 10.0).delay_s == 0) is trained
