@@ -18,7 +18,7 @@ from ftkit.core.model import Quorum, QuorumMember, Record, Version
 from ftkit.errors import ConfigError
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
-from ftkit.etcd.keys import Stats
+from ftkit.etcd.keys import NewestCheckpoint, Stats, encode
 from ftkit.keeper.processes import process_state
 from ftkit.lab.chaos.live import Live, look
 from ftkit.lab.faults.orders import Orders
@@ -209,3 +209,17 @@ def test_the_command_makes_a_users_script_hang(
     (healthy,) = {"trainer-0", "trainer-1"} - {fault["replica"]}
     job.wait_training(healthy)
     os.kill(fault["pid"], signal.SIGKILL)  # Otherwise the launcher would wait for it at the end.
+
+
+@pytest.mark.parametrize("step", [None, 5])
+def test_a_lone_group_is_struck_only_on_request_and_only_once_it_has_a_checkpoint(
+    etcd: Etcd, etcd_url: str, job: str, sleeper: Callable[..., int], step: int | None
+) -> None:
+    put(etcd, job, "a", sleeper(FTKIT_REPLICA_ID="a"))
+    etcd.put(f"/ftkit/{job}/epoch", encode(Quorum(id=4, members=(QuorumMember("a", "i", Version(3, 40)),))))
+    etcd.put(f"/ftkit/{job}/checkpoint", encode(NewestCheckpoint(step=step)))
+    for keep in (0, 1):
+        live = Live(etcd, job, keep)
+        live.look()
+        assert live.ready_for(Fault(at=0.0, kind="kill", victim=0, calm=False)) is (not keep and bool(step))
+    assert main(["chaos", "--etcd", etcd_url, "--job", job, "--keep", "0", "--dry-run"]) == (0 if step else 2)

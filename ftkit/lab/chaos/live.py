@@ -64,6 +64,8 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
     """
     trains_locally: bool = False
     """Whether the job uses DiLoCo or LocalSGD."""
+    saves: bool = False
+    """Whether the job has stored a checkpoint, so that it can survive the loss of all replicas."""
 
     @property
     def training(self) -> set[str]:
@@ -107,6 +109,7 @@ def look(etcd: Etcd, job: str) -> Roster:
         epoch=quorum,
         committed=frozenset(s.incarnation for s in found.stats.values() if s.epoch == quorum.id),
         trains_locally=any(stats.inner_steps for stats in found.stats.values()),
+        saves=found.checkpoint is not None and found.checkpoint.step is not None,
     )
 
 
@@ -170,7 +173,8 @@ class Live:
     keep: int = 1
     """How many replicas a fault must leave running with the latest training state.
 
-    A fault that would leave fewer replicas has to wait.
+    A fault that would leave fewer replicas has to wait. With 0, the last one is spared only until the job has
+    stored a checkpoint.
     """
     journal: Path | None = None
     """The JSON log in which each injected fault is recorded, or None.
@@ -227,13 +231,14 @@ class Live:
         if not targets or (fault.victim < 0 and suffering):
             return False
         quorum_id, since = self._settled
+        has_trained = self.keep > 0 or bool(self.roster.committed)  # A lone group may still be resuming.
         return may_strike(
             fault,
             targets[fault.victim % len(targets)].replica_id,
-            steady=quorum_id > 0 and time.monotonic() - since >= STEADY_S and not suffering,
+            steady=has_trained and quorum_id > 0 and time.monotonic() - since >= STEADY_S and not suffering,
             suffering=suffering,
             holding=self.roster.holding,
-            keep=self.keep,
+            keep=max(self.keep, not self.roster.saves),
         )
 
     def strike(self, fault: Fault) -> str:

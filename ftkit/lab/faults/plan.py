@@ -129,4 +129,4 @@ def may_strike(
     if (fault.calm and not steady) or victim in suffering:
         return False
     takes_out = TABLE[fault.kind].whom in ("trainer", "machine")
-    return not takes_out or len(holding - suffering - {victim}) >= max(1, keep)
+    return not takes_out or len(holding - suffering - {victim}) >= keep
