@@ -39,6 +39,8 @@ class Job:
     finished: Finished | None = None
     spent: Totals | None = None
     checkpoint: NewestCheckpoint | None = None
+    places: dict[str, bytes] = field(default_factory=dict)
+    """The keys of the groups that may have spare hosts, as `replica_id/run/name` (`launcher/places.py`)."""
     broken: list[str] = field(default_factory=list)
     """Keys that could not be read, each with the reason."""
     others: list[str] = field(default_factory=list)
@@ -60,6 +62,8 @@ def parse(name: str, keys: Mapping[str, bytes]) -> Job:
     for key, raw in keys.items():
         where = key.removeprefix(prefix)
         section, _, name = where.partition("/")
+        if section == "nodes":
+            job.places[name] = raw
         if section not in KINDS:
             continue
         field = "quorum" if section == "epoch" else section  # The etcd key keeps its released name.
@@ -71,6 +75,15 @@ def parse(name: str, keys: Mapping[str, bytes]) -> Job:
         else:
             setattr(job, field, value)
     return job
+
+
+def describe_hosts(job: Job) -> str:
+    """Say how many nodes and spare hosts are alive in the groups that may have spares, or return ""."""
+    sizes = {key.rpartition("/")[0]: raw for key, raw in job.places.items() if "/host-" in key}
+    names = [key.rpartition("/")[2] for key in job.places]
+    nodes, needed = sum(map(str.isdigit, names)), sum(int(raw) for raw in sizes.values() if raw.isdigit())
+    spares = max(0, sum(name.startswith("host-") for name in names) - nodes)
+    return f"{nodes} of {needed} nodes, {spares} spare host{'s' * (spares != 1)}" if sizes else ""
 
 
 def read(etcd: Etcd, name: str) -> Job:

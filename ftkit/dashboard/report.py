@@ -25,8 +25,8 @@ from ftkit.core.heal_plan import Plan, plan
 from ftkit.core.model import Policy, Quorum, QuorumMember, Version
 from ftkit.core.quorum import Propose, View, decide, is_live, pending_ticket
 from ftkit.core.stragglers import Straggler
-from ftkit.dashboard.job import Job
-from ftkit.etcd.keys import NewestCheckpoint, Stats
+from ftkit.dashboard.job import Job, describe_hosts
+from ftkit.etcd.keys import NewestCheckpoint, NewestSnapshot, Stats
 from ftkit.groups.store import host_of
 
 if TYPE_CHECKING:
@@ -115,6 +115,9 @@ class CheckpointSummary(msgspec.Struct, frozen=True, kw_only=True):
     """Why the last attempt to write a checkpoint has failed, or an empty string."""
     non_finite: bool = False
     """Whether the checkpoint has NaN or infinite values which show that training has failed."""
+    snapshot_step: int | None = None
+    """The step of the newest snapshot that a running replica group has taken."""
+    snapshot_time: float | None = None
 
 
 class Summary(msgspec.Struct, frozen=True, kw_only=True):
@@ -145,6 +148,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """The job's productive and lost time, or None before the job's second step."""
     checkpoint: CheckpointSummary | None = None
     """The job's newest checkpoint, or None if the job has no `checkpoint_dir`."""
+    hosts: str = ""
+    """How many nodes and spare hosts are alive, if the job may have spare hosts."""
 
 
 class Report(Summary, frozen=True, kw_only=True):
@@ -274,7 +279,8 @@ def report(
         broken=tuple(job.broken),
         goodput=_goodput(job, state, wall),
         checkpoint=_checkpoint(job, members, wall),
-        warnings=(space.warning,) if space is not None and space.warning else (),
+        hosts=describe_hosts(job),
+        warnings=tuple(filter(None, (space and space.warning, _snapshot_failure(job)))),
         alarm=alarm,
         expected_replicas=max(
             policy.expected_replicas, policy.min_replicas, len(quorum.members if quorum else ())
@@ -291,9 +297,23 @@ def _checkpoint(job: Job, members: tuple[Member, ...], wall: float) -> Checkpoin
     if newest is None or newest.step is None:
         return CheckpointSummary(error=error)
     age_s = max(0.0, wall - newest.time)
-    return CheckpointSummary(
-        step=newest.step, time=newest.time, age_s=age_s, error=error, non_finite=newest.non_finite
+    snapshot = max(
+        (s.snapshot for s in job.stats.values()), key=lambda one: one.time, default=NewestSnapshot()
     )
+    return CheckpointSummary(
+        step=newest.step,
+        time=newest.time,
+        age_s=age_s,
+        error=error,
+        non_finite=newest.non_finite,
+        snapshot_step=snapshot.step,
+        snapshot_time=snapshot.time or None,
+    )
+
+
+def _snapshot_failure(job: Job) -> str:
+    failed = ((name, stats.snapshot.error) for name, stats in job.stats.items() if stats.snapshot.error)
+    return next((f"the last snapshot of {name} has failed: {error}" for name, error in failed), "")
 
 
 def _rate(state: str, members: tuple[Member, ...]) -> float | None:
@@ -327,6 +347,8 @@ def _state(job: Job, view: View, policy: Policy, now: float) -> tuple[str, str]:
     if job.config is None and job.quorum is None and not (job.members or job.tickets or job.departed):
         known = f"; other jobs in etcd: {', '.join(job.others)} (see --job)" if job.others else ""
         return "empty", f"no replica group has joined job {job.name} yet{known}"
+    if not job.members and job.finished is None and (hosts := describe_hosts(job)):
+        return "waiting", f"the ranks are starting, or a node is missing ({hosts})"
     if not job.members:
         return "empty", ""
     quorum = job.quorum

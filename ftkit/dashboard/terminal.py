@@ -65,6 +65,8 @@ def screen(snapshot: Snapshot, wall: float, height: int) -> RenderableType:
         parts.append(Text(describe(snapshot.goodput), no_wrap=True))
     if snapshot.checkpoint is not None:
         parts.append(Text(newest_checkpoint(snapshot.checkpoint, wall, local=snapshot.local), no_wrap=True))
+    if snapshot.hosts:
+        parts.append(Text(snapshot.hosts))
     rates = [rate for _, rate in snapshot.rates]
     if rates:
         parts.append(Text.assemble("steps/s ", (sparkline(rates[-60:]), "blue"), f" {rates[-1]:.2f}"))

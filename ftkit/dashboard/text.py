@@ -93,6 +93,8 @@ def render(report: Report) -> str:
         lines.append(f"  {describe(report.goodput)}")
     if report.checkpoint is not None:
         lines.append(f"  {newest_checkpoint(report.checkpoint, report.time, local=report.local)}")
+    if report.hosts:
+        lines.append(f"  {report.hosts}")
     if report.members:
         num = sum(m.live for m in report.members)
         expected = report.expected_replicas
@@ -120,6 +122,8 @@ def newest_checkpoint(checkpoint: CheckpointSummary, now: float, *, local: bool)
     """Describe the newest checkpoint, and the error if the last attempt to write one has failed."""
     found = f"{'round' if local else 'step'} {checkpoint.step}, {ago(now, checkpoint.time)}"
     found += "; its state is not finite (NaN or infinity)" if checkpoint.non_finite else ""
+    if checkpoint.snapshot_step is not None:
+        found += f"; newest snapshot: step {checkpoint.snapshot_step}, {ago(now, checkpoint.snapshot_time)}"
     failure = checkpoint.error and f"; the last attempt has failed on {clip(checkpoint.error)}"
     return f"newest checkpoint: {'none yet' if checkpoint.step is None else found}{failure}"
 

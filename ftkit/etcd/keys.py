@@ -26,6 +26,15 @@ store 2 GB in total.
 _FEWEST_KEPT = 10
 
 
+class NewestSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="snapshot"):
+    """A replica group's newest snapshot. The ranks report it to the keeper, which adds it to `Stats`."""
+
+    step: int | None = None
+    time: float = 0.0
+    error: str = ""
+    """Why the last attempt has failed, or an empty string."""
+
+
 class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The metrics of a replica group, stored under `stats/<replica_id>`."""
 
@@ -84,6 +93,7 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """If this replica was excluded from the job because it hangs, a description of the hang."""
     checkpoint_error: str = ""
     """Why this replica's last checkpoint has failed. It is empty again after a checkpoint has succeeded."""
+    snapshot: NewestSnapshot = NewestSnapshot()
 
 
 class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
@@ -100,6 +110,8 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
     """The checkpoint directory, without credentials. Earlier releases did not record it."""
     non_finite: bool = False
     """Whether the checkpoint has NaN or infinite values which show that training has failed."""
+    token: int = 0
+    """The token with which the job had locked the directory when it wrote this record."""
 
 
 KINDS: dict[str, type] = {
@@ -149,6 +161,7 @@ class JobKeys:
         self.timeline = self.prefix + "timeline/"
         self.log = self.prefix + "timeline-log/"  # It directly precedes `timeline`, which is as large.
         self.stats = self.prefix + "stats/"
+        self.nodes = self.prefix + "nodes/"
         self.setup = self.prefix + "setup/"
         self.sizes = self.prefix + "sizes/"
         self.spent = self.prefix + "spent"  # It sorts after the keys that every keeper watches.

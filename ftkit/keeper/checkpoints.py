@@ -12,7 +12,7 @@ from collections.abc import Callable
 from ftkit.config import Settings
 from ftkit.core.model import FRESH, Quorum
 from ftkit.core.quorum import View
-from ftkit.etcd.keys import NewestCheckpoint
+from ftkit.etcd.keys import NewestCheckpoint, NewestSnapshot
 from ftkit.keeper.messages import CheckpointReport
 from ftkit.keeper.status_pipe import StatusWriter
 
@@ -34,6 +34,7 @@ class CheckpointStatus:
         self._view = view
         self._launcher = status
         self._publish = publish
+        self.snapshot = NewestSnapshot()
         self._outage = ""
         self._error = ""
         """The error message of this group's last checkpoint. It is empty if that checkpoint has succeeded."""
@@ -64,6 +65,7 @@ class CheckpointStatus:
                     time=report.time,
                     directory=report.directory,
                     non_finite=report.non_finite,
+                    token=report.token,
                 )
             )
 
@@ -79,7 +81,9 @@ class CheckpointStatus:
         """Describe etcd's record `newest` for a rank, if it names a checkpoint of an unfinished training."""
         if newest is None or newest.step is None or self._has_finished:
             return None
-        return CheckpointReport(step=newest.step, time=newest.time, directory=newest.directory)
+        return CheckpointReport(
+            step=newest.step, time=newest.time, directory=newest.directory, token=newest.token
+        )
 
     def offered(self, quorum: Quorum) -> None:
         """Check whether training is about to start again from step 0, and warn if progress was lost.

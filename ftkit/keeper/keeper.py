@@ -26,7 +26,7 @@ from ftkit.core.model import FRESH
 from ftkit.errors import EtcdAuthError, EtcdError, EtcdNoSpace, FtkitError, GroupOver, KeeperError
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.folder import EtcdFolder
-from ftkit.etcd.keys import JobKeys
+from ftkit.etcd.keys import JobKeys, NewestSnapshot
 from ftkit.groups.store import host_of
 from ftkit.keeper import messages as msg
 from ftkit.keeper.absentees import FIRST_S, Absentees
@@ -385,6 +385,8 @@ class Keeper:
             if (answer := self._core.who_remains(message)) is not None:
                 unfinished = self._checkpoints.unfinished(self._core.checkpoint)
                 tell(peer, msgspec.structs.replace(answer, checkpoint=unfinished))
+        elif isinstance(message, NewestSnapshot):
+            self._checkpoints.snapshot = message
         elif isinstance(message, msg.CheckpointReport):
             self._checkpoints.hear(message)
             self._recorder.saved(message)
@@ -524,6 +526,7 @@ class Keeper:
                     hang=hang,
                     transfer=transfer,
                     checkpoint_error=self._checkpoints.error,
+                    snapshot=self._checkpoints.snapshot,
                 )
             )
             if totals is not None:

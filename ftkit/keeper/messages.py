@@ -18,6 +18,7 @@ from ftkit.core.events import RankEffect, RankEvent
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Quorum, QuorumMember, Run
 from ftkit.core.stragglers import Straggler
+from ftkit.etcd.keys import NewestSnapshot
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -259,6 +260,8 @@ class CheckpointReport(msgspec.Struct, frozen=True, kw_only=True, tag="checkpoin
     directory: str = ""
     non_finite: bool = False
     """Whether the state in the newest checkpoint is not finite."""
+    token: int = 0
+    """The token of the job's lock on the directory."""
     failed_step: int | None = None
     """The step whose checkpoint has failed with `error`."""
     publishes: bool = False
@@ -326,7 +329,7 @@ class Note(msgspec.Struct, frozen=True, tag="note"):
     replica: str = ""
 
 
-_AboutCheckpoints: TypeAlias = CheckpointReport | AskRenewal | Renewal
+_AboutCheckpoints: TypeAlias = NewestSnapshot | CheckpointReport | AskRenewal | Renewal
 ToKeeper: TypeAlias = (
     Hello | AskSetup | AskSources | Moved | Note | Size | Timings | WhoRemains | _AboutCheckpoints | RankEvent
 )

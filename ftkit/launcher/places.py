@@ -53,7 +53,7 @@ class Places(Closing):
         self._settings = settings
         self._etcd = Etcd(etcd_settings(settings, timeout_s=2.0))
         run = hashlib.sha256(run_id.encode()).hexdigest()[:16]
-        self._prefix = f"{JobKeys(settings.job).prefix}nodes/{settings.replica_id}/{run}/"
+        self._prefix = f"{JobKeys(settings.job).nodes}{settings.replica_id}/{run}/"
         self._nodes = nodes
         self._preferred = preferred
         """The rank that this host claims at once. It claims another one only after `_others_after`."""
@@ -94,6 +94,8 @@ class Places(Closing):
             try:
                 if not (self._lease and self._etcd.keep_alive(self._lease)):
                     self._lease = self._etcd.grant(self._settings.lease_ttl)
+                    # `ftkit status` counts the hosts by these keys.
+                    self._etcd.put(f"{self._prefix}host-{self._lease}", encode(self._nodes), self._lease)
                     self._look()
                 elif self.is_needed:
                     self._look()

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import shutil
 import signal
 
 import pytest
@@ -181,13 +182,13 @@ def last_step(running):
     return int(re.findall(r" step (\d+)", "\n".join(line for line in running.out if "] pid" in line))[-1])
 
 
-def check_weights(node, tmp_path, nodes):
+def check_weights(node, tmp_path, nodes, host=lambda rank: {}):
     """End the training, and compare each rank's shards with those of plain torch without any fault."""
     last = last_step(nodes[0]) + 20
     (tmp_path / "next").write_text(str(last))
     (tmp_path / "next").rename(tmp_path / "last")
     assert [one.wait(90) for one in nodes] == [0, 0]
-    plain = [node(SHARDED, rank, words=[last]) for rank in (0, 1)]
+    plain = [node(SHARDED, rank, words=[last], **host(rank)) for rank in (0, 1)]
     assert [one.wait(90) for one in plain] == [0, 0]
     for ours, theirs in zip(nodes, plain, strict=True):
         assert re.findall("weights .*", ours.text) == re.findall("weights .*", theirs.text) != []
@@ -312,6 +313,72 @@ def test_a_spare_replaces_a_frozen_first_node_of_a_sharded_group(node, tmp_path)
     nodes[0].says("waits as a spare")
     check_weights(node, tmp_path, [spare, nodes[1]])
     assert (nodes[0].wait(), len(lives(spare))) == (0, 1)
+
+
+SNAPSHOTS = SHARDED.replace("checkpoint_interval=0.3", "snapshot_interval=0.3")
+"""This script stores only its first step before the end."""
+
+
+def resumes(running):
+    """Return the step and the kind of each state that a node's rank has loaded, without repetitions."""
+    found = re.findall(r"resumed at step (\d+) from the (\w+)", running.text)
+    return [(int(step), kind) for step, kind in dict.fromkeys(found)]
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(400)
+def test_snapshots_survive_chaos_and_a_lost_host_and_the_status_shows_them(
+    node, start, tmp_path, etcd_url, job
+):
+    def begin(task):
+        env = slurm(task) | {"FTKIT_LEASE_TTL": "10", "FTKIT_SNAPSHOT_DIR": f"host-{task}"}
+        return node(SNAPSHOTS, None, "--standby", **env)
+
+    def tool(*words):
+        run = start(*words, "--etcd", etcd_url, "--job", job, env={"FTKIT_TOKEN": slurm(0)["FTKIT_TOKEN"]})
+        return run.wait(90), run.text
+
+    def shows(text):
+        eventually(lambda: re.search(text, tool("status")[1]), text, 60)
+
+    nodes = [begin(0), begin(1)]
+    trains(nodes[0], 1, steps=10)
+    spare = begin(2)
+    shows(r"newest snapshot: step \d+(.|\n)*2 of 2 nodes, 1 spare host")
+    chaos = ("chaos", "--faults", "kill", "--every", 2, "--seconds", 2.5)
+    code, text = tool(*chaos)
+    assert (code, "pass --keep 0" in text, len(lives(nodes[0]))) == (1, True, 1)
+    assert tool(*chaos, "--keep", 0)[0] == 0
+    trains(nodes[0], 2, steps=10)
+
+    send(host_of(nodes[0]), signal.SIGSTOP, signal.SIGKILL)
+    shutil.rmtree(tmp_path / "host-0")
+    assert re.search(rf"pid {trains(spare, 1)} step \d+ standby", spare.text)
+    shows("2 of 2 nodes, 0 spare hosts")
+    assert [kind for _, kind in resumes(nodes[1])] == ["snapshot"] * 2
+    check_weights(node, tmp_path, [spare, nodes[1]])
+
+
+@pytest.mark.gpu
+@pytest.mark.timeout(600)
+def test_a_group_on_gpus_restarts_from_a_snapshot_that_only_one_host_still_has(node, tmp_path):
+    script = SNAPSHOTS.replace('"gloo"', '"nccl"').replace('"cpu"', '"cuda"')
+    script = script.replace("Linear(4, 8)", "Linear(4, 32768)").replace("Linear(8, 2)", "Linear(32768, 2)")
+    script = script.replace("+ rank))", "+ rank)).cuda()")  # Large tensors are copied beside the step.
+
+    def host(rank):
+        return {"CUDA_VISIBLE_DEVICES": str(rank), "NCCL_HOSTID": f"host-{rank}"}
+
+    flags = ("--max-restarts", 5, "--lease-ttl", 30, "--snapshot-dir")
+    nodes = [node(script, rank, *flags, f"host-{rank}", **host(rank)) for rank in (0, 1)]
+    pid = trains(nodes[1], 1, steps=12)
+    os.kill(pid, signal.SIGSTOP)
+    shutil.rmtree(tmp_path / "host-1")
+    os.kill(pid, signal.SIGKILL)
+    trains(nodes[0], 2)
+    ((step, kind),) = resumes(nodes[1])
+    assert (step > 1, kind) == (True, "snapshot")
+    check_weights(node, tmp_path, nodes, host)
 
 
 @pytest.mark.parametrize("flags", [(), pytest.param(("--max-restarts", 1), marks=pytest.mark.extended)])

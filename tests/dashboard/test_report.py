@@ -23,7 +23,7 @@ from ftkit.core.model import (
 from ftkit.dashboard.job import Job, parse
 from ftkit.dashboard.report import Dater, Report, report
 from ftkit.dashboard.text import duration, render, size, table
-from ftkit.etcd.keys import NewestCheckpoint, Stats
+from ftkit.etcd.keys import NewestCheckpoint, NewestSnapshot, Stats
 
 
 def member(i: int, incarnation: str = "i") -> Record:
@@ -272,3 +272,22 @@ def test_durations_and_sizes_are_human_readable() -> None:
     ]
     assert [size(n) for n in (12, 2048, 3 << 30)] == ["12 B", "2.0 KiB", "3.0 GiB"]
     assert table([("a", "bcd"), ("efg", "h")]) == ["a    bcd", "efg  h"]
+
+
+def test_a_lone_group_shows_its_snapshots_and_hosts_and_is_not_stopped_while_it_restarts() -> None:
+    hosts = {"0": b"{}", "1": b"{}", **{f"host-{lease}": b"2" for lease in range(3)}}
+    places = parse("j", {f"/ftkit/j/nodes/t0/run/{name}": value for name, value in hosts.items()}).places
+    stats = {"t0": {"snapshot": NewestSnapshot(step=60, time=4996.0, error="no space")}}
+    alone, saved = Quorum(id=7, members=(entry(0),)), NewestCheckpoint(step=1, time=4000.0)
+    found = job([member(0)], alone, stats=stats, places=places, checkpoint=saved)
+    found.config = JobConfig(checkpoints=True)
+    text = render(describe(found))
+    assert "newest snapshot: step 60, 4.0 s ago" in text
+    assert "2 of 2 nodes, 1 spare host\n" in text
+    assert "the last snapshot of t0 has failed: no space" in text
+    found.members = {}
+    del places["t0/run/0"], places["t0/run/host-0"], places["t0/run/host-1"]
+    shown = describe(found)
+    assert (shown.state, shown.hosts) == ("waiting", "1 of 2 nodes, 0 spare hosts")
+    places.clear()
+    assert describe(found).state == "empty"

@@ -56,7 +56,7 @@ function figures() {
     figure("speed", `${board.local ? "Rounds" : "Steps"} per second`, known(board.steps_per_s, perSecond),
       board.steps_per_s ? `${short(1 / board.steps_per_s)} per ${unit()}` : "", board.health === "stalled"),
     figure("size", "Replicas training", `${board.num_training} of ${board.expected_replicas}`,
-      `at least ${board.min_replicas} needed${board.num_lost ? ` · ${board.num_lost} lost` : ""}`, isShort),
+      `at least ${board.min_replicas} needed${board.num_lost ? ` · ${board.num_lost} lost` : ""}${board.hosts && `\n${board.hosts}`}`, isShort),
     figure("quorum", "Quorum", board.epoch || "–", [age, board.epoch_reason].filter(Boolean).join("\n")),
     ...checkpoint(),
     ...etcd,
@@ -65,9 +65,10 @@ function figures() {
 
 function checkpoint() {
   if (!board.checkpoint) return [];
-  const {step, time, error} = board.checkpoint;
+  const {step, time, error, snapshot_step, snapshot_time} = board.checkpoint;
   const words = [time ? ago(time) : "", error ? "the last attempt has failed" : ""].filter(Boolean).join(" · ");
-  return [figure("checkpoint", "Newest checkpoint", step === null ? "none yet" : `${unit()} ${step}`, words, error)];
+  const snapshot = snapshot_step === null ? [] : [figure("snapshot", "Newest snapshot", `step ${snapshot_step}`, ago(snapshot_time))];
+  return [figure("checkpoint", "Newest checkpoint", step === null ? "none yet" : `${unit()} ${step}`, words, error), ...snapshot];
 }
 
 function timeCell(row) {

@@ -95,8 +95,11 @@ class Claim:
         by_time = time.time_ns() // 1_000_000 << 16 | secrets.randbits(16)
         return max(by_time, 0 if owner is None else owner.token + 1)
 
-    def wait_until_free(self) -> None:
+    def wait_until_free(self, is_own: Callable[[int], bool] = lambda token: False) -> None:
         """Wait until the job that last used the checkpoint directory has stopped.
+
+        `is_own` says whether a token belongs to an earlier start of this very job. The quorum has then
+        replaced its holder, so a restart on other hosts need not wait.
 
         Raises:
             CheckpointDirInUse: another job is running in the directory.
@@ -104,9 +107,11 @@ class Claim:
         owner = self.read()
         if owner is None or owner.token == self.token or (owner.pids == pid_space() and is_ending(owner.pid)):
             return
+        if not owner.time or is_own(owner.token):
+            return
         # The age of the file says nothing, because the owner's clock may differ from this one.
         until = time.monotonic() + SILENT_S
-        while owner.time and time.monotonic() < until:
+        while time.monotonic() < until:
             time.sleep(RENEW_S / 8)
             now = self.read() or owner
             if now.token == self.token or not now.time:

@@ -140,7 +140,7 @@ class Resumer:
         claim, rank, limit_s = self._directory.claim, self._quorums.rank, self._settings.heal_timeout
         is_start = has_no_state(version, claim.token)
         claim.token = self._everyone(claim.propose(), limit_s)
-        claim.wait_until_free()
+        claim.wait_until_free(self._is_own_token)
         own = choose(self._store)
         if own is not None:
             self._contents.check_job(own, self._store)
@@ -192,6 +192,12 @@ class Resumer:
             claim.check()  # Another job may have started at the same moment.
         if self._everyone(is_used, limit_s):
             raise Aborted("the replicas have resumed from a checkpoint")
+
+    def _is_own_token(self, token: int) -> bool:
+        """Return whether this job's record in etcd shows that it has held the lock with `token`."""
+        quorum = self._quorums.quorum
+        last = quorum and self._directory.membership.unfinished(quorum)
+        return last is not None and last.token == token
 
     def _refuse_to_start_over(self, *, has_other_state: bool) -> None:
         """Raise an error if `checkpoint_dir` is empty, although etcd says that the job has a checkpoint.

@@ -422,6 +422,7 @@ class Saver:
                 time=at,
                 non_finite=non_finite,
                 directory=self._directory.store.location,
+                token=self._directory.claim.token,
                 publishes=publishes,
             )
         )

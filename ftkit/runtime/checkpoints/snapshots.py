@@ -14,22 +14,27 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 
+from msgspec.structs import replace
+
 from ftkit.checkpoint.finite import describe
 from ftkit.checkpoint.manifest import Manifest
 from ftkit.checkpoint.parts import Parts
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore, checkpoint_name
+from ftkit.config.scrub import scrub
 from ftkit.core.checkpoints import Schedule
 from ftkit.core.model import Quorum, Record
 from ftkit.core.rank import Phase
 from ftkit.core.snapshots import Cycle, Stage, copied_parts
 from ftkit.errors import CheckpointError, ConfigError
+from ftkit.etcd.keys import NewestSnapshot
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.contents import Contents, Reason, version_of
 from ftkit.runtime.checkpoints.hosts import GROUP, STORED, Hosts
 from ftkit.runtime.checkpoints.saver import Saver
 from ftkit.runtime.checkpoints.staging import Staging
 from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.quorum.connections import first_line
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.garbage import rare_collections
 
@@ -64,6 +69,7 @@ class Snapshots(Feature):
         """Where each rank serves its part, if the group has several hosts."""
         self._thread = threading.Thread()
         self._has_failed = False
+        self._report = NewestSnapshot()
         self._staged = threading.Event()
         self._staged.set()
         self._unstable: set[str] = set()
@@ -122,6 +128,8 @@ class Snapshots(Feature):
             self._has_failed = True
             text = "could not take the snapshot of step %d, so a restart loads an older state: %s"
             logger.error(text, self._cycle.current.step, error)
+            self._report = replace(self._report, error=scrub(first_line(error)))
+            self._quorums.tell_keeper(self._report)
 
     def _write(self, share: Share, staging: Staging, info: Mapping[str, object], hosts: list[str]) -> None:
         version, rank = self._cycle.current, self._settings.group_rank
@@ -175,6 +183,8 @@ class Snapshots(Feature):
             self._start(self._copy)
         elif ended is Stage.COPYING:
             self._quorums.record("snapshot", saved=self._cycle.complete.step)
+            self._report = NewestSnapshot(step=self._cycle.complete.step, time=time.time())
+            self._quorums.tell_keeper(self._report)
 
     def close(self) -> None:
         """Stop serving. Free the host's memory if the state is in storage, or with peers that train on."""

@@ -1,5 +1,6 @@
 """A restart loads the newest complete and verified snapshot, and otherwise the stored checkpoint."""
 
+import json
 import shutil
 import signal
 import threading
@@ -17,7 +18,7 @@ from ftkit.etcd.ports import free_port
 from ftkit.runtime import bootstrap
 from tests.compat import directories
 from tests.compat.programs import Net
-from tests.runtime.checkpoints.test_checkpoints import resumed_at, run
+from tests.runtime.checkpoints.test_checkpoints import ENDLESS, errors, resumed_at, run, status
 from tests.runtime.checkpoints.test_resume import plain_torch, stored, train
 
 __all__ = ["run"]
@@ -237,7 +238,7 @@ def test_a_frameworks_script_resumes_from_a_snapshot_without_a_change(kind, tmp_
 
 
 def start_hosts(run, *args, replica="trainer-0", **settings):
-    """Start a sharded group of two ranks. Each has its own directory, as on two hosts."""
+    """Start a group of two ranks. Each has its own directory, as on two hosts."""
     ranks, port = [], free_port()
     for rank in range(2):
         run.cluster.env |= {
@@ -248,9 +249,7 @@ def start_hosts(run, *args, replica="trainer-0", **settings):
         }
         folder = run.cluster.folder / f"host-{rank}"
         ranks.append(
-            run.cluster.start(
-                replica, "--kind", "hsdp", *args, snapshot_dir=folder, snapshot_interval=0.01, **settings
-            )
+            run.cluster.start(replica, *args, snapshot_dir=folder, snapshot_interval=0.01, **settings)
         )
     return ranks
 
@@ -267,12 +266,11 @@ def wait_for_snapshot(run, groups, after):
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_a_sharded_group_survives_the_loss_of_either_host_and_a_damaged_part(run):
+@pytest.mark.parametrize("kind", ["hsdp", pytest.param("plain", marks=pytest.mark.extended)])
+def test_a_group_survives_the_loss_of_either_host_and_a_damaged_part(run, kind):
     """Each fault needs the copy on the other host. The result equals an undisturbed run's, bit for bit."""
-    arguments = ("--epochs", 20)
-    plain = run.start(
-        1, "--kind", "hsdp", *arguments, job=f"{run.cluster.env['FTKIT_JOB']}-plain", checkpoint_dir=""
-    )
+    arguments = ("--kind", kind, "--epochs", 20)  # Plain ranks hold copies of the model.
+    plain = run.start(1, *arguments, ranks=2, job=f"{run.cluster.env['FTKIT_JOB']}-plain", checkpoint_dir="")
     expected = run.cluster.wait_end(plain)[0]
     safe, folder = 0, run.cluster.folder
     for fault in ("host-0", "host-1", "damage"):
@@ -291,6 +289,28 @@ def test_a_sharded_group_survives_the_loss_of_either_host_and_a_damaged_part(run
     assert min(resumed_at(ranks)) >= safe
     assert "does not match its checksum" in ranks[1].stderr()
     assert not list(folder.glob("host-*/*/*"))
+
+
+@pytest.mark.slow
+def test_a_restart_on_another_host_does_not_wait_for_the_lock_of_its_own_job(run):
+    """The old lock keeps changing here, so a restart that watched it would be refused, as another job is."""
+    first = run.start(1, *ENDLESS, checkpoint_every=5)
+    run.cluster.wait(lambda: status(run).checkpoint and status(run).checkpoint.step, "a checkpoint", first)
+    owner = {}
+    run.cluster.wait(lambda: owner.update(run.store.read_owner() or {}) or owner, "the lock", first)
+    run.stop(first)
+
+    def renew():
+        owner.update(pids="another host", time=owner["time"] + 1)
+        (run.directory / "new").write_text(json.dumps(owner))
+        (run.directory / "new").replace(run.directory / "owner.json")
+
+    renew()
+    other = run.start(1, *ENDLESS, alone=1)
+    run.cluster.wait(lambda: renew() or not other[0].alive, "the refusal")
+    assert "CheckpointDirInUse" in errors(other)
+    second = run.start(1, *ENDLESS)
+    run.cluster.wait(lambda: renew() or second[0].events("resumed"), "a resume", second)
 
 
 @pytest.mark.slow
