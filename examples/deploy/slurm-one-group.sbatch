@@ -7,7 +7,7 @@ export FTKIT_ETCD=http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
 export FTKIT_JOB=llm-7  # Submit again with the same name to resume from the newest checkpoint.
 export FTKIT_RUN_ID=slurm-$SLURM_JOB_ID  # A job that is requeued after its end then exits at once.
 export FTKIT_CHECKPOINT_DIR=$PWD/checkpoints/$FTKIT_JOB  # All nodes must share this folder.
-export FTKIT_SNAPSHOT_DIR=/dev/shm  # four times the node's state, which counts against --mem
+export FTKIT_SNAPSHOT_DIR=/dev/shm/ftkit-$SLURM_JOB_ID  # four times the node's state, within --mem
 export FTKIT_PROGRESS_TIMEOUT=10m  # longer than any pause between two steps
 export FTKIT_QUORUM_TIMEOUT=10m  # If no spare is left, the job is requeued after this long.
 # On a shared cluster, export a random FTKIT_TOKEN before you submit (SECURITY.md).
@@ -17,6 +17,7 @@ srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --no-kill --kill-on-bad-exit=0 --wai
     ftkit run --nnodes $((SLURM_JOB_NUM_NODES - 1)) --nproc-per-node "$SLURM_GPUS_ON_NODE" \
     --standby --health-check nvidia-smi -- "$@"
 code=$?
+srun --no-kill --kill-on-bad-exit=0 rm -rf "$FTKIT_SNAPSHOT_DIR"  # After a crash, snapshots would fill the memory.
 
 # srun returns the highest code of its tasks, which may come from a node that was replaced long ago.
 if ((code == 75 || (code != 0 && code != 2 && ${SLURM_RESTART_COUNT:-0} < 100))); then

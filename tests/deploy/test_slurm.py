@@ -148,7 +148,8 @@ def test_a_lone_group_restarts_in_place_and_its_spare_host_replaces_a_lost_node(
     training, sandbox = Training(slurm.sandbox, ranks=4), slurm.sandbox
     (sandbox.folder / "nvidia-smi").symlink_to("/bin/true")
     sandbox.env["PATH"] += f":{sandbox.folder}"
-    sandbox.env |= {"FTKIT_CHECKPOINT_EVERY": "2", "FTKIT_LEASE_TTL": "10"}
+    sandbox.env |= {"FTKIT_SNAPSHOT_INTERVAL": "0.5", "FTKIT_LEASE_TTL": "10"}
+    sandbox.run("mount", "-t", "tmpfs", "tmpfs", "/dev/shm")
     slurm.submit("slurm-one-group.sbatch", "--array=0", "--nodes=3", TWO_GPUS)
     sandbox.wait_until(lambda: len(training.steps(0)) > 10, "the group trains")
     training.fail(0, 1)
@@ -160,7 +161,8 @@ def test_a_lone_group_restarts_in_place_and_its_spare_host_replaces_a_lost_node(
     training.finish(0)
     assert slurm.result(0)[:2] == ("COMPLETED", "0:0")
     steps = training.steps(0)
-    assert [record.step for record in steps].count(1) == 1, "each restart has resumed from a checkpoint"
+    assert [record.step for record in steps].count(2) == 1, "only step 1 is stored, so snapshots were loaded"
+    assert "ftkit" not in sandbox.run("ls", "/dev/shm").stdout
     expected = list(itertools.islice(train.plain_weights(), steps[-1].step))
     for record in steps:
         assert record.weights == pytest.approx(expected[record.step - 1], abs=1e-12)
