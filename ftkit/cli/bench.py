@@ -19,6 +19,7 @@ EXAMPLES = """\
 examples:
   ftkit bench goodput --plot goodput.svg       useful throughput under kills: ftkit, torchft and torchrun
   ftkit bench goodput --state-mib 512          the same with 512 MiB of trained state
+  ftkit bench goodput --groups 1               one sharded group with snapshots, against dcp.async_save
   ftkit bench steady --groups 4                overhead per step compared with plain DDP
   ftkit bench steady --model medium            the same with 16.8 MB of gradients
   ftkit bench steady --nproc-per-group 2       a sharded model, compared with torch's own HSDP
@@ -43,7 +44,7 @@ All processes, including etcd, run on this machine. Report medians, and compare 
 """
 
 SYSTEMS = (
-    *("ftkit", "ftkit-cold", "ftkit-default"),
+    *("ftkit", "ftkit-cold", "ftkit-default", "ftkit-stored"),
     *("torchft", "torchft-cold", "torchft-default"),
     *("torchrun", "torchrun-default"),
 )
@@ -53,6 +54,7 @@ SYSTEMS = (
 _LEAST = {
     "groups": 2,
     **dict.fromkeys(("trials", "pairs", "reps", "layers", "nproc_per_group"), 1),
+    **dict.fromkeys(("storage_mib_s", "random_faults"), 0),
     **dict.fromkeys(("rounds", "state_mib", "frozen_mib", "trained_mib", "period_ms", "compile_s"), 0),
 }
 """The lowest valid value of each numeric flag."""
@@ -65,7 +67,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     goodput = which.add_parser("goodput", help="useful throughput under kills, against torchft and torchrun")
     _numbers(
         goodput,
-        groups=(3, "replica groups"),
+        groups=(
+            3,
+            "replica groups; 1 is an FSDP2 group on two simulated hosts with a spare, and requires root",
+        ),
+        storage_mib_s=(0, "with one group, each host's bandwidth to the storage in MiB/s; 0 means no limit"),
+        random_faults=(0, "with one group, further faults after which ftkit must equal an undisturbed run"),
         kills=(2, "number of kills per system"),
         kill_every=(30.0, "seconds between two kills, for which the throughput is computed"),
         return_after=(1.0, "seconds until a killed group may be restarted"),
@@ -79,9 +86,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     goodput.add_argument("--failure", choices=("process", "host", "both"), default="process", help=lost)
     compared = (
         f"any of {', '.join(SYSTEMS)}; a plain name has the best settings, and a cold restart imports torch "
-        "again (default: all)"
+        "again; ftkit-stored takes no snapshots, and needs --groups 1 (default: all that apply)"
     )
-    goodput.add_argument("--systems", type=systems, default=SYSTEMS, metavar="NAME,...", help=compared)
+    goodput.add_argument("--systems", type=systems, metavar="NAME,...", help=compared)
     goodput.add_argument("--plot", type=Path, metavar="FILE.svg", help="also draw the lost time as a chart")
 
     steady = which.add_parser("steady", help="time per step while nothing fails, against plain DDP")
@@ -258,6 +265,7 @@ def run(args: argparse.Namespace) -> int:
     """Run the chosen benchmark and print its results."""
     for name, least in _LEAST.items():
         value = getattr(args, name, None)
+        least -= (args.benchmark, name) == ("goodput", "groups")
         if value is not None and value < least:
             raise ConfigError(f"--{name.replace('_', '-')} {value}: must be at least {least}")
     # Treat SIGTERM like Ctrl-C, so that the benchmark stops the etcd and the processes that it started.

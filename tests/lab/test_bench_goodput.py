@@ -17,12 +17,15 @@ import msgspec
 import pytest
 
 from ftkit.cli.main import main
+from ftkit.errors import FtkitError
 from ftkit.lab.bench import goodput
+from ftkit.lab.bench.comparison import one_group
 from ftkit.lab.bench.comparison.accounting import Commit, Timeline, back_after_s, read_commits, useful
 from ftkit.lab.bench.comparison.job import Run
 from ftkit.lab.bench.comparison.plot import Curve, as_svg
 from ftkit.lab.bench.comparison.schedule import Kill, Schedule, draw
 from ftkit.lab.bench.comparison.workload import end_of_backward
+from ftkit.lab.faults.netns import missing
 from ftkit.launcher.guardian import processes
 
 ONE_KILL = Schedule(groups=3, every_s=30.0, return_after_s=1.0, kills=(Kill(victim=2),))
@@ -162,6 +165,23 @@ def test_invalid_flags_are_refused_before_the_run(refusal, words):
     assert words in refusal(words)
 
 
+def test_flags_that_do_not_fit_the_number_of_groups_are_refused(refusal):
+    assert "need --groups 1" in refusal("--storage-mib-s 20")
+    assert "compares only the systems" in refusal("--groups 1 --systems torchft")
+
+
+def test_a_step_that_differed_counts_even_if_it_was_rolled_back():
+    calm = [Commit(monotonic=n, step=n, batches=2, digest=str(n)) for n in (1, 2, 3)]
+    assert one_group.equal_steps(calm + calm[1:], calm) == 3
+    with pytest.raises(FtkitError, match="step 2 of rank 0 differs"):
+        one_group.equal_steps([msgspec.structs.replace(calm[1], digest="other"), *calm], calm)
+
+
+def test_the_stall_is_what_a_save_adds_to_the_usual_steps():
+    commits = [Commit(monotonic=n + 0.5 * (n // 10), step=n, batches=2) for n in range(31)]
+    assert one_group.saving(commits, 10) == {"step_ms": 1000, "stall_s": 0.5, "saving_percent": 4.76}
+
+
 def test_a_missing_torchft_is_reported_with_the_command_that_installs_it(refusal, monkeypatch):
     monkeypatch.setitem(sys.modules, "torchft", None)
     assert "not installed; install it with: pip install torchft-nightly" in refusal("--systems torchft")
@@ -191,6 +211,19 @@ def test_every_system_trains_and_recovers_from_a_kill(folder, tmp_path):
     assert "torchrun, preloaded imports" in (tmp_path / "chart.svg").read_text()
     assert not processes("environ", str(folder))
     assert not list(folder.glob("ftkit-*"))
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+def test_one_group_recovers_from_a_lost_host_and_only_torchrun_reads_the_storage():
+    if why_not := missing():
+        pytest.skip(why_not)
+    words = "--groups 1 --systems ftkit,torchrun --failure host --kills 1 --random-faults 2 --state-mib 8"
+    found = json.loads(subprocess.check_output([*COMMAND, *words.split(), "--undisturbed=3", "--json"]))
+    ours, theirs = found["rows"]
+    assert ours["read_mib"] == 0 < ours["equal_steps"]
+    assert theirs["read_mib"] > 8
 
 
 @pytest.mark.slow

@@ -20,9 +20,9 @@ from dataclasses import asdict
 
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.etcd.ports import free_port
-from ftkit.lab.bench.comparison import systems
+from ftkit.lab.bench.comparison import group_systems, one_group, systems
 from ftkit.lab.bench.comparison.accounting import Timeline, back_after_s, useful
-from ftkit.lab.bench.comparison.job import Run, started
+from ftkit.lab.bench.comparison.job import Job, Run, started
 from ftkit.lab.bench.comparison.plot import Curve, as_svg
 from ftkit.lab.bench.comparison.schedule import Schedule, draw
 from ftkit.lab.bench.figures import Progress, Row, chosen, median, spread
@@ -41,16 +41,20 @@ INSTALL = (
 
 def measure(args: Namespace, progress: Progress) -> Row:
     """Run ftkit, torchft and torchrun under the same kills, and return one row of results for each."""
+    args.systems = args.systems or (group_systems.NAMES if args.groups == 1 else systems.NAMES)
     _check(args)
+    is_one = args.groups == 1
     schedule = draw(
         args.seed,
-        **chosen(args, "groups", "kills", "failure"),
+        groups=group_systems.NODES if is_one else args.groups,
+        **chosen(args, "kills", "failure"),
         every_s=args.kill_every,
         return_after_s=args.return_after,
     )
     if args.period_ms is None:
         args.period_ms = 100.0 + PERIOD_MS_PER_MIB * args.state_mib
     workload = {"model": MODEL, "batch_size": BATCH_SIZE, **chosen(args, "period_ms", "state_mib")}
+    workload |= {"spares": 1, "storage_mib_s": args.storage_mib_s} if is_one else {}
     notes: Row = {}
     names = list(args.systems)
     if any(name.startswith("torchft") for name in names) and (why_not := _why_no_torchft()):
@@ -61,22 +65,21 @@ def measure(args: Namespace, progress: Progress) -> Row:
         progress(notes["skipped"])
     rows, each, curves = [], [], []
     for number, name in enumerate(names, 1):
-        port = free_port()
-        system = systems.describe(name, schedule, port, workload)
-        notes[f"settings_{name.replace('-', '_')}"] = system.settings
-        progress(f"{system.label} ({number} of {len(names)}): starting {args.groups} replicas")
+        progress(f"{name} ({number} of {len(names)}): starting")
+        flags = {**workload, "scripts": find_script().parent}
         try:
-            with started(system, port, args.groups, {**workload, "scripts": find_script().parent}) as job:
-                run = job.measure(schedule, args.undisturbed, lambda text: progress(f"  {text}"))
+            train = one_group.train if is_one else _train
+            system, run, more = train(name, schedule, flags, args, lambda text: progress(f"  {text}"))
             row, kills, lost_s = evaluate(run, schedule)
         except FtkitError as error:
             rows.append({"system": name, "error": f"{name}: {error}"})
             continue
-        rows.append({"system": name, **row})
+        notes[f"settings_{name.replace('-', '_')}"] = system.settings
+        rows.append({"system": name, **row, **more})
         each += [{"system": name, **kill} for kill in kills]
         curves.append(Curve(system=name, label=system.label, lost_s=lost_s))
         progress(f"  lost {row['lost_s']} s per kill")
-    if warning := too_slow(rows, args.groups, args.period_ms):
+    if not is_one and (warning := too_slow(rows, args.groups, args.period_ms)):
         notes["warning"] = warning
     if args.plot and curves:
         args.plot.write_text(as_svg(curves, schedule))
@@ -95,6 +98,15 @@ def measure(args: Namespace, progress: Progress) -> Row:
         "ftkit_loss_over": _ftkit_loss_over(rows),
         "each": each,
     }
+
+
+def _train(
+    name: str, schedule: Schedule, workload: Row, args: Namespace, progress: Progress
+) -> tuple[systems.System, Run, Row]:
+    """Run several replicas with one system."""
+    system = systems.describe(name, schedule, port := free_port(), workload)
+    with started(system, port, args.groups, workload, Job) as job:
+        return system, job.measure(schedule, args.undisturbed, progress), {}
 
 
 def evaluate(run: Run, schedule: Schedule) -> tuple[Row, list[Row], list[float]]:
@@ -174,6 +186,10 @@ def _check(args: Namespace) -> None:
             f"--return-after {args.return_after:g}: must be between 0 and {0.75 * args.kill_every:g}, so "
             f"that each killed replica returns before the next kill with --kill-every {args.kill_every:g}"
         )
+    if args.groups == 1:
+        one_group.check(args)
+    elif args.storage_mib_s or args.random_faults or "ftkit-stored" in args.systems:
+        raise ConfigError("--storage-mib-s, --random-faults and the system ftkit-stored need --groups 1")
     if args.plot and (args.plot.suffix != ".svg" or not os.access(args.plot.parent, os.W_OK)):
         raise ConfigError(f"--plot {args.plot}: must be an .svg file in a folder that exists and is writable")
 

@@ -27,6 +27,7 @@ import uuid
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from socket import inet_aton
+from typing import Literal
 
 from ftkit.errors import ConfigError
 from ftkit.lab.faults.strikes import Undo
@@ -226,6 +227,30 @@ class Machines(Closing):
             self.num_bytes += len(packet)
             with contextlib.suppress(OSError):  # The receiver's buffer is full, or its interface is down.
                 os.write(fds[target], packet)
+
+
+class SwitchedMachines(Machines):
+    """Hosts on a bridge of the kernel, which is much faster than the thread, but has no delay or cuts."""
+
+    def __enter__(self) -> SwitchedMachines:
+        switch = ("-n", self._namespace(self._hosts[0]), "link")
+        with contextlib.ExitStack() as undo:
+            undo.callback(self.close)
+            for number, host in enumerate(self._hosts):
+                _ip("netns", "add", name := self._namespace(host))
+                if not number:
+                    _ip(*switch, "add", "switch", "up", "type", "bridge")
+                cable = ("type", "veth", "peer", "e0", "netns", name)
+                _ip(*switch, "add", f"port{number}", "up", "master", "switch", *cable)
+                _ip("-n", name, "addr", "add", f"{self.address(host)}/24", "dev", "e0")
+                for interface in ("lo", "e0"):
+                    _ip("-n", name, "link", "set", interface, "up")
+            undo.pop_all()
+        return self
+
+    def plug(self, host: str, state: Literal["up", "down"]) -> None:
+        """Set a host's port on the switch. While it is down, the other hosts hear nothing from that host."""
+        _ip("-n", self._namespace(self._hosts[0]), "link", "set", f"port{self._hosts.index(host)}", state)
 
 
 def _packets(fd: int) -> Iterator[bytes]:

@@ -26,6 +26,8 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
     replica: int = 0
     pid: int = 0
     loss: float = 0.0
+    digest: str = ""
+    """In a sharded group, a hash of the rank's samples and of its state before the step."""
 
 
 def read_commits(journal: Path) -> list[Commit]:

@@ -18,11 +18,11 @@ def main() -> None:
     flags = read_flags()
     if flags.lighthouse is not None:
         lighthouse = importlib.import_module("torchft.coordination").LighthouseServer
-        _server = lighthouse(bind=f"127.0.0.1:{flags.port}", **flags.lighthouse)
+        _server = lighthouse(bind=f"{flags.host}:{flags.port}", **flags.lighthouse)
     else:
         # A TCPStore that opens its own socket listens on all interfaces.
-        listener = socket.create_server(("127.0.0.1", flags.port)).detach()
-        _server = TCPStore("127.0.0.1", flags.port, is_master=True, master_listen_fd=listener)
+        listener = socket.create_server((flags.host, flags.port)).detach()
+        _server = TCPStore(flags.host, flags.port, is_master=True, master_listen_fd=listener)
     signal.pause()
 
 

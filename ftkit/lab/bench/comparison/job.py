@@ -11,15 +11,18 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from ftkit.errors import FtkitError
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.lab.bench.comparison.accounting import Commit, read_commits
-from ftkit.lab.bench.comparison.schedule import Kill, Schedule
+from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.comparison.systems import System
 from ftkit.lab.bench.figures import Progress, Row
 from ftkit.lab.job import Command, environment
 from ftkit.launcher.guardian import Guardian, kill, processes
+
+J = TypeVar("J", bound="Job")
 
 SETTLE_STEPS = 2
 """How many steps all replicas must commit together before the job counts as running at full speed."""
@@ -54,19 +57,21 @@ class Host:
         own = {"TMPDIR": str(self.folder), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
         # Variables such as TORCHFT_TIMEOUT_SEC would override the settings that the report states.
         clean = {k: v for k, v in environment({}).items() if not k.startswith(("TORCHFT_", "PET_"))}
-        self.command = Command(self._argv, self.folder / "log", clean | own)
+        self._is_ended = False
+        self.command = Command(self._argv, self.folder / "log", clean | own, cwd=self.folder)
 
     def pids(self) -> list[int]:
         """Return the ids of this host's running processes."""
         return processes("environ", f"TMPDIR={self.folder}\0")
 
     def check(self) -> None:
-        """Raise FtkitError if the command has exited."""
-        if (code := self.command.exit_code) is not None:
+        """Raise FtkitError if the command has exited by itself."""
+        if (code := self.command.exit_code) is not None and not self._is_ended:
             raise FtkitError(f"{self.folder.name} exited with code {code}: {self.command.last_words()}")
 
     def end(self) -> None:
         """Kill all processes of this host."""
+        self._is_ended = True
         self.command.process.kill()
         self.command.process.wait()
         while pids := self.pids():
@@ -83,49 +88,72 @@ class Job:
     replicas: Sequence[Host]
     coordinator: Host | None
     journal: Path
+    size: int
+    """How many trainers log each step."""
 
     def measure(self, schedule: Schedule, undisturbed_s: float, progress: Progress) -> Run:
         """Train without faults for `undisturbed_s` seconds, and then kill again after each recovery."""
         self._settle()
+        time.sleep(self.system.first_save_s)
         progress(f"training without faults for {undisturbed_s:g} s")
         since, killed_at = time.monotonic(), []
         time.sleep(undisturbed_s + self.system.cycle_s)  # The first kill may undo the last cycle.
         for number, planned in enumerate(schedule.kills, 1):
-            killed_at.append(self._kill(planned))
+            time.sleep((number > 1) * self.system.lag_s + planned.phase * self.system.cycle_s)
+            host = self._host_of(planned.victim)
+            killed_at.append(self._kill(host, planned.failure == "host"))
             progress(
                 f"kill {number} of {len(schedule.kills)}: the {planned.failure} of replica {planned.victim}"
             )
             _sleep_until(killed_at[-1] + schedule.return_after_s)
-            if planned.failure == "host":
-                self.replicas[planned.victim].start()
-            else:
-                self.replicas[planned.victim].command.process.send_signal(signal.SIGCONT)
+            self._bring_back(host, planned.failure == "host")
             self._settle()
         until = time.monotonic()
-        return Run(commits=self._commits(), undisturbed_since=since, killed_at=killed_at, until=until)
+        return Run(commits=self.commits(), undisturbed_since=since, killed_at=killed_at, until=until)
 
     def _settle(self) -> None:
         """Wait until all replicas train together, and nothing else is starting."""
-
-        def have_all_trained(since: float) -> bool:
-            full = [c for c in self._commits() if c.monotonic > since and c.batches == len(self.replicas)]
-            counts = Counter(commit.replica for commit in full)
-            return all(counts[index] >= SETTLE_STEPS for index in range(len(self.replicas)))
-
-        self._wait(partial(have_all_trained, time.monotonic()), "all replicas to train together")
+        self._wait_for_steps()
         if self.system.has_standby:
             self._wait(self._are_standbys_ready, "the standby processes to start")
-            self._wait(partial(have_all_trained, time.monotonic()), "further steps")
+            self._wait_for_steps()
 
-    def _kill(self, planned: Kill) -> float:
+    def _wait_for_steps(self) -> None:
+        def have_all_trained(since: float) -> bool:
+            full = [c for c in self.commits() if c.monotonic > since and c.batches == self.size]
+            counts = Counter(commit.replica for commit in full)
+            return all(counts[index] >= SETTLE_STEPS for index in range(self.size))
+
+        self._wait(partial(have_all_trained, time.monotonic()), "all replicas to train together")
+
+    def train_until(self, step: int) -> list[Commit]:
+        """Wait until all trainers have committed a step, and return the journal."""
+        while not (commits := self.commits()) or commits[-1].step <= step:
+            self._wait_for_steps()
+        return commits
+
+    def _host_of(self, victim: int) -> Host:
+        return self.replicas[victim]
+
+    def _trainers(self) -> list[int]:
+        return [commit.pid for commit in self.commits()]
+
+    def _with_keepers(self) -> Sequence[Host]:
+        return self.replicas
+
+    def _bring_back(self, host: Host, is_host: bool) -> None:
+        if is_host:
+            host.start()
+        else:
+            host.command.process.send_signal(signal.SIGCONT)
+
+    def _kill(self, host: Host, is_host: bool) -> float:
         """Kill a replica, and return the time of the kill. The caller lets the replica restart."""
         self._check()
-        host, is_host = self.replicas[planned.victim], planned.failure == "host"
-        time.sleep(planned.phase * self.system.cycle_s)
         pids = set(host.pids())
-        trainers = pids & {commit.pid for commit in self._commits()}
+        trainers = pids.intersection(self._trainers())
         if not trainers:
-            raise FtkitError(f"replica {planned.victim} has failed by itself: {host.command.last_words()}")
+            raise FtkitError(f"{host.folder.name} has failed by itself: {host.command.last_words()}")
         # Suspending the supervisor delays the restart in the same way for every system.
         host.command.process.send_signal(signal.SIGSTOP)
         now = time.monotonic()
@@ -136,15 +164,16 @@ class Job:
             host.end()
         return now
 
-    def _commits(self) -> list[Commit]:
+    def commits(self) -> list[Commit]:
+        """Return the steps that the trainers have logged so far."""
         return read_commits(self.journal)
 
     def _are_standbys_ready(self) -> bool:
         """Return whether every standby process is ready. A standby is ready once its keeper is running."""
         keepers = set(processes("cmdline", "ftkit.keeper"))
-        return all(len(keepers.intersection(host.pids())) >= 2 for host in self.replicas)
+        return all(len(keepers.intersection(host.pids())) >= 2 for host in self._with_keepers())
 
-    def _wait(self, condition: Callable[[], bool], what: str) -> None:
+    def _wait(self, condition: Callable[[], bool], what: str, poll_s: float = 0.2) -> None:
         deadline = time.monotonic() + _PATIENCE_S
         while not condition():
             self._check()
@@ -153,7 +182,7 @@ class Job:
                     f"timed out after {_PATIENCE_S:g} s waiting for {what}; "
                     f"the first replica printed: {self.replicas[0].command.last_words()}"
                 )
-            time.sleep(0.2)
+            time.sleep(poll_s)
 
     def _check(self) -> None:
         for host in filter(None, [self.coordinator, *self.replicas]):
@@ -161,12 +190,14 @@ class Job:
 
 
 @contextlib.contextmanager
-def started(system: System, port: int, groups: int, workload: Row) -> Iterator[Job]:
+def started(
+    system: System, port: int, groups: int, workload: Row, make: Callable[..., J], parent: str | None = None
+) -> Iterator[J]:
     """Start a system's coordination server and replicas for the duration of the `with` block.
 
-    They are also killed if this process is killed.
+    They are also killed if this process is killed. `make` creates the job, and its folder is in `parent`.
     """
-    folder = Path(tempfile.mkdtemp(prefix="ftkit-bench-"))
+    folder = Path(tempfile.mkdtemp(prefix="ftkit-bench-", dir=parent))
     with Guardian(str(folder), environment({})), contextlib.ExitStack() as stack:
 
         def start(name: str, argv: Sequence[str]) -> Host:
@@ -182,7 +213,7 @@ def started(system: System, port: int, groups: int, workload: Row) -> Iterator[J
             coordinator = start("coordinator", system.coordinator)
         flags = [{**workload, "journal": journal, "replica": index} for index in range(groups)]
         replicas = [start(f"replica-{n}", system.replica(n, flags[n])) for n in range(groups)]
-        yield Job(system, replicas, coordinator, journal)
+        yield make(system, replicas, coordinator, journal, groups - workload.get("spares", 0))
 
 
 def _sleep_until(at: float) -> None:

@@ -15,6 +15,11 @@ from ftkit.etcd.ports import free_port
 from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.figures import Row, write_flags
 
+NAMES = (
+    *("ftkit", "ftkit-cold", "ftkit-default"),
+    *("torchft", "torchft-cold", "torchft-default"),
+    *("torchrun", "torchrun-default"),
+)
 FTKIT = ("--restart-delay=0", "--lease-ttl=2", "--gather-window=0", "--no-rehearse")
 """The best settings of ftkit, with the lowest times that it accepts.
 
@@ -77,6 +82,10 @@ class System:
     cycle_s: float
     """The seconds over which the kills are spread: a step, or the time between two checkpoints."""
     has_standby: bool = False
+    first_save_s: float = 0.0
+    """The seconds that the first checkpoint takes, which the rate without faults leaves out."""
+    lag_s: float = 0.0
+    """The seconds after a recovery until a new save is complete. An earlier kill would not be typical."""
 
 
 def describe(name: str, schedule: Schedule, port: int, workload: Row) -> System:
@@ -132,7 +141,7 @@ def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, _stat
     def replica(index: int, workload: Row) -> list[str]:
         store = ["--master-addr=127.0.0.1", f"--master-port={free_port([port])}"]
         flags = write_flags(**workload, **times, port=port, groups=schedule.groups)
-        return [*_agent(modules), *store, *restarts, str(_HERE / "with_torchft.py"), flags]
+        return [*agent(modules), *store, *restarts, str(_HERE / "with_torchft.py"), flags]
 
     return System(
         label=_label("torchft", variant),
@@ -142,7 +151,7 @@ def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, _stat
             "torchrun": " ".join(restarts),
             "preloaded": modules,
         },
-        coordinator=_coordinator(port, lighthouse),
+        coordinator=coordinator(port, lighthouse),
         replica=replica,
         cycle_s=period_s,
     )
@@ -152,14 +161,14 @@ def _torchrun(variant: str, schedule: Schedule, port: int, period_s: float, stat
     """Return the configuration for DDP with checkpoints. Each replica is a node of one torchrun job."""
     shrinks = schedule.return_after_s > SHRINK_AFTER_S
     least, rendezvous = (schedule.groups - 1, SHRINKING) if shrinks else (schedule.groups, WAITING)
-    modules, rendezvous, agent = (
+    modules, rendezvous, restarts = (
         ("", "is_host=0", (RESTARTS,)) if variant else (PRELOADED, rendezvous, (*AGENT, *FORKING))
     )
     flags = [
         f"--nnodes={least}:{schedule.groups}",
         "--rdzv-backend=c10d",
         f"--rdzv-conf={rendezvous}",
-        *agent,
+        *restarts,
     ]
     every_s = math.sqrt(2 * (SAVE_S[0] + SAVE_S[1] * state_mib) * schedule.every_s)
     every = max(1, round(every_s / max(period_s, 0.01)))
@@ -169,23 +178,25 @@ def _torchrun(variant: str, schedule: Schedule, port: int, period_s: float, stat
         script = [str(_HERE / "with_torchrun.py"), write_flags(**workload, checkpoint_every_steps=every)]
         # With the agents' shared store, restarted workers would read the addresses of their predecessors.
         own_store = ["env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1"]
-        return [*own_store, *_agent(modules), *place, *flags, *script]
+        return [*own_store, *agent(modules), *place, *flags, *script]
 
     saving = f"every {every} steps, with torch.save in a background thread and without fsync"
     return System(
         label=_label("torchrun", variant),
         settings={"torchrun": " ".join(flags), "preloaded": modules, "checkpoints": saving},
-        coordinator=_coordinator(port, None),
+        coordinator=coordinator(port, None),
         replica=replica,
         cycle_s=every * period_s,
     )
 
 
-def _agent(modules: str) -> list[str]:
+def agent(modules: str) -> list[str]:
     """Return a command that imports `modules`, a comma-separated list, and then runs torchrun."""
     imports = f"import {modules}; " if modules else ""
     return [sys.executable, "-c", f"{imports}from torch.distributed.run import main; main()"]
 
 
-def _coordinator(port: int, lighthouse: Row | None) -> list[str]:
-    return [sys.executable, "-m", f"{__package__}.coordinator", write_flags(port=port, lighthouse=lighthouse)]
+def coordinator(port: int, lighthouse: Row | None, host: str = "127.0.0.1") -> list[str]:
+    """Return the command that serves torchft's lighthouse, or else torchrun's rendezvous store."""
+    flags = write_flags(host=host, port=port, lighthouse=lighthouse)
+    return [sys.executable, "-m", f"{__package__}.coordinator", flags]

@@ -17,11 +17,20 @@ import os
 import sys
 import time
 from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
+import xxhash
 from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor, Shard
+from torch.distributed.tensor import zeros as sharded_zeros
 from torch.utils.data import DataLoader, DistributedSampler
+
+from ftkit.lab.bench.comparison.storage import HASH, mount
 
 TEXT_BYTES = 500_000
 COMPUTE_FRACTION = 0.7
@@ -30,6 +39,12 @@ COMPUTE_FRACTION = 0.7
 The rest is available for averaging the gradients, the commit and the update. If these need more time, the
 step takes longer.
 """
+SHARDED_FRACTION = 0.85
+"""The same fraction for a sharded group, whose steps always take as much longer as the rest needs."""
+
+
+def _local(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
 def end_of_backward(started: float, previous_end: float, period_s: float) -> float:
@@ -46,23 +61,40 @@ class Workload:
         tiny_lm = importlib.import_module("tiny_lm")
         torch.manual_seed(0)
         self.model = tiny_lm.LanguageModel(**self.flags["model"])
+        self.is_sharded = "spares" in self.flags
+        """Whether this process is a rank of one FSDP2 group, and not a replica."""
+        if self.is_sharded:
+            self._shard()
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-3, fused=True)
         if self.flags["state_mib"]:
             self._add_weights(self.flags["state_mib"] << 20)
         self.dataset = tiny_lm.Windows(tiny_lm.read_text(TEXT_BYTES), self.flags["model"]["context"])
         self._end = 0.0
+        self._digest = ""
         self.model.bytes.register_forward_hook(self._pad)
+
+    def _shard(self) -> None:
+        """Join the other ranks, shard the model, and mount the storage."""
+        dist.init_process_group("gloo")
+        folder, self.flags["replica"] = Path(self.flags["journal"]).parent, dist.get_rank()
+        (folder / f"rank-{dist.get_rank()}").write_text(str(os.getpid()))
+        mount(folder, self.flags["storage_mib_s"])
+        fully_shard(self.model)
 
     def _add_weights(self, state_bytes: int) -> None:
         """Add weights that cost little computation, although each of their elements changes in every step.
 
-        With AMSGrad's three moments, the weights are a quarter of the state, as with Adam and an EMA.
+        With AMSGrad's three moments, the weights are a quarter of the state, as with Adam and an EMA. In a
+        sharded group they are never gathered, like the experts of a mixture.
         """
-        extra = self.model.extra = nn.ParameterList(torch.zeros(state_bytes // 16 // 32) for _ in range(32))
+        zeros: Any = torch.zeros
+        if self.is_sharded:
+            zeros = partial(sharded_zeros, device_mesh=self.model.places.device_mesh, placements=[Shard(0)])
+        extra = self.model.extra = nn.ParameterList(zeros(state_bytes // 16 // 32) for _ in range(32))
         self.optimizer.add_param_group({"params": [*extra], "amsgrad": True})
 
         def add_to_loss(_module: nn.Module, _inputs: object, loss: torch.Tensor) -> torch.Tensor:
-            total = torch.stack([weight.sum() for weight in extra]).sum()
+            total = torch.stack([_local(weight).sum() for weight in extra]).sum()
             return loss + (total - total.detach())
 
         self.model.register_forward_hook(add_to_loss)
@@ -70,7 +102,20 @@ class Workload:
     def _pad(self, _module: nn.Module, _inputs: object, embedded: torch.Tensor) -> None:
         """Pad the backward pass with a sleep at the embedding, whose gradient is computed last."""
         end = self._end = end_of_backward(time.monotonic(), self._end, self.flags["period_ms"] / 1e3)
+        if self.is_sharded:  # The next step does not make up for a stall, which is part of the result.
+            end = time.monotonic() + SHARDED_FRACTION * self.flags["period_ms"] / 1e3
         embedded.register_hook(lambda _: time.sleep(max(0.0, end - time.monotonic())))  # type: ignore[no-untyped-call]
+
+    def _hash(self, batch: torch.Tensor) -> str:
+        """Return a hash of the samples, and of this rank's weights and optimizer state."""
+        weights = list(self.model.parameters())
+        moments = (
+            one for weight in weights for _, one in sorted(self.optimizer.state.get(weight, {}).items())
+        )
+        tensors = (batch, *weights, *moments)
+        return xxhash.xxh3_64_hexdigest(
+            b"".join(xxhash.xxh3_64_digest(_local(t.detach()).numpy()) for t in tensors)
+        )
 
     def batches(self, sampler: DistributedSampler[int], first_epoch: int) -> Iterator[torch.Tensor]:
         """Yield batches from torch's DataLoader without end."""
@@ -81,6 +126,8 @@ class Workload:
 
     def train(self, model: nn.Module, optimizer: Any, batch: torch.Tensor) -> float:
         """Run one step and return the loss. The model and optimizer may be wrapped, for example by DDP."""
+        if Path(self.flags["journal"]).with_name(HASH).exists():
+            self._digest = self._hash(batch)
         optimizer.zero_grad()
         loss = model(batch)
         loss.backward()
@@ -90,7 +137,7 @@ class Workload:
     def log(self, step: int, batches: int, loss: float) -> None:
         """Append a committed step to the journal, with one write so that a kill cannot truncate the line."""
         line = {"monotonic": time.monotonic(), "step": step, "batches": batches, "loss": loss}
-        line |= {"replica": self.flags["replica"], "pid": os.getpid()}
+        line |= {"replica": self.flags["replica"], "pid": os.getpid(), "digest": self._digest}
         with open(self.flags["journal"], "ab", buffering=0) as journal:
             journal.write(json.dumps(line).encode() + b"\n")
 
