@@ -280,7 +280,7 @@ def report(
         goodput=_goodput(job, state, wall),
         checkpoint=_checkpoint(job, members, wall),
         hosts=describe_hosts(job),
-        warnings=tuple(filter(None, (space and space.warning, _snapshot_failure(job)))),
+        warnings=tuple(filter(None, (space.warning if space else "", _snapshot_failure(job)))),
         alarm=alarm,
         expected_replicas=max(
             policy.expected_replicas, policy.min_replicas, len(quorum.members if quorum else ())

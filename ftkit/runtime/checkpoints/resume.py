@@ -196,7 +196,7 @@ class Resumer:
     def _is_own_token(self, token: int) -> bool:
         """Return whether this job's record in etcd shows that it has held the lock with `token`."""
         quorum = self._quorums.quorum
-        last = quorum and self._directory.membership.unfinished(quorum)
+        last = None if quorum is None else self._directory.membership.unfinished(quorum)
         return last is not None and last.token == token
 
     def _refuse_to_start_over(self, *, has_other_state: bool) -> None:

@@ -114,7 +114,7 @@ class Workload:
         )
         tensors = (batch, *weights, *moments)
         return xxhash.xxh3_64_hexdigest(
-            b"".join(xxhash.xxh3_64_digest(_local(t.detach()).numpy()) for t in tensors)
+            b"".join(xxhash.xxh3_64_digest(_local(t.detach()).numpy().data) for t in tensors)
         )
 
     def batches(self, sampler: DistributedSampler[int], first_epoch: int) -> Iterator[torch.Tensor]:
@@ -136,7 +136,12 @@ class Workload:
 
     def log(self, step: int, batches: int, loss: float) -> None:
         """Append a committed step to the journal, with one write so that a kill cannot truncate the line."""
-        line = {"monotonic": time.monotonic(), "step": step, "batches": batches, "loss": loss}
+        line: dict[str, object] = {
+            "monotonic": time.monotonic(),
+            "step": step,
+            "batches": batches,
+            "loss": loss,
+        }
         line |= {"replica": self.flags["replica"], "pid": os.getpid(), "digest": self._digest}
         with open(self.flags["journal"], "ab", buffering=0) as journal:
             journal.write(json.dumps(line).encode() + b"\n")
