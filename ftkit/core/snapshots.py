@@ -14,7 +14,10 @@ from typing import NamedTuple
 from ftkit.core.model import BROKEN, Version
 
 MOST_STARTS = 2
-"""How many starts may load one snapshot. The state may be what makes them crash (invariant S5)."""
+"""How many starts may load one snapshot. The state may be what makes them crash (invariant S5).
+
+A lost host is no sign of that. Its counts vanish with it, so the count of the snapshot starts over.
+"""
 RETRY_INTERVALS = 10
 """How many intervals pass after a failure, because an attempt stalls training even if it fails."""
 
@@ -109,7 +112,7 @@ def objections(found: Sequence[Found], ranks: int, stored: Version) -> dict[Vers
         if missing:
             problems = (one.problem for one in parts if one.part in missing)
             result[version] = next(problems, f"no host has the part of rank {min(missing)}")
-        elif max(one.starts for one in parts) >= MOST_STARTS:
+        elif {one.part for one in parts if one.starts >= MOST_STARTS} >= set(range(ranks)):
             result[version] = f"{MOST_STARTS} starts have loaded it, and none has reached the next snapshot"
         else:
             result[version] = ""

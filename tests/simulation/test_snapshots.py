@@ -25,7 +25,9 @@ class Group:
         self.random.shuffle(self.hosts)
         self.ranks = range(len(self.hosts))
         self.disks = {host: set() for host in self.hosts}
+        self.marks = {host: Counter() for host in self.hosts}
         self.starts = Counter()
+        """How many starts have loaded each snapshot since a host was last lost."""
         self.stored = self.version = Version(1, 0)
         self.now = 0.0
         self.num_loaded = 0
@@ -65,13 +67,14 @@ class Group:
     def crash(self):
         if self.random.random() < 0.5:
             lost = self.random.choice(self.hosts)
-            self.disks[lost].clear()
+            for forgotten in (self.disks[lost], self.marks[lost], self.starts):
+                forgotten.clear()
             self.safe = self.safe if len(self.disks) > 1 else BROKEN
-        found = [Found(*one, "", self.starts[one[0]]) for disk in self.disks.values() for one in disk]
-        usable = (
-            one for one, why in snapshots.objections(found, len(self.hosts), self.stored).items() if not why
-        )
-        loaded = next(usable, self.stored)
+        found = [Found(*one, "", self.marks[host][one]) for host, disk in self.disks.items() for one in disk]
+        reasons = snapshots.objections(found, len(self.hosts), self.stored)
+        loaded = next((one for one, why in reasons.items() if not why), self.stored)
+        if any("starts have loaded" in why and self.starts[one] < 2 for one, why in reasons.items()):
+            raise Violation("S5", "a snapshot is dropped because a host was lost")
         if loaded < self.safe:
             raise Violation("S2", f"{loaded} is loaded, although {self.safe} was complete")
         if loaded < self.stored:
@@ -84,8 +87,10 @@ class Group:
             self.num_loaded += 1
             if self.starts[loaded] > 2:
                 raise Violation("S5", f"a third start loads {loaded}")
-            for cycle in self.cycles:
-                cycle.complete = loaded
+            for rank, host in enumerate(self.hosts):
+                self.cycles[rank].complete = loaded
+                self.disks[host].add((loaded, rank))
+                self.marks[host][loaded, rank] += 1
         self.version = Version(self.version.epoch + 1, loaded.step)
 
     def run(self):
@@ -132,6 +137,14 @@ def starts_are_not_limited(patch):
     patch.setattr(snapshots, "MOST_STARTS", 100)
 
 
+def a_lost_host_counts_as_a_crash(patch):
+    def objections(found, ranks, stored, real=snapshots.objections):
+        most = {one.version: one.starts for one in sorted(found, key=lambda one: one.starts)}
+        return real([one._replace(starts=most[one.version]) for one in found], ranks, stored)
+
+    patch.setattr(snapshots, "objections", objections)
+
+
 @pytest.mark.parametrize(
     ("bug", "invariant"),
     [
@@ -141,6 +154,7 @@ def starts_are_not_limited(patch):
         (nobody_waits_for_a_slow_rank, "S2"),
         (the_stored_checkpoint_is_ignored, "S4"),
         (starts_are_not_limited, "S5"),
+        (a_lost_host_counts_as_a_crash, "S5"),
     ],
 )
 def test_a_planted_bug_breaks_its_invariant(bug, invariant, monkeypatch):

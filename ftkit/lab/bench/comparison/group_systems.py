@@ -17,7 +17,7 @@ NAMES = ("ftkit", "ftkit-default", "ftkit-stored", "torchrun")
 """The systems: snapshots with the best and the default settings, only stored checkpoints, and torch alone."""
 NODES = 2
 HOSTS = ("coordinator", *(f"replica-{index}" for index in range(NODES + 1)))
-STALL_S_PER_MIB = {"ftkit": 0.0002, "torchrun": 0.0017}
+STALL_S_PER_MIB = {"ftkit": 0.0002, "torchrun": 0.0004}
 """For how long a save holds up training. Young's formula derives the best interval from this."""
 FAST_MIB_PER_S = 200.0
 """About how fast a rank saves to storage without a limit. A checkpoint must end before the next begins."""
