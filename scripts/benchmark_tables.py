@@ -61,6 +61,15 @@ def _losses(results: Any) -> Any:
     return {**row, "kills": len(kills), "step_ms": step_ms}
 
 
+def _one_group(results: Any) -> Any:
+    """Return the results of a system. Its loss includes the cost of the saves between two kills."""
+    (row,), kills = results["rows"], results["each"]
+    lost_s = statistics.fmean(kill["pause_s"] for kill in kills) - row["step_ms"] / 1e3
+    for failure in ("process", "host"):
+        row[failure] = statistics.median(kill["back_after_s"] for kill in kills if kill["failure"] == failure)
+    return {**row, "total_s": lost_s + results["kill_every_s"] * row["saving_percent"] / 100}
+
+
 def _join(results: Any) -> Any:
     """Return the results of a joiner that lacks the frozen tensors, with the range of its ratio."""
     row = results["rows"][0]
@@ -112,6 +121,27 @@ TABLES = {
         "Restart",
         {"Time to the first step, s": "{back_after_s}"},
         {system: Row(label, pick=partial(_restarts, system)) for system, label in _RESTARTS.items()},
+    ),
+    "group": Table(
+        f"{_GOODPUT} --groups 1 --failure both --kills 2 --state-mib 512 --kill-every 60 --undisturbed 12",
+        "System",
+        {
+            "Step, ms": "{step_ms}",
+            "Saving": "{saving_percent:.1f}%",
+            "Rank, s": "{process:.1f}",
+            "Host, s": "{host:.1f}",
+            "Loss, s": "{total_s:.1f}",
+            "Read, MiB": "{read_mib:.0f}",
+        },
+        {
+            f"{system}-{storage}": Row(f"{label}, {storage}", f"--systems {system}{limit}", _one_group)
+            for storage, limit in (("fast", ""), ("throttled", " --storage-mib-s 20"))
+            for system, label in (
+                ("ftkit", "Snapshots"),
+                ("ftkit-stored", "Checkpoints"),
+                ("torchrun", "DCP"),
+            )
+        },
     ),
     "stages": Table(
         "ftkit bench join --trials 7 --trained-mib 64 --layers 8 --period-ms 200",
