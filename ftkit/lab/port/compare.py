@@ -436,7 +436,9 @@ def _with_absence(base: Run, run: Run) -> Iterator[Finding]:
     if is_planned and not (may_stop_early or may_repeat):
         yield from _length(base, run, fix)
     elif run.length != base.length:
-        hint = " (planned_epochs=True keeps it)" * (not is_planned and run.length > base.length)
+        hint = " (planned_epochs=True keeps it)" * (
+            not (is_planned or may_repeat) and run.length > base.length
+        )
         yield Finding(Verdict.NOT_COMPARED, f"the number of steps without a replica{hint}")
     if len(victim) < len(before) + 2 and not first.has_loader:
         text = "the replica has returned too late to show whether it repeats its batches; use more steps"

@@ -120,8 +120,9 @@ class Check:
                 "used; check on the CPU, or omit --reference"
             )
         seeds: dict[int, dict[int, int]] = {}
+        reseeds = any(update.index and update.seed is not None for update in updates)
         for update in updates:
-            if update.seed is not None and not (update.is_indexed or update.has_loader):
+            if update.seed is not None and not update.is_indexed and (reseeds or not update.has_loader):
                 seeds.setdefault(update.index, {})[update.process] = update.seed
         # The reference needs no help with a seed that is common to all processes.
         seeds = {index: own for index, own in seeds.items() if len(set(own.values())) > 1}

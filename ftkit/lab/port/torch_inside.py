@@ -11,6 +11,7 @@ from torch.utils.data import IterableDataset
 from torch.utils.data._utils import fetch, worker
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from ftkit.data.lanes import workers
 from ftkit.lab.port.generators import GENERATORS
 
 _worker_loop: Callable[..., None] = worker._worker_loop
@@ -37,7 +38,7 @@ def control_loaders(on_batch: Callable[[object, bool], None]) -> None:
         try:
             batch = original(iterator)
         finally:
-            on_batch(batch, not isinstance(iterator._dataset, IterableDataset))
+            on_batch(batch, _is_indexed(iterator._dataset))
         return batch
 
     surround(_BaseDataLoaderIter, "__next__", draw)
@@ -50,6 +51,12 @@ def _run_worker(*args: Any, **kwargs: Any) -> None:
     _worker_loop(*args, **kwargs)
 
 
-def _fetch(original: Callable[..., Any], fetcher: object, indices: object) -> Any:
-    GENERATORS.seed(indices, is_common=False)
+def _is_indexed(dataset: object) -> bool:
+    """Return whether a dataset is map-style. The one through which ftkit reads lanes stands for a stream."""
+    return not (isinstance(dataset, IterableDataset) or type(dataset).__module__ == workers.__name__)
+
+
+def _fetch(original: Callable[..., Any], fetcher: Any, indices: object) -> Any:
+    if _is_indexed(fetcher.dataset):
+        GENERATORS.seed(indices, is_common=False)
     return original(fetcher, indices)
