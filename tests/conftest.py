@@ -113,6 +113,14 @@ def _signals() -> Iterator[None]:
             signal.signal(number, handler)
 
 
+@pytest.fixture(autouse=True)
+def _exit_code() -> Iterator[None]:
+    """Forget the failed last checkpoints of a test's managers, which would set this process's exit code."""
+    yield
+    if module := sys.modules.get("ftkit.runtime.exit_code"):
+        module._unsaved.clear()
+
+
 @pytest.fixture
 def fork_server() -> Iterator[None]:
     """Fork the Python processes that the test starts from a server that has imported torch."""

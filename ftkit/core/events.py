@@ -308,6 +308,8 @@ class Depart(msgspec.Struct, frozen=True):
     departed: Departed
     abort: Abort | None
     finished: Finished | None = None
+    lasts: bool = False
+    """Whether the record must not expire. It shows that the writer's script has failed."""
 
 
 class PutAbort(msgspec.Struct, frozen=True):

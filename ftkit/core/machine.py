@@ -17,7 +17,7 @@ import math
 import msgspec
 
 from ftkit.core import events as ev
-from ftkit.core.failures import count_repeats
+from ftkit.core.failures import count_repeats, exit_of_writer, is_script_failure
 from ftkit.core.judge import (
     end_of,
     has_finished,
@@ -42,7 +42,7 @@ from ftkit.core.model import (
     Version,
 )
 from ftkit.core.proposing import AtWork, Proposing
-from ftkit.core.quorum import is_live, pending_ticket, proposers, quorum_id
+from ftkit.core.quorum import View, is_live, pending_ticket, proposers, quorum_id
 from ftkit.core.seen import ENTER_S, RECORD_GRACE_S, RETRY_S, Repeater, Seen
 
 
@@ -384,7 +384,9 @@ class Member:
         if self.gone:
             return out
         if self.departed is not None:  # the proof of death also aborts the quorum, unless that is known
-            self._emit("depart", ev.Depart(self.departed, self._missing_abort(), self._finished))
+            writer = exit_of_writer(View(quorum=self.seen.quorum, departed={self.replica_id: self.departed}))
+            lasts = writer is not None and is_script_failure(writer.how)
+            self._emit("depart", ev.Depart(self.departed, self._missing_abort(), self._finished, lasts))
             return out
         if self.seen.is_complete():
             if self._yields or self._is_past:

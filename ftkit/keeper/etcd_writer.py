@@ -342,8 +342,9 @@ class EtcdWriter:
         end = effect.departed.reached_end and msgspec.structs.replace(
             effect.departed.reached_end, time=time.time()
         )
+        record = encode(msgspec.structs.replace(effect.departed, reached_end=end))
         then: list[Op] = [
-            Put(proof, encode(msgspec.structs.replace(effect.departed, reached_end=end)), self._proof_lease),
+            Put(proof, record, 0 if effect.lasts else self._proof_lease),
             Delete(self._member),
             Delete(self._ticket),
         ]

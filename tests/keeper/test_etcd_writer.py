@@ -169,6 +169,14 @@ def test_the_lease_for_a_death_is_granted_in_advance_and_replaced_if_unusable(
     assert scene.etcd.get(scene.keys.departed_of("a")).lease == granted[-1]
 
 
+def test_the_record_of_a_writers_failed_script_does_not_expire(scene: Scene):
+    """The job would otherwise count as finished after some hours."""
+    scene.etcd.let.release(10)
+    scene.writer.submit(ev.Depart(DEPARTED, ABORT, lasts=True))
+    wait_until(lambda: ev.Vanished() in scene.posted)
+    assert not scene.etcd.get(scene.keys.departed_of("a")).lease
+
+
 @pytest.mark.parametrize("is_seen", [False, True])
 @pytest.mark.parametrize("quorum_id", [4, 5, 6])
 def test_an_abort_replaces_only_an_older_one_though_the_watch_lags(
