@@ -46,6 +46,7 @@ class Recorder:
         self._settings, self._incarnation, self._seen = settings, incarnation, seen
         self._etcd = LogWriter(lambda: in_etcd, ETCD_BYTES)
         self._directory = LogWriter(self._open_directory, DIRECTORY_BYTES)
+        self._writers = (self._etcd,) if settings.checkpoint_dir is None else (self._etcd, self._directory)
         self._etcd.start()
         self._quorum: Quorum | None = None
         """The last quorum that the ranks were offered."""
@@ -73,9 +74,8 @@ class Recorder:
         return self._storage
 
     def _use_directory(self) -> None:
-        """Begin to write to `checkpoint_dir`, now that the ranks have found it to be this job's."""
-        if self._settings.checkpoint_dir is not None:
-            self._directory.start()
+        """Begin to write to any `checkpoint_dir`, now that the ranks have found it to be this job's."""
+        self._writers[-1].start()
 
     def _scrub(self, text: str) -> str:
         return text and scrub(
@@ -84,9 +84,8 @@ class Recorder:
 
     def _add(self, kind: str, text: str = "", *, at: float = 0.0, **fields: Any) -> None:
         event = Event(time=round(at or time.time(), 3), kind=kind, text=self._scrub(text), **fields)
-        self._etcd.add(event)
-        if self._settings.checkpoint_dir is not None:
-            self._directory.add(event)
+        for writer in self._writers:
+            writer.add(event)
 
     def _add_own(self, kind: str, text: str = "", **fields: Any) -> None:
         who = {"replica": self._settings.replica_id, "incarnation": self._incarnation[-ID_LENGTH:]}

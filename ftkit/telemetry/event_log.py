@@ -40,7 +40,7 @@ _FAN_IN = 16
 """How many small files of one level are merged."""
 _MOST_PENDING = 20_000
 _GATHER_S, _RETRY_S = 0.2, 2.0
-"""The waits before a write and after a failure. The first leaves the CPU to the replicas that recover."""
+"""The waits between two writes, and after a failure."""
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -209,15 +209,14 @@ class LogWriter:
         """Prepare the writer. The thread calls `open_folder` before each write, and it may fail or block."""
         self._open_folder, self._limit = open_folder, limit
         self._pending: list[Event] = []
-        self._wake, self._closed = threading.Event(), threading.Event()
+        self._closed = threading.Event()
         self._untidy_bytes = 0
         """What this writer has added since it has last tidied. A small file counts for more than its size."""
-        self._thread: threading.Thread | None = None
+        self._thread = threading.Thread(target=self._run, name="keeper log", daemon=True)
 
     def start(self) -> None:
         """Begin to write. Until then, the events wait in memory."""
-        if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="keeper log", daemon=True)
+        if self._thread.ident is None:
             self._thread.start()
 
     def add(self, *events: Event) -> None:
@@ -225,7 +224,6 @@ class LogWriter:
         for event in events:
             if (room := _MOST_PENDING - len(self._pending)) >= 0:
                 self._pending.append(event if room else Event(time=event.time, kind="trimmed"))
-        self._wake.set()
 
     def tidy_soon(self) -> None:
         """Tidy the folder after the next write. Otherwise only a writer of many events does so."""
@@ -234,8 +232,7 @@ class LogWriter:
     def close(self, timeout_s: float) -> None:
         """Try once more to write the waiting events, and wait for at most `timeout_s`."""
         self._closed.set()
-        self._wake.set()
-        if self._thread is not None:
+        if self._thread.is_alive():
             self._thread.join(timeout_s)
 
     def _run(self) -> None:
@@ -244,18 +241,13 @@ class LogWriter:
             self._open_folder()
         is_last = False
         while not is_last:
-            self._wake.wait()
             is_last = self._closed.wait(_GATHER_S)
-            self._wake.clear()
             try:
                 while self._pending:
                     self._flush(self._open_folder())
             except Exception as error:  # Other messages already report the outages of etcd and the store.
                 logger.info("could not write the job's event log: %s", error)
                 self._closed.wait(_RETRY_S)
-                self._wake.set()
-            if self._closed.is_set():  # It may have come after this pass had begun.
-                self._wake.set()
 
     def _flush(self, folder: Folder) -> None:
         waiting = self._pending.copy()  # Another thread may add events.
