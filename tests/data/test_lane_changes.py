@@ -5,11 +5,14 @@ import random
 import threading
 
 import datasets
+import msgspec
 import pytest
+import webdataset as wds
 from torch.utils.data import DataLoader
 
 from ftkit import Lanes
 from ftkit.data.lanes.reader import warn_once
+from ftkit.data.lanes.table import LaneTable
 from ftkit.errors import JobMismatch
 from scripts.lanes import write_files
 from tests.data.jobs import Script
@@ -55,7 +58,7 @@ def test_a_new_filter_that_keeps_the_trained_samples_continues(steps):
 EDITS = {
     "filter": lambda: source(0, 1).filter(lambda row: row["cls"] != 3),
     "strong filter": lambda: source(0, 1).filter(lambda row: row["cls"] % 50 == 0),
-    "more files": lambda: source(0, 1, 2),
+    "more shards without names": lambda: source(0, 1, 2),
     "other files": lambda: source(4, 5),
 }
 
@@ -69,6 +72,71 @@ def test_other_data_is_refused_until_the_revision_rises(edit, steps):
     revised = Rank(Lanes(EDITS[edit](), revision=1), after=before, resumes=True).train(2)
     found = Rank(Lanes(EDITS[edit](), revision=1), after=revised, resumes=True).train().trained
     assert found[2 * steps :] == [row["cls"] for row in EDITS[edit]()]
+
+
+def named_rows(files):
+    return ({"cls": 100 * int(file) + at} for file in files for at in range(9))
+
+
+def named(*files):
+    return datasets.IterableDataset.from_generator(named_rows, gen_kwargs={"files": [*map(str, files)]})
+
+
+@pytest.mark.parametrize("steps", [2, 12, 22])
+@pytest.mark.parametrize("kind", ["files", "mixture", "shuffled archives"])
+def test_appended_files_continue_the_epoch(tmp_path, kind, steps):
+    paths = write_files(tmp_path, "tar", [10] * 9)
+
+    def lanes(number):
+        if kind == "files":
+            return Lanes(named(*range(number)))
+        if kind == "mixture":
+            sources = [named(*range(number)), named(*range(10, 10 + number))]
+            strategy = "all_exhausted_without_replacement"
+            return Lanes(datasets.interleave_datasets(sources, [0.5, 0.5], 2, stopping_strategy=strategy))
+        return Lanes(wds.WebDataset(paths[:number], shardshuffle=9, empty_check=False).decode())
+
+    grown = Rank(lanes(7), after=Rank(lanes(5)).train(steps), resumes=True).train(4)
+    found = Rank(lanes(9), after=grown, resumes=True).train().trained
+    assert sorted(found) == sorted(Rank(lanes(9)).train().trained)
+
+
+def test_an_endless_stream_reads_appended_files_in_its_current_pass():
+    before = Rank(Lanes(named(0, 1), repeat=True), size=9).train(3)
+    after = Rank(Lanes(named(0, 1, 2), repeat=True), size=9, after=before, resumes=True).train(7)
+    files = [sample // 100 for sample in after.trained[::9]]
+    assert [files.count(file) for file in range(3)] in ([4, 4, 2], [4, 3, 3])
+    assert set(files[3:]) == {0, 1, 2}
+
+
+@pytest.mark.parametrize("files", [(0, 1, 2, 9, 3, 4), (0, 1, 2, 3, 8, 9), (0, 1, 2, 3)])
+def test_files_that_are_inserted_replaced_or_removed_are_refused(files):
+    before = Rank(Lanes(named(0, 1, 2, 3, 4))).train(2)
+    with pytest.raises(JobMismatch, match="revision"):
+        Rank(Lanes(named(*files)), after=before, resumes=True).train(1)
+
+
+@pytest.mark.parametrize("steps", [10, 80])
+def test_a_released_cursor_without_a_mark_is_checked_by_its_point(steps):
+    before = Rank(Lanes(source(0))).train(steps)
+    tables = msgspec.json.decode(before.source.save(), type=dict[int, LaneTable])
+    tables[0].cursors = {
+        key: msgspec.structs.replace(one, mark=(0, 0)) for key, one in tables[0].cursors.items()
+    }
+    before.source.load(msgspec.json.encode(tables).decode())
+    assert Rank(Lanes(source(0)), after=before, resumes=True).train().trained == [*range(200)]
+    with pytest.raises(JobMismatch, match="the data has changed"):
+        Rank(Lanes(source(4)), after=before, resumes=True).train(1)
+
+
+def test_datasets_is_unchanged_outside_of_a_lanes_read():
+    library = datasets.iterable_dataset
+    Rank(Lanes(mixture(0.5))).train(2)
+    assert library.concurrent.__name__ == "concurrent"
+    assert (
+        library.RandomlyCyclingMultiSourcesExamplesIterable._get_indices_iterator.__module__
+        == library.__name__
+    )
 
 
 def test_a_job_checks_the_lanes_of_its_checkpoint(tmp_path):

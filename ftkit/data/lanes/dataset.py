@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import pairwise
 
 from torch.utils.data import IterableDataset, get_worker_info
 
@@ -35,7 +36,8 @@ class Lanes(IterableDataset[object]):
         seed: the seed of the lanes' order and of their random numbers.
         revision: raise it to resume a checkpoint with a stream that has changed, such as by other files or a
             new filter. The job then reads the epoch's data from the start. New probabilities of
-            `interleave_datasets` do not need it, because each source continues where it was.
+            `interleave_datasets` do not need it, nor do files that are appended to all sources, because each
+            source continues where it was.
 
     Raises:
         ConfigError: the source cannot be divided into `num_lanes` lanes.
@@ -60,25 +62,43 @@ class Lanes(IterableDataset[object]):
         self.num_lanes = number
         self.interleave = division.num_shards is None if interleave is None else interleave
         self.repeat = repeat or division.repeats
-        self.identity = zlib.crc32(
-            ascii((number, self.interleave, self.repeat, seed, division.order)).encode()
-        )
+        self._seed = seed
+        self.identity = self._identity_of(number)
         """A hash of what determines the contents of the lanes. It leaves out paths, which may differ."""
+        self.files = zlib.crc32(ascii(division.files).encode())
+        """A hash of the names of the files."""
         self.revision = revision
         self.mix = tuple(tuple(map(float, weights)) for weights in division.weights)
         self._transform = transform
-        self._seed = seed
+
+    def _identity_of(self, number: int) -> int:
+        order, shards = self._division.order, self._division.num_shards or 0
+        described = order and order(shards - self.num_lanes + number)
+        return zlib.crc32(ascii((number, self.interleave, self.repeat, self._seed, described)).encode())
+
+    def extends(self, num_lanes: int, identity: int, files: int) -> bool:
+        """Return whether these are the described lanes of one file per source, followed by further ones."""
+        return (
+            num_lanes < self.num_lanes == self._division.num_shards
+            and min(filter(None, map(len, self._division.files)), default=0) >= self.num_lanes
+            and files == zlib.crc32(ascii([names[:num_lanes] for names in self._division.files]).encode())
+            and identity == self._identity_of(num_lanes)
+        )
 
     def set_epoch(self, epoch: int) -> None:
         """Accept a script's usual call. The lanes always get the job's epoch."""
 
-    def locate(self, epoch: int, number: int) -> tuple[int, int]:
-        """Return which lane is begun after `number` others in an epoch, and the epoch of that lane."""
+    def locate(self, epoch: int, number: int, sizes: Sequence[int] = ()) -> tuple[int, int]:
+        """Return which lane is begun after `number` others in an epoch, and the epoch of that lane.
+
+        `sizes` are the epoch's earlier numbers of lanes. Those lanes keep their order, and come first.
+        """
         passes, index = divmod(number, self.num_lanes)
-        order = list(range(self.num_lanes))
+        first, end = next(part for part in pairwise((0, *sizes, self.num_lanes)) if index < part[1])
+        order = list(range(first, end))
         if self._division.shuffles and not self.interleave:
             random.Random(f"{self._seed} {epoch + passes}").shuffle(order)
-        return order[index], epoch + passes
+        return order[index - first], epoch + passes
 
     def seed_of(self, *place: object) -> int:
         """Return the seed for a place in the stream."""

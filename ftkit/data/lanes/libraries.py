@@ -8,11 +8,11 @@ from __future__ import annotations
 import copy
 import re
 import sys
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent import futures
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from contextvars import ContextVar
 from functools import cache, partial
 from itertools import pairwise
 from os import PathLike
@@ -30,7 +30,8 @@ _THREADS = "InterleavedShardsExamplesIterable"
 _FILES = re.compile("file|path|url|shard")
 _CHAIN = "VerticallyConcatenatedMultiSourcesExamplesIterable"
 _BUFFER = "BufferShuffledExamplesIterable"
-_in_lane = ContextVar("in_lane", default=False)
+_readers: set[int] = set()
+"""The threads that are reading a lane."""
 
 
 class Division(NamedTuple):
@@ -40,8 +41,10 @@ class Division(NamedTuple):
     num_shards: int | None = None
     shuffles: bool = True
     repeats: bool = False
-    order: object = None
-    """A value that differs between two processes whose shards are in different orders."""
+    order: Callable[[int], object] | None = None
+    """Describes the order of a number of first shards, which two processes must agree on."""
+    files: Sequence[Sequence[str]] = ()
+    """The names of the files of each source, as far as they are known."""
     weights: Sequence[Any] = ()
     """The lists of probabilities in a stream of `datasets`. Its lanes refer to the same objects."""
 
@@ -79,13 +82,17 @@ def divide(source: Any) -> Division:
         is_endless = any(getattr(stage, "num_times", 1) is None for stage in stages)
         _refuse(is_endless, "a stream with repeat(None)", "pass repeat=True instead")
         seeds = [copy.deepcopy(stage.generator).random() for stage in stages if hasattr(stage, "generator")]
-        order = source.num_shards, seeds
         found = (getattr(stage, "probabilities", None) for stage in stages)
         weights = {id(one): one for one in found if one is not None}
-        source = copy.copy(source)
+        files, source = _files(source), copy.copy(source)
         source._ex_iterable = _flattened(source._ex_iterable)
         return Division(
-            partial(_shard, source), source.num_shards, bool(seeds), False, order, [*weights.values()]
+            partial(_shard, source),
+            source.num_shards,
+            bool(seeds),
+            order=partial(_with_seeds, seeds),
+            files=files,
+            weights=[*weights.values()],
         )
     if _is(source, "webdataset", "DataPipeline"):
         first = source.pipeline[0]
@@ -98,11 +105,19 @@ def divide(source: Any) -> Division:
         _refuse(is_cut, "a pipeline with with_epoch, slice, repeat(n) or nshards", "limit the steps instead")
         shuffles = first.seed is not None or any(_name(stage) in _SHUFFLES for stage in source.pipeline)
         note_divided(first)
-        ranks = sorted(range(len(first.urls)), key=first.urls.__getitem__)
         repeats = resamples or source.repetitions > 1
-        return Division(partial(_archives, source), len(first.urls), shuffles, repeats, ranks)
+        order = partial(_ranks, first.urls)
+        return Division(partial(_archives, source), len(first.urls), shuffles, repeats, order, _files(source))
     _refuse(not callable(source), f"an object of type {type(source).__name__}", advice)
     return Division(source)
+
+
+def _with_seeds(seeds: list[float], number: int) -> object:
+    return number, seeds
+
+
+def _ranks(urls: Sequence[str], number: int) -> object:
+    return sorted(range(number), key=urls.__getitem__)
 
 
 def _flattened(stage: Any) -> Any:
@@ -173,18 +188,25 @@ def use_weights(lane: Any, by_id: Mapping[int, list[float]]) -> None:
 @contextmanager
 def in_order() -> Iterator[None]:
     """Let `datasets` mix without threads in the context, because they would race with the seeding."""
-    if library := sys.modules.get("datasets.iterable_dataset"):
-        _adapt(library)
-    token = _in_lane.set(True)
+    library = sys.modules.get("datasets.iterable_dataset")
+    patches = _patches(library) if library else []
+    _readers.add(threading.get_ident())
+    for owner, name, _, ours in patches:
+        setattr(owner, name, ours)
     try:
         yield
     finally:
-        _in_lane.reset(token)
+        _readers.discard(threading.get_ident())
+        for owner, name, theirs, _ in () if _readers else patches:
+            setattr(owner, name, theirs)
 
 
 @cache
-def _adapt(library: Any) -> None:
-    """Prepare the mixtures of `datasets` for lanes. Its other streams yield what they did before."""
+def _patches(library: Any) -> list[tuple[object, str, object, object]]:
+    """Return each owner and name that lanes replace, with the library's value and their own.
+
+    The library creates its mixtures while it iterates, so a lane cannot change only its own objects.
+    """
     mixture = library.RandomlyCyclingMultiSourcesExamplesIterable
     choose = mixture._get_indices_iterator
 
@@ -196,13 +218,18 @@ def _adapt(library: Any) -> None:
                 yield next(choices)
 
     def executor(*args: Any, **options: Any) -> Executor:
-        is_mixture = _in_lane.get() and "thread_name_prefix" not in options  # Decoding keeps its threads.
-        return _AtOnce() if is_mixture else ThreadPoolExecutor(*args, **options)
+        is_mixture = "thread_name_prefix" not in options  # Decoding keeps its threads.
+        return (
+            _AtOnce()
+            if is_mixture and threading.get_ident() in _readers
+            else ThreadPoolExecutor(*args, **options)
+        )
 
-    mixture._get_indices_iterator = follow
-    library.concurrent = SimpleNamespace(
-        futures=SimpleNamespace(**vars(futures) | {"ThreadPoolExecutor": executor})
-    )
+    ours = SimpleNamespace(futures=SimpleNamespace(**vars(futures) | {"ThreadPoolExecutor": executor}))
+    return [
+        (mixture, "_get_indices_iterator", choose, follow),
+        (library, "concurrent", library.concurrent, ours),
+    ]
 
 
 class _AtOnce(Executor):
@@ -233,17 +260,22 @@ def _replacements(stage: Any, seed: int) -> list[Any]:
     return [] if name in _SPLITTERS else [stage]
 
 
+def _files(stream: Any) -> list[list[str]]:
+    """Return the names of each source's files. The rest of a URL is left out, as it may hold a secret."""
+    if hasattr(stream, "pipeline"):
+        found = (re.findall(r"/([\w.-]+\.\w+)", f"/{url}".split("?")[0]) for url in stream.pipeline[0].urls)
+        return [[names[-1] for names in found if names]]
+    # Each format has its own names for its arguments.
+    arguments = [item for stage in _stages(stream) for item in getattr(stage, "kwargs", {}).items()]
+    lists = [value for key, value in arguments if isinstance(value, list) and _FILES.search(key)]
+    paths = ([item[0] if item and isinstance(item, tuple) else item for item in some] for some in lists)
+    return [
+        [re.split("[/@]", str(one).split("?")[0])[-1] for one in some if isinstance(one, str | PathLike)]
+        for some in paths
+    ]
+
+
 def files_of(lane: Any) -> str:
-    """Return the names of a lane's first files. The rest of a URL is left out, as it may hold a secret."""
-    if hasattr(lane, "pipeline"):
-        urls = lane.pipeline[0].urls
-        names = [
-            name for url in urls for name in re.findall(r"/([\w.-]+\.\w+)", f"/{url}".split("?")[0])[-1:]
-        ]
-    else:  # Each format has its own names for its arguments.
-        arguments = [item for stage in _stages(lane) for item in getattr(stage, "kwargs", {}).items()]
-        lists = [value for key, value in arguments if isinstance(value, list) and _FILES.search(key)]
-        items = [item[0] if item and isinstance(item, tuple) else item for some in lists for item in some]
-        paths = [str(item).split("?")[0] for item in items if isinstance(item, str | PathLike)]
-        names = [*dict.fromkeys(re.split("[/@]", path)[-1] for path in paths)]
+    """Return the names of a lane's first files."""
+    names = [*dict.fromkeys(name for source in _files(lane) for name in source)]
     return ", ".join(names[:8] + ["..."] * (len(names) > 8))

@@ -89,7 +89,7 @@ class Reader:
 
         After an error, the lane is opened again at its latest point.
         """
-        place = self.lanes.locate(epoch, cursor.number)
+        place = self.lanes.locate(epoch, cursor.number, cursor.sizes)
         reached = num_failed = 0
         while True:
             try:
@@ -98,14 +98,13 @@ class Reader:
                         reached = found
                     elif found.point:
                         reached, num_failed = cursor.position + (self.batch_size or 1), 0
-                        cursor = Cursor(
-                            cursor.number,
-                            cursor.owner,
-                            reached,
-                            1,
-                            found.point,
-                            found.mark,
-                            mixes=cursor.mixes,
+                        cursor = replace(
+                            cursor,
+                            position=reached,
+                            stride=1,
+                            point=found.point,
+                            mark=found.mark,
+                            is_resumed=False,
                         )
                     yield found
                 return
@@ -130,14 +129,17 @@ class Reader:
         size = self.batch_size or 1
         reached, mark, point = 0, (0, 0), cursor.point
         pause = time.monotonic() + SLICE_S
+        checked: dict[int, Any] = {}  # The cursors of older releases have no mark, but their points a digest.
         while reached < cursor.position and (found := next(samples, None)):
             reached, point = found[0] + 1, found[2]
             if found[0] == cursor.mark[0]:
                 mark = _mark_of(*found[:2])
+            if not cursor.mark[1] and 0 <= found[0] - cursor.point.position < CHECKED * block:
+                checked[found[0]] = found[1]
             if time.monotonic() > pause:
                 yield reached
                 pause = time.monotonic() + SLICE_S
-        is_other = cursor.mark[1] and mark != cursor.mark
+        is_other = mark != cursor.mark if cursor.mark[1] else _contradicts(cursor.point, checked, block)
         if is_other and cursor.point.state and point.state:
             warn_once(_INEXACT)
             yield from self._read(place, replace(cursor, point=Point()), block)
@@ -234,6 +236,13 @@ def _pauses_after(error: Exception) -> Sequence[float]:
     if isinstance(error, archives.ArchiveError):
         return ()
     return archives.PAUSES_S[: None if _is_from_network(error) else 1]
+
+
+def _contradicts(point: Point, samples: dict[int, Any], block: int) -> bool:
+    """Return whether the samples that follow a point, by their positions, lack the point's digest."""
+    rows = [*samples.values()]
+    digests = [_digest(rows[at : at + block]) for at in range(0, len(rows), block)]
+    return len(rows) == CHECKED * block and point.digest not in (0, zlib.crc32(ascii(digests).encode()))
 
 
 def _mark_of(position: int, sample: Any) -> Mark:

@@ -39,6 +39,7 @@ _DIFFERENT = (
 )
 _CHANGED = f"{_DIFFERENT}. {WAY_ON}"
 _REMIXED = "the stream's probabilities have changed from %s to %s; each source continues where it was"
+_GROWN = "the data has changed from %d to %d lanes; the added files follow the others, which continue"
 _REVISED = "the stream has the new revision %d, so the epoch's data begins again"
 
 
@@ -102,6 +103,7 @@ class LanedSource:
         self._lanes: Lanes = _dataset_of(loader)
         self._exchange = exchange
         self._pool = Pool(loader, self._lanes, on_progress)
+        self.revision = self._lanes.revision
         self._committed: dict[int, LaneTable] = {}
         """The table of the latest committed step, by the number of its epoch."""
         self._draws: dict[tuple[int, int], Draw] = {}
@@ -122,8 +124,9 @@ class LanedSource:
     def label(self, epoch: int, spots: Sequence[Spot]) -> str:
         """Return the offsets and the files of these batches."""
         lanes, size = self._lanes, self._loader.batch_size or 1
+        sizes = self._committed_table(epoch).sizes
         return "; ".join(
-            f"samples {at} to {at + size - 1} of {lanes.name_of(lanes.locate(epoch, number)[0])}"
+            f"samples {at} to {at + size - 1} of {lanes.name_of(lanes.locate(epoch, number, sizes)[0])}"
             for number, at in spots
         )
 
@@ -131,12 +134,15 @@ class LanedSource:
         """Return a copy of an epoch's table for this loader's batch size, which a resume may have changed."""
         lanes = self._lanes
         size = self._loader.batch_size or 1
-        new = LaneTable(lanes.num_lanes, size, size, lanes.interleave, lanes.repeat, lanes.identity)
-        new.mix, new.revision = lanes.mix, lanes.revision
+        declared = lanes.num_lanes, size, size, lanes.interleave, lanes.repeat, lanes.identity
+        new = LaneTable(*declared, mix=lanes.mix, revision=lanes.revision, files=lanes.files)
         table = self._committed.get(epoch, new).copy()
         if table.revision < lanes.revision:
             warn_once(_REVISED, lanes.revision)
             table = new
+        elif lanes.extends(table.num_lanes, table.identity, table.files):
+            warn_once(_GROWN, table.num_lanes, lanes.num_lanes)
+            table = table.grown(lanes.num_lanes, lanes.identity, lanes.files)
         has_other_sources = table.mix and [*map(len, table.mix)] != [*map(len, lanes.mix)]
         if (table.identity, table.revision) != (lanes.identity, lanes.revision) or has_other_sources:
             raise JobMismatch(_CHANGED)

@@ -57,6 +57,8 @@ class Cursor(Struct, frozen=True, array_like=True):
     """Whether the cursor comes from a checkpoint, and has not advanced since."""
     mixes: tuple[tuple[int, Mix], ...] = ()
     """The lane's earlier probabilities, each with the position at which it has ended."""
+    sizes: tuple[int, ...] = ()
+    """The table's `sizes`, with which a worker finds the lane."""
 
     @property
     def spot(self) -> Spot:
@@ -123,6 +125,10 @@ class LaneTable(Struct):
     """The batches that any owner passes over."""
     mix: Mix = ()
     revision: int = 0
+    files: int = 0
+    """A hash of the names of the files. Older releases stored none."""
+    sizes: tuple[int, ...] = ()
+    """The numbers of lanes that the epoch had before files were added."""
 
     def copy(self) -> LaneTable:
         """Return a table that a step can change without changing this one."""
@@ -136,6 +142,26 @@ class LaneTable(Struct):
         for key, cursor in self.cursors.items() if self.mix else ():  # Older releases stored none.
             self.cursors[key] = replace(cursor, mixes=(*cursor.mixes, (ends[cursor.number], self.mix)))
         self.mix = mix
+
+    def grown(self, num_lanes: int, identity: int, files: int) -> LaneTable:
+        """Return the table with further lanes, which follow the present ones in each pass."""
+        sizes = (*self.sizes, self.num_lanes)
+
+        def moved(number: int) -> int:
+            return number + max(0, number) // self.num_lanes * (num_lanes - self.num_lanes)
+
+        return replace(
+            self,
+            num_lanes=num_lanes,
+            identity=identity,
+            files=files,
+            sizes=sizes,
+            num_begun=moved(self.num_begun - 1) + 1,
+            cursors={
+                k: replace(one, number=moved(one.number), sizes=sizes) for k, one in self.cursors.items()
+            },
+            skipped=tuple((moved(number), position) for number, position in self.skipped),
+        )
 
     @property
     def has_ended(self) -> bool:
@@ -174,7 +200,7 @@ class LaneTable(Struct):
                 if orphans:
                     self._give(orphans.pop(), owner, held)
                 elif self._num_fresh() > kept and len(self.cursors) < most:
-                    held[owner].append(self._add(Cursor(self.num_begun, owner)))
+                    held[owner].append(self._add(Cursor(self.num_begun, owner, sizes=self.sizes)))
                     self.num_begun += 1
 
     def _give(self, key: int, owner: Owner, held: dict[Owner, list[int]]) -> None:
