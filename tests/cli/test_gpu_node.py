@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +16,9 @@ import torch
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.config import Settings
 from ftkit.runtime.gpu_claim import claim_gpu
+from tests.cli.test_run_nodes import SNAPSHOTS, check_weights, node, resumes, trains
+
+__all__ = ["node"]
 
 README = (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8")
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -61,6 +66,28 @@ def test_replicas_on_one_gpu_get_a_final_error_that_names_the_flag(start, tmp_pa
     run = launch(start, tmp_path, etcd_url, job, "--join-timeout", 30)
     assert run.wait(300) == 2, run.text
     assert "--devices-per-group" in run.text
+
+
+@pytest.mark.gpu
+@pytest.mark.timeout(600)
+def test_a_group_on_gpus_restarts_from_a_snapshot_that_only_one_host_still_has(node, tmp_path):
+    script = SNAPSHOTS.replace('"gloo"', '"nccl"').replace('"cpu"', '"cuda"')
+    script = script.replace("Linear(4, 8)", "Linear(4, 32768)").replace("Linear(8, 2)", "Linear(32768, 2)")
+    script = script.replace("+ rank))", "+ rank)).cuda()")  # Large tensors are copied beside the step.
+
+    def host(rank):
+        return {"CUDA_VISIBLE_DEVICES": str(rank), "NCCL_HOSTID": f"host-{rank}"}
+
+    flags = ("--max-restarts", 5, "--lease-ttl", 30, "--snapshot-dir")
+    nodes = [node(script, rank, *flags, f"host-{rank}", **host(rank)) for rank in (0, 1)]
+    pid = trains(nodes[1], 1, steps=12)
+    os.kill(pid, signal.SIGSTOP)
+    shutil.rmtree(tmp_path / "host-1")
+    os.kill(pid, signal.SIGKILL)
+    trains(nodes[0], 2)
+    ((step, kind),) = resumes(nodes[1])
+    assert (step > 1, kind) == (True, "snapshot")
+    check_weights(node, tmp_path, nodes, host)
 
 
 CLAIM = """

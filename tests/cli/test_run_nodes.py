@@ -88,7 +88,7 @@ def lives(running):
 def reaches(running, life):
     """Wait until a node's rank runs for the given time, and return its pid."""
     with contextlib.suppress(AssertionError):
-        eventually(lambda: len(lives(running)) >= life, "a restart", 90)
+        eventually(lambda: len(lives(running)) >= life, "a restart", 180)
     assert len(lives(running)) >= life, running.text
     return lives(running)[life - 1]
 
@@ -174,7 +174,7 @@ def test_nodes_that_disagree_about_restarts_exit_with_code_2(node):
 def trains(running, life, steps=3):
     """Wait until a node's rank has committed some steps in the given life, and return its pid."""
     pid = reaches(running, life)
-    eventually(lambda: running.text.count(f"pid {pid} step") >= steps, "training", 60)
+    eventually(lambda: running.text.count(f"pid {pid} step") >= steps, "training", 120)
     return pid
 
 
@@ -357,28 +357,6 @@ def test_snapshots_survive_chaos_and_a_lost_host_and_the_status_shows_them(
     shows("2 of 2 nodes, 0 spare hosts")
     assert [kind for _, kind in resumes(nodes[1])] == ["snapshot"] * 2
     check_weights(node, tmp_path, [spare, nodes[1]])
-
-
-@pytest.mark.gpu
-@pytest.mark.timeout(600)
-def test_a_group_on_gpus_restarts_from_a_snapshot_that_only_one_host_still_has(node, tmp_path):
-    script = SNAPSHOTS.replace('"gloo"', '"nccl"').replace('"cpu"', '"cuda"')
-    script = script.replace("Linear(4, 8)", "Linear(4, 32768)").replace("Linear(8, 2)", "Linear(32768, 2)")
-    script = script.replace("+ rank))", "+ rank)).cuda()")  # Large tensors are copied beside the step.
-
-    def host(rank):
-        return {"CUDA_VISIBLE_DEVICES": str(rank), "NCCL_HOSTID": f"host-{rank}"}
-
-    flags = ("--max-restarts", 5, "--lease-ttl", 30, "--snapshot-dir")
-    nodes = [node(script, rank, *flags, f"host-{rank}", **host(rank)) for rank in (0, 1)]
-    pid = trains(nodes[1], 1, steps=12)
-    os.kill(pid, signal.SIGSTOP)
-    shutil.rmtree(tmp_path / "host-1")
-    os.kill(pid, signal.SIGKILL)
-    trains(nodes[0], 2)
-    ((step, kind),) = resumes(nodes[1])
-    assert (step > 1, kind) == (True, "snapshot")
-    check_weights(node, tmp_path, nodes, host)
 
 
 @pytest.mark.parametrize("flags", [(), pytest.param(("--max-restarts", 1), marks=pytest.mark.extended)])

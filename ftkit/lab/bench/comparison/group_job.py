@@ -23,7 +23,7 @@ MOMENTS = ("step", "snapshot", "resume")
 PATIENCE_STEPS = 40
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class GroupJob(Job):
     """The hosts of one group. A kill's victim is the host that runs the rank with that number."""
 
@@ -41,7 +41,7 @@ class GroupJob(Job):
 
     def _kill(self, host: Host, is_host: bool) -> float:
         self.machines.plug(host.folder.name, "down" if is_host else "up")
-        at = Job._kill(self, host, is_host)
+        at = super()._kill(host, is_host)
         if is_host:
             shutil.rmtree(host.folder / "snapshots", ignore_errors=True)
         return at
@@ -49,7 +49,7 @@ class GroupJob(Job):
     def _bring_back(self, host: Host, is_host: bool, until: Callable[[], object] | None = None) -> None:
         """Let the victim continue, and wait for training or for `until`. A lost host returns only then."""
         if not is_host:
-            Job._bring_back(self, host, is_host)
+            super()._bring_back(host, is_host)
         (until or self._wait_for_steps)()
         if is_host:
             self.machines.plug(host.folder.name, "up")
@@ -59,7 +59,7 @@ class GroupJob(Job):
         for host in self.replicas:
             if host.command.exit_code == SICK_EXIT:  # Three faults in a row have hit this host's rank.
                 host.start()
-        Job._check(self)
+        super()._check()
 
     def _wait_for_file(self, pattern: str) -> None:
         """Wait until a host creates a file, or for some steps, because a resume may read from storage."""
