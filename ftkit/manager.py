@@ -620,7 +620,7 @@ class Manager(DeprecatedManagerNames):
         A script may train several times, with one `with` block each time. If the peers have already moved on
         to a later block, the body of this block is skipped.
         """
-        self._engine.bootstrap.may_be_left_out = True
+        self._engine.bootstrap.may_skip_training = True
         return self
 
     def __exit__(

@@ -8,7 +8,6 @@ import zlib
 from collections.abc import Callable
 from dataclasses import replace
 
-from ftkit.core.role import Role
 from ftkit.data.feed import Feed
 from ftkit.data.ledger import TRIES, Deal, Place
 from ftkit.data.stream import num_positions
@@ -83,7 +82,7 @@ class Dealer(Feed):
             skipped_in_lane,
         )
         self.ledger.draw(after, deal)
-        self._own_ranks += [rank for taker, rank in served if taker == self._runtime.acts_for]
+        self._own_ranks += [rank for taker, rank in served if taker == self._manager.replica_id]
         own = self._own_ranks.count(self.rank) if self._runtime.copies > 1 else len(self._own_ranks)
         if own and len(self.ledger.deals) > 1:  # A copy that follows real batches is part of the gradient.
             own = len(self.ledger.deals) * (1 if self._runtime.copies > 1 else self.num_ranks)
@@ -124,7 +123,7 @@ class Dealer(Feed):
         """All-gather bytes over all ranks, or make the step fail and return None."""
         with self._runtime.channel() as channel:
             found = channel.exchange(payload)
-        if found is None and self._runtime.role is not Role.REHEARSING and not self._manager.errored():
+        if found is None and self._runtime.counts and not self._manager.errored():
             self._manager.report_error(FtkitError("the ranks could not agree on their lanes"), at_once=False)
         return found
 
@@ -162,7 +161,7 @@ class Dealer(Feed):
         self._failed_deals = self.ledger.deals or self._failed_deals
         super().on_abort()
         self._asked.clear()
-        self._num_failed += self._runtime.role is not Role.REHEARSING
+        self._num_failed += self._runtime.counts
 
     def on_quorum(self) -> None:
         """Agree on how many ranks each replica has, and on which batches are skipped."""

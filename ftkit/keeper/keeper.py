@@ -334,7 +334,7 @@ class Keeper:
             self._keys,
             self._name,
             config,
-            training=first.run.training if first.may_be_left_out else None,
+            training=first.run.training if first.may_skip_training else None,
             takeover=self._incarnation if self._takeover else None,
         )
 

@@ -1,4 +1,4 @@
-"""The messages between a replica group's ranks and their keeper (the group's sidecar process).
+"""The messages between a replica group's ranks and their keeper.
 
 Group rank 0 starts the keeper and writes one `StartRequest` to its standard input. The keeper answers with
 one `StartReply` on its standard output. After that, each rank has a connection (`transport.net`) on which
@@ -91,7 +91,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     A replacement keeper learns from this field what the previous keeper told the rank.
     """
     run: Run = Run()
-    may_be_left_out: bool = False
+    may_skip_training: bool = False
     """Whether the script can skip its current training if the other replicas have already finished it.
 
     A script may run several trainings one after another. A restarted group may find that the others have

@@ -97,7 +97,7 @@ class Bootstrap:
         self._number = next(_starts)
         self.training = _trainings[settings.job, settings.replica_id]
         """How many training runs this process has completed before this one."""
-        self.may_be_left_out = False
+        self.may_skip_training = False
         """Whether the script is able to skip this training run.
 
         A script may train several times in a row. A restarted replica must skip the runs that its peers have
@@ -212,7 +212,7 @@ class Bootstrap:
             trains_locally=self._state.beside_training,
             has_copies=self._state.has_copies,
             run=msgspec.structs.replace(own_run(settings.run_id), training=self.training),
-            may_be_left_out=self.may_be_left_out,
+            may_skip_training=self.may_skip_training,
             planned_replicas=self._planned_replicas,
         )
 

@@ -79,10 +79,6 @@ class ScriptedManager:
     def on_abort(self, fn: Callable[[], None]) -> None:
         self._on_abort.append(fn)
 
-    @property
-    def acts_for(self) -> str:
-        return self.replica_id
-
     def takers(self) -> tuple[str, ...]:
         return self.step_members()
 

@@ -152,7 +152,7 @@ def test_the_fixtures_inject_faults_into_a_users_job(
     assert job.strike("kill", "trainer-1").startswith("kill trainer-1")
     job.wait(
         lambda v: (
-            v.settled
+            v.is_stable
             and v.epoch.id > quorum_id
             and len(v.members) == 2
             and {m.replica_id: m.incarnation for m in v.members} != before

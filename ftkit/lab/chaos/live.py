@@ -91,7 +91,7 @@ class Roster(msgspec.Struct, frozen=True, kw_only=True):
         return [member for member in self.members if member.replica_id not in self.why_not]
 
     @property
-    def settled(self) -> bool:
+    def is_stable(self) -> bool:
         """Whether nobody is joining or leaving.
 
         Every live replica is then in the quorum, and every replica in the quorum is alive.
@@ -193,7 +193,7 @@ class Live:
 
     For example, the trainer did not reach the requested phase of a step in time.
     """
-    _settled: tuple[int, float] = (0, 0.0)
+    _stable_since: tuple[int, float] = (0, 0.0)
     _requests: dict[str, _Request] = field(default_factory=dict)
     """The faults that trainers were asked to inject into themselves, by replica id.
 
@@ -214,9 +214,9 @@ class Live:
         for name in [name for name, request in self._requests.items() if request.incarnation not in live]:
             self._withdraw(name)
             self._requests.pop(name, None)
-        quorum_id = self.roster.epoch.id if self.roster.settled else 0
-        if quorum_id != self._settled[0]:
-            self._settled = (quorum_id, time.monotonic())
+        quorum_id = self.roster.epoch.id if self.roster.is_stable else 0
+        if quorum_id != self._stable_since[0]:
+            self._stable_since = (quorum_id, time.monotonic())
         return self.roster
 
     def ready_for(self, fault: Fault) -> bool:
@@ -230,7 +230,7 @@ class Live:
         targets, suffering = self.roster.targets, self.lasting.victims | self._requests.keys()
         if not targets or (fault.victim < 0 and suffering):
             return False
-        quorum_id, since = self._settled
+        quorum_id, since = self._stable_since
         has_trained = self.keep > 0 or bool(self.roster.committed)  # A lone group may still be resuming.
         return may_strike(
             fault,

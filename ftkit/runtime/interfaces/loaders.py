@@ -61,15 +61,6 @@ class LoaderInterface(StepInterface):
         return self._step.takers
 
     @property
-    def acts_for(self) -> str:
-        """The member of `step_members()` whose samples this replica reads.
-
-        That is this replica itself, or its source while it catches up.
-        """
-        own, members = self._step.quorums.settings.replica_id, self._step.begun_by
-        return own if own in members else members[-1]
-
-    @property
     def ranks_look_alike(self) -> bool:
         """Whether this group's ranks started with equal weights, but do not count as copies."""
         return self._copies.look_alike
