@@ -305,9 +305,10 @@ def test_a_value_in_the_state_that_only_the_writer_changes_fails(of_other, fails
     ("names", "expected"),
     [(("step-16", "step-16", "step-7"), "FAILED"), (("step-16",) * 3, "OK"), (("t-1", "t-2", "t-3"), "OK")],
 )
-def test_a_resumed_job_must_write_the_files_whose_names_do_not_vary(names, expected):
+@pytest.mark.parametrize("how", ["written", "renamed"])
+def test_a_resumed_job_must_write_the_files_whose_names_do_not_vary(names, expected, how):
     base, repeated, run = (
-        make(kind, each=lambda s, p, name=name: {"written": {name: False} if (s, p) == (16, 0) else {}})
+        make(kind, each=lambda s, p, name=name: {how: {name: False} if (s, p) == (16, 0) else {}})
         for kind, name in zip((Kind.UNDISTURBED, Kind.REPEATED, Kind.LOSS), names, strict=True)
     )
     run.ends = {0: Update(), 1: Update()}

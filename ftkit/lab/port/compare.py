@@ -363,8 +363,16 @@ def _through_fault(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
 
 def _missing_files(base: Run, run: Run, repeated: Run, fault: int) -> Iterator[Finding]:
     """Check that a resumed job writes the files that both undisturbed runs have written after that step."""
-    found = {path for process in run.ends for path in _written(run, process)}
-    if missing := (_written(base, 0, fault + 1).keys() & _written(repeated, 0, fault + 1).keys()) - found:
+    usual, again, found = (
+        {
+            path
+            for update in (*one.updates.values(), *one.ends.values())
+            if update.index > since
+            for path in (*update.written, *update.renamed)
+        }
+        for one, since in ((base, fault), (repeated, fault), (run, -1))
+    )
+    if missing := (usual & again) - found:
         fix = advice.COUNTER * any(_NUMBER.search(path) for path in missing)
         yield Finding(Verdict.FAILED, f"the resumed job has not written {_names(missing)}", fix)
 

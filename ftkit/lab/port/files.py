@@ -28,7 +28,7 @@ _NEW_FOLDER, _NEW, _OLD = "F", "N", "O"
 def audit(folder: Path, event: str, args: tuple[Any, ...]) -> dict[str, bool]:
     """Remember the paths that an audit event of Python is about to change. `folder` is the run's.
 
-    Return the result of `remember` if the event opens a file.
+    Return the result of `remember` if the event opens a file, or renames one.
     """
     match event, args:
         # `tempfile` opens its folder for writing, through an opener of its own.
@@ -40,7 +40,7 @@ def audit(folder: Path, event: str, args: tuple[Any, ...]) -> dict[str, bool]:
             remember(folder, path, follows=False)
         case "os.rename", (source, target, -1, -1):
             remember(folder, source, follows=False)
-            remember(folder, target, follows=False)
+            return remember(folder, target, follows=False)
     return {}
 
 

@@ -229,7 +229,11 @@ def _watch_files(folder: Path, recorder: Recorder) -> None:
         recorder.update.written |= files.remember(folder, f)
         original(obj, f, *args, **kwargs)
 
-    sys.addaudithook(lambda event, args: recorder.update.written.update(files.audit(folder, event, args)))
+    def audit(event: str, args: tuple[Any, ...]) -> None:
+        if found := files.audit(folder, event, args):
+            (recorder.update.renamed if event == "os.rename" else recorder.update.written).update(found)
+
+    sys.addaudithook(audit)
     surround(torch, "save", save)
     surround(safetensors.torch, "serialize_file", save)
 

@@ -91,6 +91,8 @@ class Update(msgspec.Struct, kw_only=True):
     """The values that no framework manages, such as the script's plain dicts."""
     written: dict[str, bool] = {}
     """The files that the script has opened for writing, and whether it has kept their contents."""
+    renamed: set[str] = set()
+    """The paths to which it has renamed files or folders, as an atomic save does."""
     num_saves: int = 0
     num_draws: int = 0
     """How many batches the script has taken from ftkit's loaders."""
