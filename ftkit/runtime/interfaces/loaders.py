@@ -6,7 +6,6 @@ import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
 
-from ftkit.core.role import Role
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.interfaces.base import StepInterface
 from ftkit.runtime.quorum.copies import Copies
@@ -39,11 +38,6 @@ class LoaderInterface(StepInterface):
         self._streams.append(has_ended)
         found = weakref.WeakMethod(close)  # A script may create a new loader for each epoch.
         self._opened.callback(lambda: (end := found()) and end())
-
-    @property
-    def role(self) -> Role:
-        """What this replica may do."""
-        return self._step.rank.role
 
     def has_loader(self) -> bool:
         """Return whether a data loader was declared."""
