@@ -86,7 +86,13 @@ def injected(history: History) -> list[Injected]:
         if line.kind == "SIGKILL" and len(hit) == 2 and together[-1].monotonic - line.monotonic > AT_ONCE_S:
             found.append(Injected(line, ("lost", "crash"), ("keeper",)))  # A new keeper may have started.
         elif line.kind == "SIGKILL":
-            found.append(Injected(line, ("lost" if len(hit) == 2 else "crash" if True in hit else "keeper",)))
+            kind = "lost" if len(hit) == 2 else "crash" if True in hit else "keeper"
+            # The other members may be out at that moment. A new keeper may also come too late for a quorum.
+            resumes = (life.since - line.monotonic for life in history.lives if life.checkpoint)
+            is_last = kind == "crash" and any(0 < after_s < LATE_S[kind] for after_s in resumes)
+            found.append(
+                Injected(line, (kind,), ("total loss",) * is_last + ("excluded",) * (kind == "keeper"))
+            )
         elif line.kind == "SIGSTOP":
             ends = (f.monotonic for f in history.faults[at:] if (f.kind, f.pid) == ("SIGCONT", line.pid))
             kinds = ("frozen",) if True in hit else ("frozen", "keeper")
@@ -126,7 +132,7 @@ def compare(
 
     def distance(fault: Injected, entry: dict[str, Any], kinds: tuple[str, ...]) -> float:
         late_s, kind = entry["time"] - offset_s - fault.line.monotonic, entry["kind"]
-        is_same = fault.line.replica in ("", *_replicas(entry)) or kind == "failed step"
+        is_same = fault.line.replica in ("", *_replicas(entry)) or not entry["replica"]
         return (
             abs(late_s) if is_same and kind in kinds and -EARLY_S[kind] < late_s < LATE_S[kind] else math.inf
         )

@@ -72,7 +72,6 @@ OWN: Final = "ftkit own/"
 
 These arrays have chunks, but are not part of the state's tree, so older releases ignore them.
 """
-OWNER: Final = "owner.json"
 
 FOLDER: Final = re.compile(r"step-([0-9]{9,19})-[0-9a-z]{1,32}")
 SHARD: Final = re.compile(r"rank[0-9]+-writer[0-9]+-[0-9]+\.safetensors")

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ftkit.checkpoint.manifest import OWNER
+from ftkit.checkpoint import OWNER
 from ftkit.checkpoint.storage import Storage
 from ftkit.errors import StorageError
 

@@ -262,7 +262,8 @@ class _Story:
 
     def _miss(self, who: tuple[str, str], quorum: Event, noticed_at: float) -> None:
         """Record a member that `quorum` lacks, unless other events explain that."""
-        if self.ends.get(who, math.inf) < quorum.time + _EXPLAINS_S:
+        late_s = self.ends.get(who, math.inf) - quorum.time
+        if late_s < 0 or (late_s < _EXPLAINS_S and self._last_quorum_at[who] < quorum.time):
             return
         trouble = self._open.get(who)
         is_alive = who in self.ends or self._last_quorum_at[who] > quorum.time

@@ -707,7 +707,9 @@ class Keeper:
             self._refuse(error)
             return
         text = str(error)
-        self._recorder.trouble("etcd", text)
+        # A full etcd still answers reads, so only the next report of the metrics shows it again.
+        lasts_s = self._settings.stats_interval if isinstance(error, EtcdNoSpace) else 0.0
+        self._recorder.trouble("etcd", text, lasts_s=lasts_s)
         level = logging.DEBUG if text == self._last_error[0] else logging.WARNING
         logger.log(level, "%s: %s", self._name, text)
         self._last_error = (text, time.monotonic())

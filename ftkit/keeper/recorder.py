@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from ftkit.checkpoint import OWNER
 from ftkit.config import Settings
 from ftkit.config.scrub import scrub
 from ftkit.core import events as ev
@@ -67,8 +68,6 @@ class Recorder:
 
     def _open_directory(self) -> Storage:
         """Return the directory if it has a job's lock, so that no file lands on an empty mount point."""
-        from ftkit.checkpoint.manifest import OWNER  # This import would delay the keeper's start.
-
         if self._storage.size(OWNER) is None:
             raise StorageError(f"{self._storage.url} has no {OWNER}")
         return self._storage
@@ -131,6 +130,8 @@ class Recorder:
         self._quorum, self._quorum_at = quorum, max(quorum.time, self._quorum_at + 0.001)
         self._leads = any(member.replica_id == self._settings.replica_id for member in quorum.members[:2])
         failure, self._failure = self._failure, ""
+        if quorum.newest() > FRESH:  # A joiner has checked the directory, and may hang in its first step.
+            self._use_directory()
         if not self._leads:
             return
         if not led:
@@ -188,22 +189,25 @@ class Recorder:
         if isinstance(event, ev.Frozen | ev.Silence):
             self._lasting[type(event)] = event.on
 
-    def trouble(self, kind: str, text: str, *, since_s: float = 0.0) -> None:
-        """Record that this group's trouble has begun, unless this is a symptom of a recorded one."""
+    def trouble(self, kind: str, text: str, *, since_s: float = 0.0, lasts_s: float = 0.0) -> None:
+        """Record that this group's trouble has begun, unless this is a symptom of a recorded one.
+
+        `lasts_s` is how long it may take until the next symptom appears.
+        """
         if self._has_exited:  # The group gives up its lease on purpose.
             return
         self._notice_suspension()
         if kind != self._trouble and not (self._trouble and kind in ("etcd", "lease")):
             self._trouble = kind
             self._add_own(kind, text, at=time.time() - since_s)
-        self._troubled_at = time.monotonic()
+        self._troubled_at = max(self._troubled_at, time.monotonic() + lasts_s)
 
     def look(self, step: int | None, etcd_error: str) -> None:
         """Notice a suspension of this keeper, and the end of a trouble. Call this twice a second."""
         self._step = step
         self._notice_suspension()
         if etcd_error or any(self._lasting.values()):
-            self._troubled_at = self._looked_at
+            self._troubled_at = max(self._troubled_at, self._looked_at)
         elif self._trouble and self._is_registered and self._looked_at > self._troubled_at + _CALM_S:
             self._trouble = ""
             self._add_own("back", at=time.time() - _CALM_S)

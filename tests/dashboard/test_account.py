@@ -68,6 +68,8 @@ def test_a_member_that_vanishes_is_lost_and_one_that_returns_was_excluded() -> N
     (lost,) = told(without, without, quorum(20, 3, "a1 b2", planned=True)).faults
     assert (lost.replica, lost.kind, lost.host, lost.time) == ("b", "lost", "host-b", START + 11)
     assert faults(without, quorum(20, 3, "a1 b1", planned=True)) == [("b", "excluded")]
+    later = faults(without, quorum(20, 3, "a1 b1", planned=True), own(25, "exit", "b1"))
+    assert later == [("b", "excluded"), ("b", "crash")]
 
 
 def test_a_trouble_explains_an_absence_only_while_it_lasts() -> None:

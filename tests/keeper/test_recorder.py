@@ -1,12 +1,16 @@
 """The keeper's part of the event log invents no fault."""
 
+import subprocess
+import sys
 import time
 from types import SimpleNamespace
 
 import pytest
 
+from ftkit.checkpoint.storage import Storage
 from ftkit.config import Settings
 from ftkit.core import events as ev
+from ftkit.core.model import Quorum, QuorumMember, Version
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.folder import EtcdFolder
 from ftkit.etcd.keys import JobKeys
@@ -30,3 +34,31 @@ def test_a_lease_that_ends_after_the_exit_is_no_fault(etcd_url, job, exits):
         log.handled(ev.Listed("members"))
         log.close()
         assert [event.kind for event in read(folder)[0]] == ["exit" if exits else "lease"]
+
+
+def test_a_joiner_that_hangs_in_its_first_step_writes_that_to_the_directory(etcd_url, job, tmp_path):
+    (tmp_path / "owner.json").touch()
+    settings = Settings.resolve(etcd=etcd_url, job=job, replica_id="c", checkpoint_dir=str(tmp_path))
+    members = tuple(QuorumMember(name, "1", Version(1, 5)) for name in "abc")
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
+        log = recorder.Recorder(settings, "1", SimpleNamespace(), EtcdFolder(etcd, JobKeys(job)))
+        log.offered(SimpleNamespace(quorum=Quorum(id=2, members=members)))
+        log.trouble("hang", "hangs: no progress")
+        log.close()
+    assert "hang" in [event.kind for event in read(Storage(tmp_path))[0]]
+
+
+OPENS = """
+import sys
+from types import SimpleNamespace
+from ftkit.checkpoint.storage import Storage
+from ftkit.keeper.recorder import Recorder
+Recorder._open_directory(SimpleNamespace(_storage=Storage(sys.argv[1])))
+sys.exit("torch" in sys.modules)
+"""
+
+
+@pytest.mark.slow
+def test_a_keeper_opens_the_directory_without_importing_torch(tmp_path):
+    (tmp_path / "owner.json").touch()
+    subprocess.run([sys.executable, "-c", OPENS, tmp_path], check=True)
