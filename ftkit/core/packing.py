@@ -26,4 +26,4 @@ def pack(record: NamedTuple) -> list[int]:
 
 def unpack(kind: type[R], numbers: Sequence[int]) -> R:
     """Return the record at the start of `numbers`, which is the all-reduced result of `pack`."""
-    return kind._make(map(mul, numbers, _signs(kind._fields)))
+    return tuple.__new__(kind, map(mul, numbers, _signs(kind._fields)))
