@@ -16,7 +16,6 @@ from ftkit.accelerate.options import ddp_options
 from ftkit.accelerate.processes import Processes
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
-from ftkit.core.role import Role
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks.group import any_in_group, first_rank_folders
@@ -24,7 +23,7 @@ from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.prepared import place_of, replicate_model
 from ftkit.frameworks.saving import LoadFailure
 from ftkit.loop.savepoint import Savepoint
-from ftkit.manager import Manager, adapter_interface, passes_of
+from ftkit.manager import Manager, adapter_interface, is_main_process, passes_of
 from ftkit.runtime.state.registry import reshard
 from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
@@ -32,6 +31,7 @@ from ftkit.transformers.collectives import routed
 from ftkit.transformers.generation_size import divide_generation_batch
 from ftkit.transformers.limits import Limits
 from ftkit.transformers.loader import EpochLoader
+from ftkit.transformers.loggers import Loggers
 from ftkit.transformers.state import TrainerParts
 
 logger = logging.getLogger(__name__)
@@ -60,6 +60,7 @@ class Run:
         # Before its first step, a replica cannot know whether its peers are setting up or already training.
         self._processes = Processes(manager, trainer.accelerator.state, distributed=False)
         self._failure = LoadFailure()
+        self._loggers = Loggers(trainer)
         self._position: dict[str, Any] | None = None
         """The step number and the data position from the checkpoint that is being resumed, or None."""
         self._resumes_data = not trainer.args.ignore_data_skip
@@ -91,10 +92,12 @@ class Run:
             folders = checkpoints.newer_than_own(self._manager.settings.checkpoint_dir, args)
         else:
             folders = checkpoints.candidates(resume, args.output_dir)
+        if self._loggers.callbacks and not is_main_process(self._manager, has_rank_zero=False):
+            self._loggers.silence(self._loggers.callbacks)
         args.ignore_data_skip = True  # the loader continues by itself
         _TRAINER_LOG.addFilter(self._is_relevant)
         try:
-            with routed(self._trainer, self._processes):
+            with routed(self._trainer, self._processes), self._loggers:
                 for folder in first_rank_folders(folders):
                     try:
                         self._position = checkpoints.read_position(folder)
@@ -157,8 +160,8 @@ class Run:
             manager.load_state_dict(position["manager"])
             if position["data"] and self._resumes_data:
                 self._loader.batches.load_state_dict(position["data"])
-        # Each replica counts as the writer until its first step. So each one creates a progress bar and
-        # loggers, which it needs if it becomes the writer later.
+        # Each replica counts as the writer until its first step. So each one creates a progress bar,
+        # which it needs if it becomes the writer later.
 
     # -- a step ------------------------------------------------------------------------------------------
 
@@ -170,7 +173,7 @@ class Run:
         """
         if self._was_complete is None:
             self._runtime.join()
-            if self._runtime.role is Role.REHEARSING:
+            if not self._runtime.counts:
                 self._choose_writer()
                 self._runtime.join(may_rehearse=not self._limits.are_reached)
             is_stopped = bool(self._parts.unfinished) and self._repeat_evaluation()
@@ -399,6 +402,8 @@ class Run:
         # Only the writer prints, also when several replicas share a host.
         state.is_world_process_zero = state.is_local_process_zero = is_writer
         self._processes.refresh()
+        if self._runtime.counts:
+            self._loggers.follow(is_writer=is_writer)
 
 
 WRAPPED: dict[str, Method] = {

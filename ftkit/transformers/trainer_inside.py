@@ -59,6 +59,15 @@ def evaluate_and_save(trainer: Any, ignore_keys: list[str] | None) -> None:
     )
 
 
+def close_wandb_run(callback: Any) -> bool:
+    """Finish a `WandbCallback`'s run if another replica can resume it. Return whether it had such a run."""
+    run = getattr(getattr(callback, "_wandb", None), "run", None)
+    if is_open := bool(run and callback._initialized and run.settings.resume):
+        callback._wandb.finish()
+        callback._initialized = False
+    return is_open
+
+
 def calling_trainer() -> Any:
     """Find the Trainer that is being constructed, since it does not pass itself to its callbacks."""
     frame = sys._getframe(1)

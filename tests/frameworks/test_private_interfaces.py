@@ -106,6 +106,7 @@ USED = {
         ),
     },
     "transformers/trainer_inside.py": {
+        "transformers/integrations/integration_utils.py": "_initialized _wandb",
         "transformers/trainer.py": (
             "_globalstep_last_logged _initial_global_step _load_rng_state(checkpoint) _save_checkpoint() "
             "_load_best_model() "
