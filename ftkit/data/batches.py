@@ -73,6 +73,9 @@ class Batches(LoaderProxy):
         registers: whether to make the position a part of the state. Otherwise the caller replicates it.
     """
 
+    due = 0.0
+    """How many draws the planned ranks would need to get as far, or 0 unless they share the batches."""
+
     def __init__(
         self,
         manager: Manager,
@@ -305,6 +308,7 @@ class Batches(LoaderProxy):
         else:
             self._ledger.draw(after, Deal(start.epoch, takers, lambda _: spans, can_move=False, label=label))
         self._index = start.index
+        self.due = is_shared * within.position / (self._manager.planned_replicas() * self._feed.num_ranks)
         slot = owners.index((me, self._feed.rank))
         self._stands_in = slot >= len(positions)
         self._passes.begin_batch(is_last=True, stands_in=self._stands_in)

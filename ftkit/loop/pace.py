@@ -36,6 +36,8 @@ class Batch(NamedTuple):
     is_last: bool
     later_epochs: int | None
     """How many epochs follow, or None if the script has not said."""
+    due: float = 0
+    """For a stream, whose `planned` is 0: after how many batches the planned replicas would be as far."""
 
 
 class Pace:
@@ -48,6 +50,8 @@ class Pace:
         """The largest number of batches that a step has accumulated."""
         self._batches: list[Batch] = []
         """The running step's batches from its longest loader, without those of an earlier epoch."""
+        self._length = 0
+        """The planned number of steps in the latest pass over a stream without a length, or 0."""
         self._has_warned = False
         self.waits = False
         """Whether the schedulers must not advance after the latest committed step."""
@@ -73,9 +77,12 @@ class Pace:
         """Count a committed step, and set `waits`. Further updates on the same batches change nothing."""
         if not self._batches:
             return
-        number, planned, is_last, later_epochs = self._batches[-1]
+        number, planned, is_last, later_epochs, due = self._batches[-1]
         self._per_step = max(self._per_step, len(self._batches))
         self._batches = []
+        if due:
+            self._follow_stream(number / self._per_step, due / self._per_step, is_last, later_epochs or 0)
+            return
         left = (planned - number) // self._per_step
         if is_last:
             # An epoch is short if the job has further replicas. If it is long and the plan has an incomplete
@@ -92,12 +99,20 @@ class Pace:
         self.waits = self._ahead >= max(left + later, 1)
         self._ahead -= self.waits
 
+    def _follow_stream(self, taken: float, due: float, is_last: bool, later_epochs: int) -> None:
+        """Assume that each pass is as long as the latest one. Nothing waits unless replicas were absent."""
+        self._length = math.ceil(due) if is_last else self._length
+        lag = math.ceil(taken) - self._length if is_last else taken - due
+        left = self._length * later_epochs + (0 if is_last else self._length - due)
+        self.waits = self._length > 0 and self._ahead + lag > 0 and self._ahead + lag >= left
+        self._ahead += int(lag) * is_last - self.waits
+
     def state_dict(self) -> list[int]:
         """Return the counts, which are equal on all replicas."""
-        return [self._ahead, self._per_step]
+        return [self._ahead, self._per_step, self._length]
 
     def load_state_dict(self, state: list[int] | None) -> None:
         """Continue with the counts of a peer or a checkpoint. Earlier releases have stored none."""
-        self._ahead, self._per_step = state or (0, 1)
+        self._ahead, self._per_step, self._length = (*(state or (0, 1)), 0)[:3]
         self._batches = []
         self.waits = False

@@ -23,14 +23,19 @@ def _one_of_two_replicas(monkeypatch):
     monkeypatch.setattr(ftkit.Manager, "planned_replicas", lambda _: 2)
 
 
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(DATA)
+
+
 def train(kind, source="torch", hook=lambda *_: None, **settings):
     """Train for three epochs of four planned steps. Return the rate and the index of each step."""
     model, log = torch.nn.Linear(1, 1), {"rates": [], "indices": []}
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     with ftkit.Manager(alone=True, state={"log": log}, **settings) as manager:
         model, optimizer, schedule = ftkit.prepare(manager, model, optimizer, SCHEDULES[kind](optimizer))
-        if source == "torch":
-            loader = ftkit.prepare(manager, DataLoader(DATA))
+        if source in ("torch", "stream"):
+            loader = ftkit.prepare(manager, DataLoader(DATA if source == "torch" else Stream()))
         else:
             loader = ftkit.DataLoader(manager, DATA, epochs=3 if source == "one loop" else None)
         for _ in [0] if source == "one loop" else manager.epochs(3):
@@ -84,11 +89,9 @@ def test_a_longer_epoch_in_a_loop_over_range_warns_once(is_planned, caplog):
 
 
 @pytest.mark.parametrize(("planned", "has_schedule"), [(2, True), (2, False), (1, True)])
-def test_a_schedule_over_a_stream_warns_while_a_replica_is_absent(planned, has_schedule, monkeypatch, caplog):
-    class Stream(torch.utils.data.IterableDataset):
-        def __iter__(self):
-            return iter(DATA)
-
+def test_a_schedule_over_the_only_pass_of_a_stream_warns_of_an_absence(
+    planned, has_schedule, monkeypatch, caplog
+):
     monkeypatch.setattr(ftkit.Manager, "planned_replicas", lambda _: planned)
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -96,11 +99,36 @@ def test_a_schedule_over_a_stream_warns_while_a_replica_is_absent(planned, has_s
         if has_schedule:
             ftkit.prepare(manager, SCHEDULES["polynomial"](optimizer))
         model, optimizer, loader = ftkit.prepare(manager, model, optimizer, DataLoader(Stream()))
-        for _ in manager.epochs(2):
+        for _ in manager.epochs(1):
             for x in loader:
                 model(x).mean().backward()
                 optimizer.step()
     assert caplog.text.count("cannot hold a scheduler") == (planned == 2 and has_schedule)
+
+
+def test_a_schedule_over_a_stream_waits_at_its_last_planned_rate_also_after_a_resume(tmp_path, caplog):
+    """The first pass tells the stream's length. Beyond its plan, this schedule would have a complex rate."""
+
+    def stop(manager):
+        manager.save_checkpoint()
+        raise Crash
+
+    planned = planned_rates("polynomial")
+    with pytest.raises(Crash):
+        train("polynomial", "stream", once(("after", 10), do=stop), checkpoint_dir=tmp_path)
+    assert train("polynomial", "stream", checkpoint_dir=tmp_path)[0] == planned + planned[-1:] * 12
+    assert "cannot hold" not in caplog.text
+
+
+@pytest.mark.parametrize("per_step", [1, 2, 3])
+def test_a_stream_whose_passes_grow_holds_no_schedule_without_an_absence(per_step):
+    pace = Pace()
+    for epoch, length in enumerate((4, 7, 20)):
+        for number in range(1, length + 1):
+            pace.draw(Batch(number, 0, number == length, 2 - epoch, number - 0.5 * (number == length)))
+            if number % per_step == 0 or number == length:
+                pace.commit()
+                assert not pace.waits
 
 
 def test_a_finished_job_says_why_the_variables_of_its_loop_are_missing(tmp_path, caplog):
