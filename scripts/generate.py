@@ -26,7 +26,6 @@ from ftkit.etcd.embedded import EtcdServer
 from ftkit.launcher.guardian import die_with_parent
 from tests.generated import render
 from tests.generated.judge import Verdict, judge
-from tests.generated.known import known_faults
 from tests.generated.shrink import shrink
 from tests.generated.spec import FRONTS, Fault, Spec, draw, objection
 
@@ -82,7 +81,7 @@ def main() -> int:
 
 
 def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> int:
-    """Print the verdict on each spec and a summary. Return 1 if a failure is not a known one."""
+    """Print the verdict on each spec and a summary. Return 1 if one has failed."""
     output = (arguments.output or Path(tempfile.mkdtemp(prefix="ftkit-generated-"))).resolve()
     output.mkdir(parents=True, exist_ok=True)
     deadline = time.monotonic() + arguments.seconds
@@ -119,11 +118,9 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
             return
         spec, begun = specs[name], time.monotonic()
         verdict, folder = run(spec, name)
-        known = verdict.outcome == "failed" and known_faults(spec).get(verdict.kind)
-        outcome = "failed as known" if known else verdict.outcome
+        outcome = verdict.outcome
         counts.update([outcome] + ["faults"] * len(verdict.struck) + ["default"] * spec.has_default_settings)
         text = describe(spec, verdict, folder) if verdict.reason else f"{len(verdict.struck)} faults"
-        text += f"\n    known fault: {known}" if known else ""
         print(f"{name} ({spec.front}, {time.monotonic() - begun:.0f} s) {outcome}: {text}", flush=True)
         if outcome == "failed" and arguments.shrink:
             reduce(spec, name, verdict, folder)

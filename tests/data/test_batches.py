@@ -296,6 +296,15 @@ def test_a_filler_has_no_weight():
     assert [process.manager.weight for process in job.replicas.values()] == [1.0, 0.0, 0.0]
 
 
+def test_a_filler_that_follows_a_real_batch_in_its_step_counts_like_padding():
+    """The rank's gradient includes the filler, so a smaller weight would also shrink its real batch."""
+    job = Job(LIGHTNING["drop_last"])
+    job.join(2)
+    assert None not in job.draw()
+    assert job.draw()[1:] == [None, None]
+    assert [process.manager.weight for process in job.replicas.values()] == [2.0, 2.0, 2.0]
+
+
 def test_a_stream_that_shuffles_with_the_global_generator_keeps_all_samples_after_a_kill():
     job = Job(lambda _: DataLoader(Shuffled(), 3), splits=DataLoaderConfiguration())
     found = [job.epoch(), [job.step()]]

@@ -140,9 +140,6 @@ def objection(spec: Spec) -> str:
         "a stream has no length, and each worker would read all of it": spec.loader == "stream"
         and (spec.planned_epochs or spec.workers or spec.accumulate > 1 or spec.drop_last),
         "the batches that are dealt out must be whole": spec.is_dealt and spec.samples % (spec.world * BATCH),
-        "Fabric's loader cannot tell the last batch of a longer epoch": spec.front == "fabric"
-        and spec.accumulate > 1
-        and not spec.planned_epochs,
         "a rate that the script computes needs planned epochs": spec.scheduler in ("count", "index")
         and not (spec.planned_epochs or spec.loader == "none"),
         "Trainer has one kind of schedule": spec.front == "trainer"
