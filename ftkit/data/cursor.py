@@ -360,10 +360,13 @@ class Cursor(Feed):
         is skipped.
         """
         if parts and self._ranks == 1:
-            self.ledger.propose((0, span) for part in parts for span in part.mine)
+            spans = [span for part in parts for span in part.mine]
         else:  # the other ranks of the group have parts of their own
-            for draw in {part.draw: None for part in parts} or self.draws[-1:]:
-                self.ledger.propose((0, span) for span in draw.of_replica(draw.slot // draw.ranks))
+            draws = {part.draw: None for part in parts} or self.draws[-1:]
+            spans = [span for draw in draws for span in draw.of_replica(draw.slot // draw.ranks)]
+        self.ledger.propose((0, span) for span in spans)
+        text = f"the script has skipped dataset indices {self.stream.indices(spans)} of {self._name!r}"
+        self._runtime.log_event("skipped", text)
         self._lose("this replica has skipped a batch")
 
     def _without_pass(self) -> list[Part]:

@@ -11,7 +11,7 @@ import logging
 import math
 import textwrap
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -178,14 +178,18 @@ class GradientCheck(Feature):
             if self._logged[names].bit_count() > 1:
                 return why
         if action not in (Action.REPEAT, Action.EXCLUDE):
-            batches = (feature.describe_batches_of(names) for feature in self._quorums.features)
-            why += "".join(f". They come from {textwrap.shorten(one, 600)}" for one in batches if one)
+            why += self._origin(names)
         self._quorums.record("bad_gradients", members=list(names), action=action.name.lower())
         if self._quorums.settings.group_rank == 0:
             if action is Action.SKIP and self._name == names[0]:
                 self._quorums.log_event("skipped", why)
             logger.warning("%s", why if self._triage.is_on else f"{why}. {_ADVICE}")
         return why
+
+    def _origin(self, names: Collection[str]) -> str:
+        """Return the sentences that name the samples behind these replicas' gradients."""
+        batches = (feature.describe_batches_of(names) for feature in self._quorums.features)
+        return "".join(f". They come from {textwrap.shorten(one, 600)}" for one in batches if one)
 
     def _count_update(self, finding: Finding, reports: Mapping[str, Report]) -> None:
         """Remember a committed step's norms, or count its time as lost if the scaler skips its update."""
@@ -197,10 +201,16 @@ class GradientCheck(Feature):
                 self._probation = {name: left for name, left in owed.items() if left}
             return
         self._quorums.timer.discard()
-        if self._num_skips >= _SKIPS and self._num_skips.bit_count() == 1:
+        if self._num_skips > _SKIPS and self._num_skips.bit_count() > 1:
+            return
+        names = [*suspects_of(reports)][:8]
+        if (self._name, self._quorums.settings.group_rank) == (names[0], 0):
+            why = f"the GradScaler has skipped the update: the gradients of {', '.join(names)} are not finite"
+            self._quorums.log_event("skipped", why + self._origin(names))
+        if self._num_skips >= _SKIPS:
             logger.warning(
                 "the GradScaler has skipped %d updates in a row, so the model is not training: the gradients "
                 "of %s are not finite",
                 self._num_skips,
-                ", ".join([*suspects_of(reports)][:8]),
+                ", ".join(names),
             )
