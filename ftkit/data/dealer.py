@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import logging
-import re
-import zlib
 from collections.abc import Callable
 from dataclasses import replace
 
 from ftkit.data.feed import Feed
 from ftkit.data.ledger import TRIES, Deal, Place
 from ftkit.data.stream import num_positions
+from ftkit.data.stream_check import hash_of
 from ftkit.errors import FtkitError
 from ftkit.manager import Manager
 
@@ -19,6 +18,10 @@ logger = logging.getLogger(__name__)
 _OTHER_ORDER = (
     "the replicas divide the loader %r among themselves, but their first batches differ. Unless it draws or "
     "augments samples at random, some are repeated and others lost; seed its shuffles (docs/data.md)"
+)
+_DISPUTED = (
+    "%d batches of %r are skipped, because their training step failed %d times in a row: the script "
+    "discarded one of these batches on some replicas but not on the others (%s)"
 )
 
 _FAR = 2**40
@@ -38,6 +41,8 @@ class Dealer(Feed):
         """The collectives of the step's draws. A draw that repeats a peek must not repeat them."""
         self._first_hash = 0
         """The hash of the first batch of a stream that the replicas divide among themselves, or 0."""
+        self.is_reproducible = False
+        """Whether several replicas have read the same first batch."""
         self._ranks: dict[str, int] = {}
         """The number of ranks of each replica. Empty if all replicas have the same number."""
         self._num_failed = 0
@@ -136,9 +141,7 @@ class Dealer(Feed):
 
     def note_first(self, first: object) -> None:
         """Record the first batch of an epoch, or its indices, for `on_vote`."""
-        # The text covers strings too. Addresses, devices and the order of keys differ between processes.
-        words = re.findall(r"\w+", re.sub(r"0x\w+|cuda:\d+", "", repr(first)))
-        self._first_hash = 1 + zlib.crc32(ascii(sorted(words)).encode())
+        self._first_hash = hash_of(first)
 
     def on_vote(self) -> None:
         """Warn in the first step of an epoch if the replicas read their common stream in different orders.
@@ -146,8 +149,12 @@ class Dealer(Feed):
         Under DDP, Accelerate reads a stream on one rank, so a shuffle buffer may seed itself from the clock.
         """
         own = self._first_hash
-        if own and self.ledger.deals and self._runtime.highest(own) > own:
-            logger.warning(_OTHER_ORDER, self._name)
+        if own and self.ledger.deals:
+            is_lower = self._runtime.highest(own) > own
+            is_equal = self._runtime.highest(_FAR - own) == _FAR - own and not is_lower
+            self.is_reproducible = is_equal and len(self._manager.members()) > 1
+            if is_lower:
+                logger.warning(_OTHER_ORDER, self._name)
 
     def on_commit(self) -> None:
         """Advance past the batches of the committed step."""
@@ -189,13 +196,9 @@ class Dealer(Feed):
         if place.within.position < near < far:
             skipped = (*place.within.holes, (place.within.position, near))
             shares = [(deal, i) for deal in self._failed_deals for i in range(len(deal.takers))]
-            logger.warning(
-                "%d batches of %r are skipped, because their training step failed %d times in a row: the "
-                "script discarded one of these batches on some replicas but not on the others (%s)",
-                num_positions(skipped),
-                self._name,
-                TRIES,
-                "; ".join(deal.label(i) for deal, i in shares if max(deal.share(i))[0] < near),
-            )
+            labels = "; ".join(deal.label(i) for deal, i in shares if max(deal.share(i))[0] < near)
+            text = _DISPUTED % (num_positions(skipped), self._name, TRIES, labels)
+            logger.warning("%s", text)
+            self._runtime.log_event("skipped", text)
             self._num_failed = 0
             self.ledger.move_to(replace(place, within=place.within.skipping(skipped)))

@@ -22,6 +22,7 @@ from ftkit.data.proxy import inner_loader, patched
 from ftkit.data.randomness import Randomness
 from ftkit.data.replay import Replay
 from ftkit.data.stream import StreamPosition, num_positions
+from ftkit.data.stream_check import StreamCheck
 from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate, iterate_whole
 from ftkit.errors import ConfigError, JobMismatch
 from ftkit.manager import Manager, loader_interface, state_of
@@ -56,6 +57,7 @@ class Epochs:
         self._sets_epoch = sets_epoch
         self._open: dict[int, Epoch] = {}
         self._replay = Replay(manager, name)
+        self._check = StreamCheck(manager, name)
         self._use(loader)
         self._first_epoch = 0
         self._framework_epoch: int | None = None
@@ -231,6 +233,9 @@ class Epochs:
                 first = self._ledger.place.first_needed
             epoch.seek(first)
             epoch.length(first + 1)  # A stream begins, and skips its earlier batches, only when it is read.
+            if isinstance(epoch, StreamedEpoch) and begun.get("batch_size", 0) == batch_size_of(self.loader):
+                # In later epochs, a stream may depend on how the process has read the earlier ones.
+                self._check.verify(epoch, first, is_strict=number == self._first_epoch)
         self._total = epoch.total or epoch.declared or 0
         return epoch
 
@@ -345,6 +350,11 @@ class Epochs:
             **self._positions.state_dict(),
             "order": {} if self.lanes else self.source.state_dict(),
             "lanes": self.lanes and self.lanes.save(),
+            "next_batch": self._check.save(
+                self._open.get(self._ledger.place.epoch),
+                is_shared=self.source.is_shared,
+                is_reproducible=self._dealer.is_reproducible,
+            ),
         }
 
     def load_state_dict(self, state: Any) -> None:
@@ -374,13 +384,16 @@ class Epochs:
             ):
                 self._open.clear()
             self.source.load_state_dict(state["order"])
-        if self._ledger.place.within.position and bool(self.lanes) != bool(state.get("lanes")):
+        is_resume = state_of(self._manager).edits is not None
+        self._check.load(state.get("next_batch"), is_resume=is_resume)
+        is_revised = self.lanes is not None and self.lanes.revision > 0
+        if self._ledger.place.within.position and bool(self.lanes) != bool(state.get("lanes") or is_revised):
             raise JobMismatch(
                 f"the loader {self._name!r} cannot begin or cease to use ftkit.Lanes in the middle of an "
-                "epoch; finish the epoch with the original loader"
+                "epoch; finish the epoch with the original loader, or give ftkit.Lanes a `revision`"
             )
         if self.lanes:
-            self.lanes.load(state.get("lanes") or "{}", is_resume=state_of(self._manager).edits is not None)
+            self.lanes.load(state.get("lanes") or "{}", is_resume=is_resume)
         self._received = self.source, self.source.state_dict()
 
     def _released_place(self, state: Any) -> Place:

@@ -99,6 +99,10 @@ class StreamedEpoch:
         """Return the batch at `position`. An earlier call of `length` must have read it into memory."""
         return self._kept[position]
 
+    def ahead(self) -> tuple[int, Any] | None:
+        """Return the position and the content of the latest batch, unless the script may have changed it."""
+        return max(self._kept.items(), default=None) if self.total is None else None
+
     def seek(self, position: int) -> bool:
         """Free the batches before `position`, which are no longer needed.
 
