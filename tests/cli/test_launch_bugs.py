@@ -9,8 +9,16 @@ from typing import Any
 
 import pytest
 
+from ftkit.checkpoint.storage import Storage
 from ftkit.cli.main import main
+from ftkit.core.model import Finished, Quorum, QuorumMember, Version
+from ftkit.dashboard.account import account
+from ftkit.dashboard.overview import overview
 from ftkit.errors import FINAL_EXIT, SICK_EXIT
+from ftkit.etcd.client import Etcd, EtcdSettings
+from ftkit.etcd.keys import JobKeys, encode
+from ftkit.telemetry import event_log
+from ftkit.telemetry.event_log import Event
 from tests.cli.conftest import Start
 from tests.cli.test_launch import FAST, NO_ETCD, write
 
@@ -56,7 +64,7 @@ def job(etcd_url: str, fork_server: None) -> tuple[str, ...]:
             for end in ("counted", "break", "shut down")
         ),
         pytest.param("counted", 2, True, marks=pytest.mark.extended),
-        pytest.param("shut down", 1, True, marks=pytest.mark.slow),
+        pytest.param("shut down", 1, True, marks=pytest.mark.extended),
     ],
 )
 def test_a_failed_final_save_fails_the_launch_and_trains_nothing_again(
@@ -79,6 +87,40 @@ def test_a_failed_final_save_fails_the_launch_and_trains_nothing_again(
     for told in (answer("report"), answer("report", *more[1:])):
         assert told["state"] == "stopped"
         assert told["faults"][0]["error"].startswith("FileNotFoundError")
+
+
+FAILS_LATE = """
+import os, sys
+from ftkit.config import STATUS_PIPE
+from ftkit.keeper.status_pipe import StatusWriter
+writer = StatusWriter(os.environ[STATUS_PIPE], "trainer-0")
+writer.quorum_formed(3, ("trainer-0",), "i")
+writer.exiting(50, finished=True, asked=False, totals=None, directory=sys.argv[1])
+open("missing/final.pt", "w")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "command", [("launch", "--groups", 1, "--max-restarts", 0), ("run", "--replica-id", "trainer-0")]
+)
+def test_a_launcher_records_a_failure_that_comes_after_the_keepers_exit(
+    start: Start, script: Path, etcd_url: str, command: tuple[object, ...]
+) -> None:
+    name, saved, end = uuid.uuid4().hex, Storage(script.with_name("saved")), Version(3, 50)
+    members = {"trainer-0": "i"}
+    history = [Event(time=1.0, kind="quorum", members=members), Event(time=2.0, kind="finished", step=50)]
+    event_log.write(saved, history)
+    script.write_text(FAILS_LATE)
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
+        etcd.put(JobKeys(name).quorum, encode(Quorum(id=3, members=(QuorumMember("trainer-0", "i", end),))))
+        etcd.put(JobKeys(name).finished, encode(Finished(version=end)))
+        assert overview(etcd, name).state == account(history).state == "finished"
+        run = start(*command, "--etcd", etcd_url, "--job", name, "--", script, saved.location)
+        assert run.wait(100) == 1, run.text
+        assert overview(etcd, name).state == account(event_log.read(saved)[0]).state == "stopped"
+    (fault,) = account(event_log.read(saved)[0]).faults
+    assert fault.error.startswith("FileNotFoundError") == (command[0] == "launch")
 
 
 @pytest.mark.slow
