@@ -20,6 +20,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
+from ftkit.core.triage import Data
 from ftkit.data.dealer import Dealer
 from ftkit.data.epochs import Epoch, Epochs
 from ftkit.data.indexed import IndexedEpoch
@@ -306,7 +307,7 @@ class Batches(LoaderProxy):
         if is_shared:
             self._feed.deal(start, after, owners[: len(positions)], positions, count, label=label)
         else:
-            self._ledger.draw(after, Deal(start.epoch, takers, lambda _: spans, can_move=False, label=label))
+            self._ledger.draw(after, Deal(start.epoch, takers, lambda _: spans, Data.FIXED, label))
         self._index = start.index
         self.due = is_shared * within.position / (self._manager.planned_replicas() * self._feed.num_ranks)
         slot = owners.index((me, self._feed.rank))
@@ -345,6 +346,7 @@ class Batches(LoaderProxy):
             [at for span in spans for at in range(*span)],
             len(owners),
             label=lambda share: lanes.label(start.epoch, draw.spots[share : share + 1]),
+            mobility=Data.LENDABLE,
             skipped_in_lane=draw.num_skipped,
         )
         self._index = start.index

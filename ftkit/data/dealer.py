@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 
+from ftkit.core.triage import Data
 from ftkit.data.feed import Feed
 from ftkit.data.ledger import TRIES, Deal, Place
 from ftkit.data.stream import num_positions
@@ -70,19 +71,19 @@ class Dealer(Feed):
         count: int,
         *,
         label: Callable[[int], str],
-        skipped_in_lane: int | None = None,
+        mobility: Data = Data.MOVABLE,
+        skipped_in_lane: int = 0,
     ) -> None:
         """Record that the ranks `served` take these positions, while the others of `count` ranks stand in."""
         if not self.ledger.deals:
             self._own_ranks = []
             self._first_hash = 0
         takers = [taker for taker, _ in served]
-        in_lanes = skipped_in_lane is not None
         deal = Deal(
             start.epoch,
             takers,
             lambda i: [(positions[i], positions[i] + 1)],
-            not in_lanes,
+            mobility,
             label,
             skipped_in_lane,
         )
@@ -92,7 +93,7 @@ class Dealer(Feed):
         if own and len(self.ledger.deals) > 1:  # A copy that follows real batches is part of the gradient.
             own = len(self.ledger.deals) * (1 if self._runtime.copies > 1 else self.num_ranks)
         # The fillers of lanes add nothing to a gradient, so a partly idle replica keeps its weight.
-        weight = self.num_ranks if in_lanes and own else own
+        weight = self.num_ranks if mobility is Data.LENDABLE and own else own
         is_uneven = bool(self._ranks) or any(len(deal.takers) < count for deal in self.ledger.deals)
         self._passes.note_share(self._name, weight, is_uneven=is_uneven)
         if self.is_new("deal", start) and (after.epoch > start.epoch or self._is_weighted()):

@@ -45,18 +45,12 @@ class Feed(Feature):
 
     def mobility(self) -> Data:
         """Return how the replicas could swap the running step's batches."""
-        deals = self.ledger.deals
-        if not deals:
-            return Data.UNKNOWN
-        if self._runtime.shardings_differ() or any(
-            not d.can_move and d.skipped_in_lane is None for d in deals
-        ):
-            return Data.FIXED
-        return Data.MOVABLE if all(deal.can_move for deal in deals) else Data.LENDABLE
+        found = max((deal.mobility for deal in self.ledger.deals), default=Data.UNKNOWN)
+        return Data.FIXED if found and self._runtime.shardings_differ() else found
 
     def num_skipped_before(self) -> int:
         """Return how many batches were skipped directly before this rank's, in the same lane."""
-        return max((deal.skipped_in_lane or 0 for deal in self.ledger.deals), default=0)
+        return max((deal.skipped_in_lane for deal in self.ledger.deals), default=0)
 
     def describe_batches_of(self, replicas: Collection[str]) -> str:
         """Name the samples that these replicas have drawn in the running step."""

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from ftkit.core.triage import Data
 from ftkit.data.stream import Span, StreamPosition
 
 TRIES = 3
@@ -82,12 +83,12 @@ class Deal(NamedTuple):
     """The replica that takes each share. A replica may take several."""
     share: Callable[[int], Iterable[Span]]
     """Returns the positions of the share with the given number."""
-    can_move: bool = True
-    """Whether another replica could take a share. That is not so if each replica reads its own data."""
+    mobility: Data = Data.MOVABLE
+    """Whether another replica could take a share, borrow it from a lane, or not read it at all."""
     label: Callable[[int], str] = "share {}".format
     """Returns the words with which a user finds the samples of the share with the given number."""
-    skipped_in_lane: int | None = None
-    """How many batches were skipped directly before this rank's in its lane, or None without lanes."""
+    skipped_in_lane: int = 0
+    """How many batches were skipped directly before this rank's in its lane."""
 
     def held_by(self, is_wanted: Callable[[str], bool]) -> Iterator[Span]:
         """Yield the positions of the wanted replicas."""
@@ -151,7 +152,7 @@ class Ledger:
         if (after := self.after) is None:
             return
         present = set(voters)
-        movable = (deal for deal in self.deals if deal.can_move)
+        movable = (deal for deal in self.deals if deal.mobility is Data.MOVABLE)
         lost = [span for deal in movable for span in deal.held_by(lambda taker: taker not in present)]
         self.move_to(replace(after, within=after.within.without(lost)) if lost else after)
         self._agreed = {

@@ -5,6 +5,7 @@ from collections import Counter
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ftkit.core.triage import Data
 from ftkit.data.ledger import Deal, Ledger, Place
 
 STEPS = st.lists(
@@ -75,6 +76,6 @@ def test_each_planned_loop_has_the_planned_number_of_draws(steps, total, planned
 def test_the_batch_of_a_dead_replica_with_its_own_data_is_not_drawn_again():
     ledger = Ledger()
     spans, within = ledger.head.within.take(1, None)
-    ledger.draw(Place().drawn(within), Deal(0, "ab", lambda _: spans, can_move=False))
+    ledger.draw(Place().drawn(within), Deal(0, "ab", lambda _: spans, mobility=Data.FIXED))
     ledger.commit("a")
     assert ledger.place.first_needed == 1
