@@ -169,7 +169,7 @@ class Recorder:
                 self.trouble("hang", how)
             case ev.Frozen(on=True):
                 self.trouble("frozen", "a trainer's process was suspended")
-            case ev.Silence(on=True):
+            case ev.Silence(on=True) if self._trouble != "keeper":
                 self.trouble("etcd", "etcd has not renewed its lease in time")
             case ev.Changed(value=Departed() as gone) if self._leads:
                 name, start = gone.replica_id, gone.incarnation[-ID_LENGTH:]
@@ -197,7 +197,9 @@ class Recorder:
         if self._has_exited:  # The group gives up its lease on purpose.
             return
         self._notice_suspension()
-        if kind != self._trouble and not (self._trouble and kind in ("etcd", "lease")):
+        # A new keeper may find its lease expired, but an error from etcd is then a further fault.
+        symptoms = ("lease",) if self._trouble == "keeper" else ("etcd", "lease")
+        if kind != self._trouble and not (self._trouble and kind in symptoms):
             self._trouble = kind
             self._add_own(kind, text, at=time.time() - since_s)
         self._troubled_at = max(self._troubled_at, time.monotonic() + lasts_s)

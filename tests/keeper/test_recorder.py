@@ -62,3 +62,16 @@ sys.exit("torch" in sys.modules)
 def test_a_keeper_opens_the_directory_without_importing_torch(tmp_path):
     (tmp_path / "owner.json").touch()
     subprocess.run([sys.executable, "-c", OPENS, tmp_path], check=True)
+
+
+def test_an_error_from_etcd_is_a_further_fault_of_a_new_keeper(etcd_url, job):
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
+        folder = EtcdFolder(etcd, JobKeys(job))
+        log = recorder.Recorder(Settings.resolve(etcd=etcd_url, job=job), "1", SimpleNamespace(), folder)
+        log.take_over()
+        log.handled(ev.Silence(on=True))
+        log.trouble("lease", "expired")
+        log.trouble("etcd", "no answer")
+        log.close()
+        found = {event.kind: event.text for event in read(folder)[0]}
+    assert (found.keys(), found["etcd"]) == ({"keeper", "etcd"}, "no answer")
