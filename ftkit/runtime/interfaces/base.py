@@ -22,7 +22,6 @@ class StepInterface:
         self._copies = copies
         self.current_step = driver.current_step
         self.channel = driver.channel
-        self.log_event = step.quorums.log_event
         self.add_feature = step.quorums.features.add
 
     @property

@@ -28,6 +28,7 @@ class LoaderInterface(StepInterface):
         self.give_step_up = driver.give_step_up
         self.break_off_backward = step.collectives.break_off
         self.spend = step.quorums.timer.spend
+        self.log_event = step.quorums.log_event
         self.around_load = state.around_load.append
 
     def declare_data(self, has_ended: Callable[[], bool], close: Callable[[], None]) -> None:
