@@ -17,7 +17,10 @@ srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --no-kill --kill-on-bad-exit=0 --wai
     ftkit run --nnodes $((SLURM_JOB_NUM_NODES - 1)) --nproc-per-node "$SLURM_GPUS_ON_NODE" \
     --standby --health-check nvidia-smi -- "$@"
 code=$?
-srun --no-kill --kill-on-bad-exit=0 rm -rf "$FTKIT_SNAPSHOT_DIR"  # After a crash, snapshots would fill the memory.
+
+# After a crash, the snapshots would stay in memory. Slurm's variables still count the nodes that were lost.
+left=$(squeue --noheader --format=%D --jobs="$SLURM_JOB_ID")
+SLURM_JOB_NUM_NODES=$left srun --nodes="$left" --ntasks="$left" rm -rf "$FTKIT_SNAPSHOT_DIR"
 
 # srun returns the highest code of its tasks, which may come from a node that was replaced long ago.
 if ((code == 75 || (code != 0 && code != 2 && ${SLURM_RESTART_COUNT:-0} < 100))); then

@@ -25,7 +25,7 @@ while not os.path.exists("enough"):
     time.sleep(0.05)
 """
 SHARDED = """
-import os, sys, time, torch, torch.distributed as dist, ftkit
+import os, sys, time, zlib, torch, torch.distributed as dist, torch.distributed.fsdp, ftkit
 from torch.distributed.device_mesh import init_device_mesh
 
 dist.init_process_group("gloo")
@@ -58,7 +58,7 @@ else:
             if steps.committed:
                 print("pid", os.getpid(), "step", manager.current_step(), "standby" * is_standby)
             time.sleep(0.1)
-print("weights", [weight.to_local().tolist() for weight in model.parameters()])
+print("weights", zlib.crc32(str([weight.to_local().tolist() for weight in model.parameters()]).encode()))
 """
 
 

@@ -163,6 +163,7 @@ def test_a_lone_group_restarts_in_place_and_its_spare_host_replaces_a_lost_node(
     steps = training.steps(0)
     assert [record.step for record in steps].count(2) == 1, "only step 1 is stored, so snapshots were loaded"
     assert "ftkit" not in sandbox.run("ls", "/dev/shm").stdout
+    assert "conflicts with allocated node count" not in slurm.log(0), "the cleanup must survive a lost node"
     expected = list(itertools.islice(train.plain_weights(), steps[-1].step))
     for record in steps:
         assert record.weights == pytest.approx(expected[record.step - 1], abs=1e-12)
