@@ -175,7 +175,8 @@ class Run:
             self._runtime.join()
             if not self._runtime.counts:
                 self._choose_writer()
-                self._runtime.join(may_rehearse=not self._limits.are_reached)
+                if self._limits.are_reached:  # The rest of the script needs the job's own result.
+                    self._manager.join()
             is_stopped = bool(self._parts.unfinished) and self._repeat_evaluation()
             self._was_complete = is_stopped or self._limits.are_reached
         if self._was_complete:
