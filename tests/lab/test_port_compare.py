@@ -257,6 +257,15 @@ def test_a_log_that_all_replicas_write_fails_unless_the_references_ranks_share_i
 
 
 @pytest.mark.parametrize(
+    ("names", "step", "fails"),
+    [(("", "cache"), 0, False), (("", "cache"), 5, True), (("log-1", "log-2"), 0, True)],
+)
+def test_a_cache_may_be_built_by_any_one_replica(names, step, fails):
+    base = make(each=lambda s, p: {"written": {names[p]: False} if s == step and names[p] else {}})
+    assert bool(alarms(base, make(Kind.REFERENCE))) == fails
+
+
+@pytest.mark.parametrize(
     ("in_loop", "at_end", "asks", "fails"),
     [
         ({"log.txt": True}, {}, 1, True),

@@ -512,7 +512,12 @@ def _with_reference(base: Run, reference: Run, repeated: Run) -> Iterator[Findin
     ranks = base.plan.ranks
     ours, theirs = (_written(run, ranks) for run in (base, reference))
     is_shared = theirs.keys() & _written(reference, 0).keys()
-    if paths := set() if is_shared else {path for path in ours if not theirs or path in _written(base, 0)}:
+    first = _written(base, 0)
+    paths = ours.keys() & first.keys()
+    if not theirs:  # A file of the setup that only one replica writes may be a cache, built under a lock.
+        alike = {_NUMBER.sub("", path) for path in first}
+        paths |= {path for path in ours if _NUMBER.sub("", path) in alike} | _written(base, ranks, 1).keys()
+    if paths and not is_shared:
         text = f"every replica writes files such as {min(paths)}, unlike the reference's ranks"
         yield Finding(Verdict.FAILED, text, advice.WRITER)
     if not _overlap(base, reference):
