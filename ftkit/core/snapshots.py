@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
+import msgspec
+
 from ftkit.core.model import BROKEN, Version
 
 MOST_STARTS = 2
@@ -20,6 +22,15 @@ A lost host is no sign of that. Its counts vanish with it, so the count of the s
 """
 RETRY_INTERVALS = 10
 """How many intervals pass after a failure, because an attempt stalls training even if it fails."""
+
+
+class NewestSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="snapshot"):
+    """A replica group's newest snapshot. The ranks report it to the keeper, which adds it to `Stats`."""
+
+    step: int | None = None
+    time: float = 0.0
+    error: str = ""
+    """Why the last attempt has failed, or an empty string."""
 
 
 class Stage(Enum):

@@ -190,9 +190,12 @@ class _Story:
             for e in reversed(self._events)
             if e.kind == "exit" and (e.replica, e.incarnation) in members[:1]
         )
-        last = next(exits, None)
-        writer = last and Departed(
-            replica_id=last.replica, incarnation="", how=last.text, version=Version(0, last.step or 0)
+        writer = next(
+            (
+                Departed(replica_id=e.replica, incarnation="", how=e.text, version=Version(0, e.step or 0))
+                for e in exits
+            ),
+            None,
         )
         return ending(self._finished, writer, non_finite=self._non_finite_at == self.step)
 

@@ -24,9 +24,10 @@ from ftkit.core.goodput import Goodput, Totals
 from ftkit.core.heal_plan import Plan, plan
 from ftkit.core.model import Policy, Quorum, QuorumMember, Version
 from ftkit.core.quorum import Propose, View, decide, is_live, pending_ticket
+from ftkit.core.snapshots import NewestSnapshot
 from ftkit.core.stragglers import Straggler
 from ftkit.dashboard.job import Job, describe_hosts
-from ftkit.etcd.keys import NewestCheckpoint, NewestSnapshot, Stats
+from ftkit.etcd.keys import NewestCheckpoint, Stats
 from ftkit.groups.store import host_of
 
 if TYPE_CHECKING:

@@ -12,6 +12,7 @@ from ftkit.core.delta import Delta
 from ftkit.core.events import Section
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Abort, Control, Departed, Finished, JobConfig, Quorum, Record, Ticket
+from ftkit.core.snapshots import NewestSnapshot
 from ftkit.core.stragglers import Straggler
 
 logger = logging.getLogger(__name__)
@@ -24,15 +25,6 @@ The history has one record per quorum. If the records are large, fewer of them a
 store 2 GB in total.
 """
 _FEWEST_KEPT = 10
-
-
-class NewestSnapshot(msgspec.Struct, frozen=True, kw_only=True, tag="snapshot"):
-    """A replica group's newest snapshot. The ranks report it to the keeper, which adds it to `Stats`."""
-
-    step: int | None = None
-    time: float = 0.0
-    error: str = ""
-    """Why the last attempt has failed, or an empty string."""
 
 
 class Stats(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -12,7 +12,8 @@ from collections.abc import Callable
 from ftkit.config import Settings
 from ftkit.core.model import FRESH, Quorum
 from ftkit.core.quorum import View
-from ftkit.etcd.keys import NewestCheckpoint, NewestSnapshot
+from ftkit.core.snapshots import NewestSnapshot
+from ftkit.etcd.keys import NewestCheckpoint
 from ftkit.keeper.messages import CheckpointReport
 from ftkit.keeper.status_pipe import StatusWriter
 

@@ -23,10 +23,11 @@ from ftkit.core.failures import failure_after_training
 from ftkit.core.goodput import Totals
 from ftkit.core.hang import Verdict
 from ftkit.core.model import FRESH
+from ftkit.core.snapshots import NewestSnapshot
 from ftkit.errors import EtcdAuthError, EtcdError, EtcdNoSpace, FtkitError, GroupOver, KeeperError
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.folder import EtcdFolder
-from ftkit.etcd.keys import JobKeys, NewestSnapshot
+from ftkit.etcd.keys import JobKeys
 from ftkit.groups.store import host_of
 from ftkit.keeper import messages as msg
 from ftkit.keeper.absentees import FIRST_S, Absentees

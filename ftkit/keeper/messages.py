@@ -17,8 +17,8 @@ from ftkit.config import Settings
 from ftkit.core.events import RankEffect, RankEvent
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Quorum, QuorumMember, Run
+from ftkit.core.snapshots import NewestSnapshot
 from ftkit.core.stragglers import Straggler
-from ftkit.etcd.keys import NewestSnapshot
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -20,10 +20,11 @@ from ftkit.core.model import (
     Ticket,
     Version,
 )
+from ftkit.core.snapshots import NewestSnapshot
 from ftkit.dashboard.job import Job, parse
 from ftkit.dashboard.report import Dater, Report, report
 from ftkit.dashboard.text import duration, render, size, table
-from ftkit.etcd.keys import NewestCheckpoint, NewestSnapshot, Stats
+from ftkit.etcd.keys import NewestCheckpoint, Stats
 
 
 def member(i: int, incarnation: str = "i") -> Record:

@@ -246,8 +246,8 @@ def _alone(base: Run) -> Iterator[Finding]:
         is_shared = not differs
         if one.num_plateau_steps and one.state and not any("num_bad_epochs" in name for name in one.state):
             yield _failure(one, "a ReduceLROnPlateau is not in the state", advice.SCHEDULER)
-    if names := (_changed(first) - _changed(second)) & _private(base):
-        yield Finding(Verdict.FAILED, f"only the writer changes {_names(names)}", advice.ALL_CHANGE)
+    if own := (_changed(first) - _changed(second)) & _private(base):
+        yield Finding(Verdict.FAILED, f"only the writer changes {_names(own)}", advice.ALL_CHANGE)
     if first[0].has_loader and not base.plan.has_reference:
         yield from _shared_samples(base)
     if not base.has_ended:

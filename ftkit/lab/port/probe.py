@@ -45,7 +45,15 @@ from ftkit.lab.port.records import (
 from ftkit.lab.port.state import Averages, describe, summarize
 from ftkit.lab.port.torch_inside import surround
 from ftkit.launcher.standby_rank import run_script, use_script_path
-from ftkit.manager import Manager, keep_group, loader_interface, loops_of, passes_of, state_of
+from ftkit.manager import (
+    Manager,
+    adapter_interface,
+    keep_group,
+    loader_interface,
+    loops_of,
+    passes_of,
+    state_of,
+)
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.library_check import LibraryCheck
@@ -124,7 +132,7 @@ class Probe(Recorder, Feature):
             state_of(self._manager), has_framework=passes_of(self._manager).has_framework
         )
         self._summary.step = loader_interface(self._manager).current_step()
-        self._summary.is_within_iteration = passes_of(self._manager).turns.following > 0
+        self._summary.is_within_iteration = adapter_interface(self._manager).awaits_optimizer
         self._summary.own[UNREGISTERED] = describe(self._averages.tensors())
 
     def on_quorum(self) -> None:

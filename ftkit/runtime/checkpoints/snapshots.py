@@ -25,9 +25,8 @@ from ftkit.config.scrub import scrub
 from ftkit.core.checkpoints import Schedule
 from ftkit.core.model import Quorum, Record
 from ftkit.core.rank import Phase
-from ftkit.core.snapshots import Cycle, Stage, copied_parts
+from ftkit.core.snapshots import Cycle, NewestSnapshot, Stage, copied_parts
 from ftkit.errors import CheckpointError, ConfigError
-from ftkit.etcd.keys import NewestSnapshot
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.contents import Contents, Reason, version_of
 from ftkit.runtime.checkpoints.hosts import GROUP, STORED, Hosts
