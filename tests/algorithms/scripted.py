@@ -82,6 +82,9 @@ class ScriptedManager:
     def takers(self) -> tuple[str, ...]:
         return self.step_members()
 
+    def log_event(self, kind: str, text: str) -> None:
+        pass
+
     def section(self, name: str) -> nullcontext[None]:
         return nullcontext()
 

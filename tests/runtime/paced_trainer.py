@@ -15,7 +15,7 @@ from trainer import say  # trainer.py in this folder
 
 import ftkit
 from ftkit.core.role import Role
-from ftkit.manager import wrapper_interface
+from ftkit.manager import adapter_interface
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--until", default="")
@@ -106,7 +106,7 @@ with ftkit.Manager(**state) as manager:
         while manager.current_step() < args.steps and not os.path.exists(args.until):
             next(loop)
             step = manager.current_step()
-            if wrapper_interface(manager).role is not Role.REHEARSING:
+            if adapter_interface(manager).role is not Role.REHEARSING:
                 say(t=time.monotonic(), ok=step > before, step=step, n=manager.num_participants())
             before = step
             if step == args.save_at:

@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 import ftkit
 from ftkit.core.role import Role
-from ftkit.manager import wrapper_interface
+from ftkit.manager import adapter_interface, wrapper_interface
 from transport import wire
 
 
@@ -211,7 +211,7 @@ def main() -> None:
             inner.step = real
         else:
             optimizer.step()
-        if wrapper_interface(manager).role is Role.REHEARSING:
+        if adapter_interface(manager).role is Role.REHEARSING:
             continue
         state = [v for s in inner.state.values() for v in s.values() if torch.is_tensor(v)]
         say(
