@@ -154,7 +154,7 @@ class Contents:
         A checkpoint can copy these tensors in the background during the forward and backward passes. The list
         is empty with LocalSGD and DiLoCo.
         """
-        written = self._registry.divergence.exempt  # A sample would miss a write to a few of their rows.
+        written = self._registry.divergence.exempt  # The forward pass writes to them.
         return [] if self.local is not None else [t for t in self._registry.trained() if t not in written]
 
     def learned(self) -> list[torch.Tensor]:

@@ -18,6 +18,7 @@ import torch
 
 from ftkit.checkpoint import buffer
 from ftkit.checkpoint.share import Share, dense_parts, storages
+from ftkit.runtime.state.digest import fingerprint
 from transport.state.staging import beside_training
 
 logger = logging.getLogger(__name__)
@@ -28,8 +29,6 @@ SMALL_BYTES = 64 << 10
 A background copy needs a check that the tensor has not changed. For a small tensor, that check costs as much
 as the copy.
 """
-_SAMPLES = 64
-"""About how many elements of a vector are compared to detect a change. A matrix gives some from each row."""
 
 
 class Staging:
@@ -51,7 +50,7 @@ class Staging:
         self._share = share
         memory = storages(trained)
         self._later = {
-            part.entry.name: (tensor, _sample(tensor))
+            part.entry.name: (tensor, fingerprint(tensor))
             for part in share.parts
             if (tensor := part.source) is not None
             and tensor.nbytes > SMALL_BYTES
@@ -68,8 +67,8 @@ class Staging:
         changed = set(self._share.changed)
         for device in {tensor.device for tensor, _ in later.values()}:  # The host waits once for each device.
             pairs = {name: pair for name, pair in later.items() if pair[0].device == device}
-            with beside_training(device, own_stream=False):  # The samples must follow training's writes.
-                differs = [before.ne(_sample(tensor)).any() for tensor, before in pairs.values()]
+            with beside_training(device, own_stream=False):  # The reads must follow training's writes.
+                differs = [before.ne(fingerprint(tensor)).any() for tensor, before in pairs.values()]
                 changed.update(compress(pairs, torch.stack(differs).tolist()))
         return changed
 
@@ -87,18 +86,3 @@ def prepare_memory(trained: Iterable[torch.Tensor], writers: int) -> None:
             buffer.prepare(nbytes)
     except Exception as error:  # The checkpoint itself reports an unsupported tensor or a lack of memory.
         logger.debug("could not prepare the memory for the next checkpoint: %r", error)
-
-
-def _sample(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the bytes of a few evenly spaced elements of `tensor`.
-
-    Comparing two such samples can reveal that the tensor has changed. torch's version counter is not enough
-    for that, because it misses writes through `.data`. Such writes often change only a few rows, for example
-    those of an embedding's unused codes.
-    """
-    per_dim = max(2, round(_SAMPLES ** (1 / tensor.dim())))
-    steps = [
-        -(-length // per_dim) if dim or tensor.dim() == 1 else 1 for dim, length in enumerate(tensor.shape)
-    ]
-    some = tensor.detach()[tuple(slice(None, None, step) for step in steps)]
-    return some.clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)

@@ -35,6 +35,9 @@ An 8-byte element is read as two 32-bit halves. Otherwise its top bits would be 
 
 _LARGE, _LARGE_TOTAL = 1 << 20, 64 << 20
 
+_SAMPLES = 64
+"""About how many elements of a vector are in its fingerprint. A matrix gives some from each row."""
+
 WRAP = 1 << 62
 """The modulus of the numbers that `total` returns."""
 
@@ -104,6 +107,20 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
         found.update(zip(map(id, parts), rows.sum(1), strict=True))
     sums = [[found[id(part)] for part in whole] for whole in wholes]
     return [digest_of(filter(None, parts)) for parts in _read(sums)]
+
+
+def fingerprint(tensor: torch.Tensor) -> torch.Tensor:
+    """Return some bytes that change when a plain tensor does. The CPU does not wait for them.
+
+    torch's version counter is not enough, because it misses writes through `.data`. The sum of the memory
+    reveals a write to any element, and a few elements of each row reveal a permutation.
+    """
+    per_dim = max(2, round(_SAMPLES ** (1 / max(1, tensor.dim()))))
+    steps = [
+        -(-length // per_dim) if dim or tensor.dim() == 1 else 1 for dim, length in enumerate(tensor.shape)
+    ]
+    some = tensor.detach()[tuple(slice(None, None, step) for step in steps)]
+    return torch.cat([_flat(part).view(torch.uint8) for part in (some, _sum(tensor.detach()))])
 
 
 def total(

@@ -261,7 +261,7 @@ def test_each_training_of_a_script_has_its_own_checkpoints(
     assert (stored(tmp_path), stored(tmp_path / "training-2")) == ([2], [1])
 
 
-@pytest.mark.parametrize("changes", ["nothing", "parameter", "data", "row"])
+@pytest.mark.parametrize("changes", ["nothing", "parameter", "data", "row", "element"])
 def test_a_background_copy_holds_the_state_from_the_start_of_its_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, changes: str
 ) -> None:
@@ -275,6 +275,8 @@ def test_a_background_copy_holds_the_state_from_the_start_of_its_step(
         with torch.no_grad():
             if changes == "row":
                 model[0].weight.data[1].add_(0.5)
+            elif changes == "element":
+                model[0].weight.data[1, 1] += 0.5
             elif changes != "nothing":
                 (model[0].weight.data if changes == "data" else model[0].weight).mul_(0.5)
         changed.set()

@@ -189,6 +189,16 @@ def test_repeated_code_is_undone_or_reported(
     assert item.state[name].any() == ("too large to undo" in caplog.text) == is_too_large
 
 
+@pytest.mark.parametrize("dim", [0, 1])
+def test_a_permutation_that_is_too_large_to_undo_is_reported(dim: int, monkeypatch: Any, caplog: Any) -> None:
+    """It leaves the sum of the memory unchanged."""
+    monkeypatch.setattr(repeats, "MOST_BYTES", 0)
+    model = torch.nn.Linear(64, 64).double()
+    with ftkit.Manager(state={"model": model}, alone=True) as manager, repeats.undone(state_of(manager)):
+        model.weight.data.copy_(model.weight.data.flip(dim))
+    assert "too large to undo" in caplog.text
+
+
 @pytest.mark.parametrize("changes", [False, True])
 def test_any_change_after_save_checkpoint_gets_a_warning(changes: bool, tmp_path: Path, caplog: Any) -> None:
     stats = {"counts": np.zeros(5000), "best": float("nan")}
