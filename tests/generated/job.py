@@ -30,7 +30,6 @@ IMPORTS = {
     "lightning": _LIGHTNING,
 }
 """What the fork server of each front end imports."""
-_LEFT_ALONE = "the script has left its loop while this replica was joining"
 _starting = threading.Lock()
 
 
@@ -144,10 +143,6 @@ class Job(_Processes):
             if (self.folder / f"struck-{number}").exists():
                 self._carry_out(number)
                 number += 1
-            elif (index := self._left_loop_alone()) is not None:
-                for process in self._replicas[index]:
-                    process.kill()
-                self._replicas[index] = self._start(index, after=number - 1)
             elif has_ended:
                 return self._check_exits(self._replicas)
             else:
@@ -170,20 +165,13 @@ class Job(_Processes):
             self.processes.append(Process(spec, self.folder, env | ranks, **order))
         return self.processes[-spec.ranks :]
 
-    def _left_loop_alone(self) -> int | None:
-        """Return a joiner that has stopped early in its rehearsal, and asks for a restart as documented."""
-        for index, ranks in self._replicas.items() if self.spec.stops_early else ():
-            if any(one.child.poll() and _LEFT_ALONE in one.error() for one in ranks):
-                return index
-        return None
-
     def _has_exited(self, index: int) -> bool:
         return all(process.child.poll() is not None for process in self._replicas[index])
 
     def _check_exits(self, indices, unless: Path | None = None) -> None:
         """Raise if a process of these replicas has failed, unless that file announces a fault."""
         failed = [process for index in indices for process in self._replicas[index] if process.child.poll()]
-        if not failed or (unless and (unless.exists() or self._left_loop_alone() is not None)):
+        if not failed or (unless and unless.exists()):
             return
         error = failed[0].error()
         if error.startswith("ConfigError") and not any(one.notes("commit") for one in self.processes):
