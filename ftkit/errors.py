@@ -112,6 +112,26 @@ class Left(SystemExit):
     """This replica group has left the job gracefully, after a drain request or SIGTERM.
 
     This is a SystemExit with code 0, so a script that does not catch it exits successfully.
+
+    A replica that is asked to leave during a validation writes a checkpoint before its next validation batch.
+    That checkpoint deletes no older one. If only this replica leaves, its peers may have to wait while it
+    writes the whole state. The replica saves only at its next step in these cases:
+
+    * The weights have changed since the last step, for example to a moving average.
+    * Some of its ranks do not validate, or they never reach a batch within a second of each other.
+    * A step is unfinished, for example because gradients have been accumulated.
+    * The script's own loop never calls a model that ftkit wraps or that is in `state`, outside of compiled
+      code. Compile the model and not ftkit's wrapper. With several ranks, call the model itself and not only
+      its submodules.
+
+    With DiLoCo and LocalSGD, ftkit does not save during a validation. Call `manager.save_checkpoint()` and
+    `sync()` before a long one.
+
+    After a resume from such a checkpoint, the random numbers may differ from those of an undisturbed run. A
+    loop without `manager.epochs` or a `Trainer` may skip the code between the validation and the next step
+    once. When Lightning repeats the end of the epoch, ftkit restores the values of `self.log`, but not
+    torchmetrics or lists of outputs. It logs a hook that fails for that reason, and continues. Hugging Face
+    may call `on_epoch_end` twice for the last epoch.
     """
 
     def __init__(self, why: str) -> None:
@@ -143,7 +163,33 @@ class StepFailed(FtkitError):
 
 
 class StateDiffers(FtkitError):
-    """This replica keeps diverging from its peers, or keeps computing other steps than they do."""
+    """This replica keeps diverging from its peers, or keeps computing other steps than they do.
+
+    The replicas compare hashes of their weights and optimizer state at these times:
+
+    * every `digest_every` steps, over which large frozen CPU parameters are spread;
+    * after the first step of a replica that has healed;
+    * when the averaged gradients are NaN, infinite or close to overflowing, because one flipped bit could
+      otherwise corrupt all replicas;
+    * when training ends, if the replicas leave the manager within five seconds of each other. This check
+      heals nothing, because the script may have changed the model on purpose. A replica that differs is
+      logged, and does not write the final checkpoint.
+
+    The hashes leave out buffers, and parameters that the forward pass modifies. If the forward pass first
+    writes to a large frozen model through `.data` after the job's second step, the replicas report a
+    divergence and heal once. DiLoCo and LocalSGD have a separate check.
+
+    The state that most replicas hold wins. In a tie, a finite state wins, then the replica that has trained
+    longest without healing, and then the name that sorts first. A replica that diverges in two consecutive
+    checks raises this error.
+
+    The optimizers' hyperparameters are compared in every step. If one differs, the step is repeated before
+    any replica applies it, and a replica whose value still differs has diverged. A value in a GPU tensor is
+    compared only with the hashes, because reading it would stall the step.
+
+    Replicas may also keep disagreeing on a hyperparameter, the data position or the tensors to average. After
+    at most `2 * max_retries + 1` attempts, the recent joiner, or else the minority, raises this error.
+    """
 
     def __init__(self, replica_id: str, tensors: str = "", *, why: str = "") -> None:
         """Build a message that lists the likely causes and, if they are known, the tensors that differ.
@@ -167,7 +213,26 @@ class StateDiffers(FtkitError):
 
 
 class ReplicaSick(FtkitError):
-    """This replica was excluded by `check_gradients`, because only it keeps computing bad gradients."""
+    """This replica was excluded by `check_gradients`, because only it keeps computing bad gradients.
+
+    The check is on if any replica sets it. A replica is sick if it fails three times, or every few steps,
+    with batches that are fine in other attempts. If it returns, also after a resume, its norm may be only 4
+    times its peers' for eight steps, instead of 20 times.
+
+    Without a `GradScaler`, zeros are averaged in place of non-finite gradients, so `error_if_nonfinite` does
+    not end the healthy replicas. A `GradScaler` that overflows skips the update as usual. Repeats begin when
+    one replica's overflows have divided the scale by 4, or by 64 with lanes or fixed batches, or when the
+    scale is below 1.
+
+    A replica replays a lane to get another replica's batch. The limit of `3 * max_retries` bad batches in a
+    row also applies within one lane. A batch cannot move if each replica reads its own data, or if the groups
+    are sharded differently. Two faults then skip it, and after that limit only its replica raises
+    `StepFailed`. Without a loader of ftkit, skipping a batch zeroes its gradients, but keeps its effect on
+    buffers.
+
+    DiLoCo and LocalSGD compare no norms. A replica raises this error if they have dropped its non-finite
+    update ten times in a row and used its peers'. It raises `StepFailed` instead if it reads its own data.
+    """
 
 
 FINAL_ERRORS = (

@@ -144,6 +144,22 @@ class Manager(DeprecatedManagerNames):
         The code at the end of an epoch runs once per epoch, also across restarts and resumes. `number` is the
         job's total, so a second loop continues the count. `start` is the first epoch of a new job, for a
         script that has loaded a checkpoint of its own.
+
+        A replica that starts within an epoch runs the code before the data loop again. ftkit ignores
+        `add_param_group` there, and undoes other changes to the state from a copy in host memory, for which
+        the peers may have to wait. Beyond 2 GiB of state, a change to the largest tensors gets a warning
+        instead. Changes that follow a `next(iter(loader))` in that code are not undone.
+
+        After a resume at the end of an epoch, the data loop runs for one uncommitted batch, so that its
+        variables exist. After a `break` from the data loop, a checkpoint resumes inside that loop.
+
+        Without `planned_epochs`, an epoch takes more steps while a replica is absent. The schedulers that
+        ftkit has then wait at the last planned step of the last epoch, and one with `total_steps` also waits
+        outside of this loop. The length of a stream is known only after one pass. With a single pass, or with
+        lanes, only schedulers with `total_steps` wait, and ftkit warns.
+
+        If a joining replica alone breaks out of this loop or of `steps` in an uncommitted iteration, it fails
+        as soon as it runs or saves a model, asks for the writer, or exits. Its launcher then restarts it.
         """
         if start > self._loops.script.epoch:
             self._loops.move_to({"epoch": start})
@@ -201,6 +217,21 @@ class Manager(DeprecatedManagerNames):
         If this replica is behind, it receives the current state from its peers. Calling this method again has
         no effect. It raises the same errors as `start_step`. The replica does not rehearse, so the script may
         compute its position from the state.
+
+        A rehearsal is one uncommitted step that a joining replica runs alone, on a copy of a member's state
+        (docs/joining.md). There is none in these cases:
+
+        * The script first calls this method, `start_step` or `average_metrics`, because it may keep the
+          position that it reads then. To rehearse, enter the job through `epochs`, `steps`, a loader,
+          `zero_grad()` or a framework. If the script keeps the first step number from one of those, set
+          `rehearse=False`.
+        * The job is waiting for this replica.
+        * The replica has made no copy. It makes none if the groups shard the model differently, with a custom
+          transport, or if the member is busy, for example with an evaluation.
+
+        If the job begins another epoch during the rehearsal, this replica runs the rest of the old epoch's
+        body once, and ftkit undoes the effects on the schedulers and on the dicts in `state`. If the job has
+        finished meanwhile, the replica exits with code 0.
         """
         self._driver.join(may_rehearse=False)
 
@@ -236,6 +267,9 @@ class Manager(DeprecatedManagerNames):
         If the ranks of a group hold copies of the model, all of them must call this method. In a sharded
         group, call it on every rank with `by_all_ranks=True`. Otherwise the call covers only the same rank of
         each group, and a failure between steps also makes the call return the numbers unaveraged.
+
+        If the replicas block in different collective calls, ftkit warns and repeats the step after half a
+        second.
         """
         own = {n: float(v.detach() if isinstance(v, torch.Tensor) else v) for n, v in metrics.items()}
         with self._driver.channel() as channel:
@@ -246,6 +280,9 @@ class Manager(DeprecatedManagerNames):
 
         Before the loop, the call waits for the replicas that start together, and does not join the job. A
         replica that starts into a running job waits only for its own ranks.
+
+        A missing replica delays the first such call by `join_timeout`, and the first step does not wait for
+        it again.
         """
         if self._driver.closed:
             return
@@ -331,6 +368,22 @@ class Manager(DeprecatedManagerNames):
 
         Sections may be nested. An inner section without `timeout` keeps the outer limit.
 
+        Outside of sections, a replica that hangs between steps is killed after ten times the `timeout`
+        setting, or after `hang_grace` if that is later. The only live replica with the state is killed only
+        when `progress_timeout` or a section's `timeout` expires. Restarted replicas wait for its state for
+        ten times the `timeout` setting, or for the section's limit if that is longer. `ftkit evict --force`
+        ends that wait.
+
+        Hang detection has these further limits:
+
+        * No peer waits for a replica that rehearses before its join, so only `progress_timeout` or a
+          section's `timeout` ends a hang there.
+        * Peers that wait in `average_metrics` between steps notice a hang up to `heal_timeout` later.
+        * A hang on another node than the keeper's always gets the longer limit, because the keeper sees only
+          its own node's ranks.
+        * A signal handler that hangs during the launch of an NCCL collective is never noticed.
+        * A debugger's breakpoint looks like a hang, so raise `hang_grace` to debug a replica of a job.
+
         Raises:
             ConfigError: the name is empty, or `timeout` is not a positive number.
         """
@@ -343,6 +396,10 @@ class Manager(DeprecatedManagerNames):
         """Return the number of committed steps.
 
         With LocalSGD or DiLoCo, return the number of synchronizations that were applied to the model.
+
+        Prefer `steps` to a loop over `while manager.current_step() < total`. That loop begins a step before a
+        checkpoint is loaded, so ftkit discards the step if it could be one too many. A loop that tests its
+        limit only at the bottom can still train one extra step after a resume.
         """
         self._loops.note_read()
         return self._driver.current_step()
@@ -356,6 +413,11 @@ class Manager(DeprecatedManagerNames):
 
         The result covers the whole job, including the time before this replica started. It is None until this
         replica has committed two steps since it joined. The call needs no communication.
+
+        An interrupted step counts as productive for its usual duration. During a stall the goodput falls, but
+        the time gets a cause only after the next step. The loss of all hosts can misattribute one
+        `stats_interval`. The totals start from zero when a finished job trains again, when a new run starts
+        at step 0, and after `ftkit delete`.
         """
         totals = self._engine.meter.totals()
         return None if totals is None else totals.goodput()
@@ -469,6 +531,22 @@ class Manager(DeprecatedManagerNames):
         earlier random numbers. To avoid that, call `manager.seed(base + manager.start_step())`, which
         also replaces the generators that a checkpoint has restored. Use a separate generator
         for numbers that must be equal on all replicas.
+
+        If the script creates one random iterator before its loop, make that call first, after
+        `ftkit.prepare`. The replica then joins without a rehearsal. The call also gives new numbers to a run
+        that branches from a checkpoint.
+
+        A checkpoint holds each rank's global generators, and those that `state` refers to. They are restored
+        when the first step begins. A replica with a new `replica_id` gets a new seed, and a joining replica
+        keeps the script's global seeds. A generator in `state` stays equal on all replicas if it was equal,
+        and otherwise gets a new seed on the joining replica. Within `optimizer.step()`, all replicas draw the
+        same numbers.
+
+        A resume does not continue the numbers exactly in these cases:
+
+        * The loop draws numbers before the step begins, or seeds a generator only in its first step.
+        * A loader that ftkit does not divide shuffles with the same global generator that dropout uses.
+        * DiLoCo or LocalSGD wrote the checkpoint in the background.
         """
         name = f"{base}/{self.settings.group_rank}/{self.replica_id}".encode()
         seed = int.from_bytes(hashlib.blake2b(name, digest_size=8).digest(), "big") >> 1
@@ -544,6 +622,16 @@ class Manager(DeprecatedManagerNames):
         After the data loop of an epoch of `epochs`, the checkpoint resumes with the next epoch, unless the
         script has broken out of that loop.
 
+        ftkit also saves when the script calls `sys.exit` with 0, 75 or 143, but not with another code. Python
+        shows ftkit the code only in some places, such as inside `with manager:` or a `Trainer`. Elsewhere
+        ftkit saves after any `sys.exit`, but deletes no older checkpoint, and warns when it resumes from that
+        state.
+
+        A job deletes only the checkpoints from which its state descends. The host memory for the copy of the
+        state stays allocated between checkpoints. The kernel can reclaim it, except for the pinned memory
+        that GPU tensors need. After a kill, the next start may watch the directory for five seconds, to
+        confirm that no other job uses it.
+
         Raises:
             ConfigError: `checkpoint_dir` is not set.
         """
@@ -611,6 +699,21 @@ class Manager(DeprecatedManagerNames):
         The group that writes checkpoints also records that training has finished, provided that no exception
         is being handled. If a replica with the same `run_id` restarts later, it sees that record and exits
         instead of training again.
+
+        The end of the script has the same effect. `sys.exit()` has it only after `epochs`, `steps` or an
+        `ftkit.DataLoader` has ended. A replica ignores the record if its script has loaded a checkpoint of a
+        later step, or of the final step if the replica was started by hand.
+
+        If the writer fails after its loop, its restart raises `FailedAfterTraining`, unless it can resume
+        from a checkpoint. A lone replica knows that its loop has ended only from `epochs`, `steps` or
+        `ftkit.DataLoader`, or if it calls `is_checkpoint_writer()` after a `break` from one of the first two.
+        After any other loop, call this method before you save, or a failed save repeats the training.
+
+        A replica with work left continues after a peer has finished, if it has trained without interruption
+        for at least as long as that peer. With DiLoCo and LocalSGD, each replica decides for itself how long
+        it trains. A replica that has rejoined in an inner loop may attempt extra steps. ftkit discards them,
+        and raises `AlreadyFinished` after `3 * max_retries` of them. `with Manager(...)` suppresses that
+        exception.
         """
         self._engine.shutdown()
 
@@ -619,6 +722,10 @@ class Manager(DeprecatedManagerNames):
 
         A script may train several times, with one `with` block each time. If the peers have already moved on
         to a later block, the body of this block is skipped.
+
+        The replica then loads the final checkpoint of the skipped block. Without `checkpoint_dir`, and in
+        local training, the skipped model raises `JobMismatch` in its forward pass, until it gets weights or
+        becomes part of a later training's state.
         """
         self._engine.bootstrap.may_skip_training = True
         return self

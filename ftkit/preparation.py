@@ -67,6 +67,36 @@ def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_opt
     in turn, and each rank reads a stream in full. Under `torch.no_grad()`, every rank gets all batches. A
     loader may also be prepared in the body of `manager.epochs`, and then serves for that epoch.
 
+    These rules apply to less common loaders and samplers:
+
+    * Without a `DistributedSampler`, each epoch has the first rank's order, whatever the seeds. A joining
+      replica adopts a peer's state of a global generator from which the sampler draws.
+    * Outside of `manager.epochs`, ftkit calls `set_epoch` with the job's epoch. The script's first call then
+      sets the number of the first epoch, and its later calls have no effect.
+    * A joining replica iterates once per missed epoch over a custom sampler or a stream that has no
+      `set_epoch`.
+    * A sampler may be endless. If it has a `__len__`, a joining replica replays only its indices. Otherwise
+      it counts as a stream. A subclass of `DistributedSampler` with its own `__iter__` runs once per planned
+      rank.
+    * An overridden `__iter__` of the loader must yield one batch for each batch of the sampler. Batches
+      arrive in order even with `in_order=False`.
+    * A prefetching wrapper counts as a stream, and its `DistributedSampler` needs `num_replicas=1, rank=0`. A
+      script that discards its first batch looks like such a wrapper, so it needs `manager.epochs` and a
+      loader with a length. In such a loop, an unprepared wrapper only gets a warning until the data ends.
+    * `next(iter(loader))` before the loop does not move the position, but joins the job. To look at a batch
+      inside the loop, or before the model is prepared, make that call under `torch.no_grad()`.
+    * The `state_dict()` of a prepared `StatefulDataLoader` is the job's committed position. Keep other
+      streams and samplers out of your own checkpoints.
+    * A rank without a batch runs a copy of another one, with a weight of zero. With gradient accumulation or
+      several loaders, that copy can share a step with real batches. It then counts, as padding does under
+      DDP. With lanes, it counts only if the script draws it ahead, or together with another loader's batch.
+    * If a stream without lanes has changed, a resume warns. It refuses the stream if several replicas had
+      read the same first epoch.
+
+    While the script evaluates under `torch.no_grad()`, `len(loader)` counts all batches for a loader that it
+    has evaluated in this epoch. Once training has begun, it also does so for a loader on which the script has
+    never trained.
+
     Args:
         manager: the manager of this replica.
         objects: models, optimizers, schedulers, gradient scalers, and training loaders or other iterables of

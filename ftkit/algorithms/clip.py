@@ -36,6 +36,12 @@ def clip_grad_norm_(
     rank passes the parameters of its own stages. If the stages are not run by one of torch's schedules, pass
     the pipeline's mesh as `stages`.
 
+    Use this function instead of torch's for the gradients that the backward pass does not average:
+
+    * those of parameters outside any wrapped model, or of layers that were frozen when the model was wrapped;
+    * those that the script assigns to `.grad`;
+    * those that were accumulated under `no_sync()` without a final backward pass outside it.
+
     Raises:
         RuntimeError: `error_if_nonfinite` is set and the norm is NaN or infinite; all ranks raise it.
     """

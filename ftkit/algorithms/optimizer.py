@@ -84,7 +84,13 @@ class Optimizer(torch.optim.Optimizer):
     optimizer, so a scheduler may be built on either object. Clip gradients before `step`, as usual.
 
     If several optimizers get their gradients from the same backward pass, their updates are committed
-    together as one step. Such optimizers may be wrapped separately or passed as a list.
+    together as one step. Such optimizers may be wrapped separately or passed as a list. Between the `step()`
+    calls of separate wrappers, do not run an `allreduce` or a forward pass in training mode, because either
+    would begin a new step.
+
+    The script steps a scheduler that it has passed to `ftkit.prepare`, whereas this class steps its
+    `schedulers` after each committed update. For a scheduler that follows epochs or a metric, call
+    `register_scheduler(schedule, every_step=False)`, and step the scheduler yourself.
 
     For mixed precision, use `ftkit.GradScaler`. An infinity in one replica's gradients appears in the
     average, so all replicas skip the update. The step still counts as committed.

@@ -9,6 +9,23 @@ run differs, a second undisturbed run measures how much of that is noise.
 The runs have their own etcd, job and checkpoint directory, whatever the script or the environment names. The
 files that the script writes are put back after each run, but its loggers still reach their servers. Give it
 little data, so that it ends after two or three epochs and within --steps.
+
+Pass the --nproc-per-group and --devices-per-group of the real launch. Without the latter, each rank sees one
+GPU, which replicas may share over gloo. The reference needs one GPU per process. With --groups 1, the only
+fault is a total loss.
+
+The replicas' samples, validation data, random numbers and files must be as separate as the reference's. After
+a fault, the command also compares unregistered averages of the weights, and after the total loss the names of
+the saved files. The run with an absent replica keeps the script's seeds, which must not repeat batches.
+
+The runs use deterministic kernels where torch has them, and a value may differ by 30 times its noise. The
+verdict is inconclusive if the gradients need a tolerance above 1 percent, if the reference is not
+distributed, or if the script does not end within --steps.
+
+Other variables count only once they change a compared value. The check can miss the seed of a generator
+object, such as default_rng(0), and equal random numbers in a loader's workers. It turns off torch.compile, so
+give FlexAttention short sequences. Changes in hidden folders and lines that are appended to existing files
+are not put back. Checkpoints, and the logs of a check that is not ok, go to TMPDIR.
 """
 
 from __future__ import annotations

@@ -1,6 +1,14 @@
 """List, verify, export or copy the checkpoints in a directory.
 
 These commands only read the directory, so they are safe while a job is writing to it. They need no etcd.
+
+`export` leaves out values that are not dense tensors. An unsharded tensor subclass becomes its inner tensors,
+such as `weight.scale`, and a sharded one is an error. With DiLoCo and LocalSGD, the command writes the global
+parameters in float32. If DiLoCo has a list of fragments, the script must also put the whole model into
+`state`.
+
+`export --adapter` does not work for prompt tuning, nor for checkpoints of version 0.1.0. The folder holds
+embeddings only if they are in `modules_to_save`.
 """
 
 from __future__ import annotations

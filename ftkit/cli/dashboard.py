@@ -6,6 +6,10 @@ etcd, through a single watch, so any number of browsers can connect.
 
 There is no password, and by default only this machine can connect. For remote access, forward the port
 instead of listening on all addresses: ssh -L 8275:127.0.0.1:8275 HOST
+
+The page calls a job stalled after 5 seconds or 5 typical steps without a commit, and at the latest after the
+job's timeout, for which `ftkit status` always waits. The table keeps 50 lost replicas until they return. Only
+ftkit's launchers notice a script that fails after shutdown().
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 The job keeps a log of its events in its checkpoint directory, and the command needs nothing else. Without
 DIR, it reads the copy in etcd, which is shorter and is lost with etcd's data. The job may still be running.
+
+Faults that occur together share their cost. Brief suspensions, and stalls below the job's timeout, can go
+unnamed. The job keeps the newest 18 MB of its events in DIR/events, and the newest 2 MB in etcd, where the
+dashboard and `ftkit watch --history` read them. Training never waits for either copy. A job with alone=True
+keeps no log.
 """
 
 from __future__ import annotations

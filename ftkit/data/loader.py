@@ -165,6 +165,21 @@ class DataLoader:
     raises an exception for it. `num_skipped` counts the skipped samples. If one rank leaves out a batch, all
     ranks of its replica group must do so.
 
+    If a sample cannot be loaded, its exception ends a `for` loop, but a script that calls `next()` can catch
+    it. To leave out a batch with a non-finite loss, check the loss before `backward()`. A replica that fails
+    more than `max_retries` steps or batches in a row exits with its error. With `checkpoint_dir`, it first
+    saves the last committed step, unless its peers continue.
+
+    **Differences from torch's loader.** The shuffled order is not that of torch's `DistributedSampler`. A
+    batch can span two epochs, so only the very last one can be short, and it never has exactly one sample,
+    which BatchNorm would reject. `len()` counts the iterations of all `epochs`, or else of one, for the
+    current number of replicas. Streams, samplers, `drop_last=True` and `persistent_workers=False` are
+    refused. After a change to the dataset, call `close()` to restart the workers.
+
+    To accumulate by hand, draw several batches and use `no_sync()`. A loss that combines several batches in
+    one backward pass needs `accumulate`. If a step draws from two of these loaders, or from two
+    `ftkit.DistributedSampler`, a rank that gets no samples from one of them loses those from the other.
+
     Args:
         manager: the manager of this replica.
         dataset: an object with `__len__` and `__getitem__` (and optionally torch's `__getitems__`).

@@ -25,6 +25,21 @@ class Lanes(IterableDataset[object]):
     generators and WebDataset's shuffles for that. A new owner replays a lane from its start, or from a recent
     state if the lane has `state_dict` and `load_state_dict`. A lane's `set_epoch` is called if it has one.
 
+    A lane's state is checked against the next eight batches. If they differ, or if the state exceeds 32 KB,
+    the lane is replayed from its start. That is always so with WebDataset, `transform` or a shuffle buffer of
+    `datasets`. With a usable state, a fault replays at most 72 batches per lane.
+
+    Each worker reads one lane at a time, and a lane's last batch may be short. With fewer lanes than ranks,
+    several ranks read each lane. A rank that has run out of lanes, or only replays, runs a copied batch
+    without a gradient, so the last steps of an epoch are smaller. Each batch costs one small all-gather, so
+    all ranks must draw together.
+
+    After a network error, a broken read is retried for half a minute. It then raises `DataError` on each
+    replica that takes the lane.
+
+    Lanes refuse `skip`, `take`, `with_epoch`, `split_batches` and wrappers. A resume may change the numbers
+    of replicas and workers. It may also change the batch size, unless ranks share lanes.
+
     Args:
         source: a streaming dataset of Hugging Face `datasets`, a WebDataset pipeline, or a function from
             `(lane, num_lanes)` to a new iterable over the samples of that lane.

@@ -3,6 +3,9 @@
 In the first steps of each quorum, a forward hook hashes the inputs of the models. The hashes are added to the
 small all-reduce that ends each step, so the check needs no collective of its own. Later steps run without the
 hook.
+
+The check cannot see constant inputs, calls that bypass `forward`, or a `forward` that `torch.compile` traces
+from outside the wrapper.
 """
 
 from __future__ import annotations
