@@ -466,6 +466,7 @@ class Loops(Feature):
             has_finished=self._driver.has_finished, skips_tail=self._step.passes.has_framework
         )
         optional: dict[str, object] = {"last_tail": self._last_tail_numbers}
+        optional["renews_loaders"] = self.epoch_loaders.were_used
         optional["updates"] = script.num_iterations and [*self._step.passes.turns.lengths]
         if "stage" in found:
             found["rewind"] = self._tail_mark.export() if script.has_tail_mark else None
@@ -483,6 +484,7 @@ class Loops(Feature):
         self._watch.repeats_end = self.script.stage is Stage.TAIL
         self.pace.load_state_dict(position.get("pace"))
         self.epoch_loaders.load_state_dict(position.get("loaders", {}))
+        self.epoch_loaders.were_used |= position.get("renews_loaders", False)
         self._last_tail_numbers = position.get("last_tail", {})
         self._step.passes.turns.lengths[:] = position.get("updates", self._step.passes.turns.lengths)
         self._received_tail, self._saved = position.get("rewind"), None

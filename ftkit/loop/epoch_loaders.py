@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
+from zlib import crc32
 
 from ftkit.core.script import Script
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.state.generators import find_generators
 from ftkit.runtime.state.objects import Stateful
 from ftkit.runtime.step.training_step import TrainingStep
 
@@ -26,12 +28,24 @@ class EpochLoaders:
         self._received: dict[str, Any] = {}
         """The positions in the job's epoch that came from a peer or a checkpoint, by name."""
         self._are_stale = False
+        self.were_used = False
+        """Whether the job has trained on such a loader. This is replicated."""
+        self._next_epoch = 0
         self._attached: list[Feature] = []
         """The loaders' features that take part in the steps of `_period`, which is an epoch and a quorum."""
         self._period: object = None
 
     def begin_epoch(self) -> None:
-        """Forget the loaders, but not their positions if the job's epoch has already begun."""
+        """Forget the loaders, but not their positions if the job's epoch has already begun.
+
+        A new loader takes its seed from the global generators. These get new seeds if the script has missed
+        epochs, because a restarted process would otherwise shuffle as in the job's first epochs again.
+        """
+        epoch = self._script.epoch
+        if self.were_used and epoch > self._next_epoch:
+            for generator in find_generators({}, lambda: None).values():
+                generator.seed(generator.hash(crc32(b"%d" % epoch)))
+        self._next_epoch = epoch + 1
         self._received = self.state_dict()
         self.in_use = {}
         self._are_stale = False
@@ -57,7 +71,7 @@ class EpochLoaders:
         """Return the name of a loader on which the script trains. At first, give it the job's position."""
         name = next((name for name, one in self.in_use.items() if one is loader), f"new{len(self.in_use)}")
         if name not in self.in_use:
-            self.in_use[name] = loader
+            self.in_use[name], self.were_used = loader, True
             self._load(name)
         return name
 

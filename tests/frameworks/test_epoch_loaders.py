@@ -70,6 +70,28 @@ def test_a_suspended_replica_continues_in_the_loader_of_the_jobs_epoch(source):
     assert train(once(("after", 0, 1), do=lambda manager: state_of(manager).load(states[0]))) == train()
 
 
+def test_a_replica_that_has_missed_epochs_does_not_shuffle_as_in_the_first_one():
+    def orders(state=None):
+        torch.manual_seed(0)
+        net, found, states = nn.Linear(1, 1), [], []
+        with ftkit.Manager(alone=True) as manager:
+            model, optimizer = ftkit.prepare(manager, net, sgd(net))
+            if state:
+                manager.join()
+                state_of(manager).load(state)
+            for _ in manager.epochs(3):
+                states.append(copy.deepcopy(state_of(manager).save()))
+                for x in ftkit.prepare(manager, DataLoader(SAMPLES, 24, shuffle=True)):
+                    run(model, optimizer, [x])
+                    found.append(tuple(x.flatten().tolist()))
+        return found, states
+
+    first, states = orders()
+    later, _ = orders(states[1])
+    assert len(later) == 2
+    assert len({first[0], *later}) == 3
+
+
 def test_the_data_of_earlier_epochs_is_released(script):
     manager, model, optimizer = script[0], *ftkit.prepare(*script)
     datasets = []

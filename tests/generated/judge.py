@@ -193,7 +193,8 @@ def _check_samples(spec: Spec, steps: list[Step], *, is_whole: bool) -> None:
         least = len(samples) - padding if is_last or spec.drop_last else spec.samples
         different = len(set(samples))
         _require(different >= least, f"samples: pass {number} has {different} different samples, not {least}")
-    if spec.loader in ("sampler", "shuffle", "generator"):
+    repeats_order = spec.renews_loader and spec.front == "fabric"  # Each new loader sets the epoch 0.
+    if spec.loader in ("sampler", "shuffle", "generator") and not repeats_order:
         orders = [sorted(batches) for batches in passes]
         _require(len(_distinct(orders)) == len(orders), "samples: two passes were shuffled alike")
     return None

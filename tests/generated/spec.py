@@ -53,6 +53,8 @@ class Spec:
     samples: int = 32
     drop_last: bool = False
     workers: int = 0
+    renews_loader: bool = False
+    """Whether the head of each epoch prepares a new loader, as a curriculum does."""
     epochs: int = 3
     seeding: str = "common"
     """Also "none", or "rank" for a common seed for the model and `seed + rank` afterwards."""
@@ -132,6 +134,12 @@ def objection(spec: Spec) -> str:
     reasons = {
         "only a plain loop over steps draws its own batches": spec.loader == "none"
         and (spec.front != "plain" or has_epochs or spec.drop_last or spec.seeding == "rank"),
+        "only a loop over epochs can renew its loader, and a seeded one would repeat its order": (
+            spec.renews_loader and (not has_loop or spec.loader in ("none", "generator"))
+        ),
+        "a new loader cannot continue the pass of the previous one": spec.renews_loader
+        and spec.planned_epochs
+        and not spec.waits,
         "the framework makes the sampler": spec.loader == "sampler"
         and spec.front in ("accelerate", "trainer"),
         "Trainer makes the loader": spec.front == "trainer" and spec.loader in ("generator", "stream"),
@@ -216,7 +224,7 @@ def draw(seed: int) -> Spec:
         spec = changed(spec, **{name: value})
     if spec.loader == "sequential" and chance(0.6):
         spec = changed(spec, loader="shuffle")
-    return _with_faults(spec, dice)
+    return changed(_with_faults(spec, dice), renews_loader=chance(0.25))
 
 
 def _with_faults(spec: Spec, dice: random.Random) -> Spec:

@@ -40,6 +40,13 @@ FOUND = {
         planned_epochs=True,
         faults=(Fault("kill", 4, delay=24, absence=2),),
     ),
+    "a-new-loader-after-a-resume": Spec(
+        front="accelerate",
+        loader="shuffle",
+        renews_loader=True,
+        checkpoint_every=4,
+        faults=(Fault("total loss", 5),),
+    ),
     "sampler-of-one-rank": Spec(front="fabric", scheduler="step", planned_epochs=True),
 }
 """Small scripts for faults that seeds have found. They stay the same when the generator changes."""
