@@ -12,6 +12,7 @@ import random
 import signal
 import sys
 import time
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 
@@ -116,9 +117,14 @@ class Replica(Host):
             Path(f"ready-{self.order['after']}").touch()
 
         ftkit.Manager.__init__ = create_and_observe
-        if any(fault.victim == self.order["replica"] for fault in self._faults):
-            sys.settrace(self._trace)
         super().run()
+
+    def _arm(self, number: int) -> None:
+        """Count the points from here on. Tracing slows all calls down, so it begins only now."""
+        self._armed, self._delay = number, self._faults[number].delay
+        sys.settrace(self._trace)
+        for frame, _ in traceback.walk_stack(sys._getframe()):
+            frame.f_trace = self._trace(frame, "call", None)
 
     def _trace(self, frame, event: str, _: object) -> Callable | None:
         if frame.f_globals is not self.script:
@@ -152,7 +158,7 @@ class Replica(Host):
             is_victim = fault.victim == self.order["replica"] and self.order["is_last_rank"]
             has_recovered = not number or (back.exists() and done >= _struck_at(number - 1) + 2)
             if is_victim and has_recovered and done >= fault.step:
-                self._armed, self._delay = number, fault.delay
+                self._arm(number)
 
     def _await_victim(self, number: int) -> None:
         """Slow down when the victim is due, or this tiny job would end before its return."""
@@ -171,6 +177,7 @@ class Replica(Host):
         if self._delay >= 0 or (fault.kind == "error" and not is_in_step):
             return
         self._armed = None
+        sys.settrace(None)
         self.note("fault", number=number, place=place, step=self._manager.version.step)
         Path("striking").write_text(str(self._manager.version.step))
         Path("striking").rename(f"struck-{number}")
