@@ -57,6 +57,7 @@ LAYERS = {
     "ftkit.preparation": 6,
     "ftkit.accelerate": 7,
     "ftkit.lightning": 7,
+    "ftkit.ray": 7,
     "ftkit.torchft": 7,
     "ftkit.transformers": 7,
     "ftkit.launcher": 7,
@@ -94,6 +95,7 @@ ENVIRONMENT = {
     "ftkit.lab.bench.gpu_worker": "NCCL takes the choice of its transport from the environment only",
     "ftkit.groups.torch_nccl": "torch takes the switch of NCCL's watchdog from the environment only",
     "ftkit.launcher.standby_rank": "a standby is older than the port that its rank must find there",
+    "ftkit.ray": "Ray starts the workers, so the adapter sets the variables that a launcher would",
 }
 """Modules that touch the environment, with the reason."""
 
@@ -103,6 +105,7 @@ ENVIRONMENT_WRITERS = {
     "ftkit.lab.bench.gpu_worker",
     "ftkit.lab.bench.trainer",
     "ftkit.launcher.standby_rank",
+    "ftkit.ray",
 }
 """The modules among those that may also change the environment."""
 
