@@ -32,6 +32,7 @@ docs/local-training
 :hidden:
 docs/lightning
 docs/transformers
+docs/ray
 docs/torchft
 docs/nvidia-resiliency
 ```

@@ -352,7 +352,7 @@ class _TrainingBatches:
             return Batch(batches.index + 1, planned, batches.is_at_end, later_epochs)
         if planned and batches.index >= planned and not loops.script.is_running:
             loops.warn(_UNCOUNTED_OVERRUN, planned)
-        elif batches.due and later_epochs is not None and (later_epochs or batches.data_epoch):
+        elif batches.due and later_epochs is not None and (later_epochs or loops.script.epoch):
             return Batch(batches.index + 1, 0, batches.is_at_end, later_epochs, batches.due)
         elif later_epochs is not None and loops.small.schedules() and self._lacks_replicas():
             loops.warn(_NO_LENGTH)

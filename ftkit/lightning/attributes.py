@@ -72,7 +72,7 @@ class ChangedAttributes:
                 seen.add(id(source))
                 owners[name := f"{name}.dataset"] = source
         for number, callback in enumerate(trainer.callbacks):
-            if not _is_from_lightning(callback):  # Lightning's callbacks hold clocks and progress bars
+            if not is_from_lightning(callback):  # Lightning's callbacks hold clocks and progress bars
                 owners[f"callback{number} {type(callback).__name__}"] = callback
         for name, layer in module.named_modules():
             if name and not hasattr(layer, "distributed_available_fn"):  # a metric counts its own batches
@@ -80,7 +80,7 @@ class ChangedAttributes:
         return ((name, owner) for name, owner in owners.items() if hasattr(owner, "__dict__"))
 
 
-def _is_from_lightning(callback: Any) -> bool:
+def is_from_lightning(callback: Any) -> bool:
     """Return whether a callback derives from a built-in Lightning callback, such as a progress bar.
 
     The base classes `Callback` and `BaseFinetuning` do not count.

@@ -21,8 +21,13 @@ from ftkit.data.proxy import patched
 
 logger = logging.getLogger(__name__)
 
-OWN_ATTRIBUTES = {"_current_fx_name", "_metric_attributes", "_param_requires_grad_state", "_trainer"}
-"""The attributes of a LightningModule that Lightning itself changes during a fit."""
+BATCH_HOOKS = ("on_train_batch_end", "on_train_batch_start")
+
+OWN_ATTRIBUTES = {
+    *("_current_fx_name", "_metric_attributes", "_param_requires_grad_state", "_trainer"),
+    *BATCH_HOOKS,
+}
+"""The attributes of a LightningModule that Lightning or ftkit changes during a fit."""
 
 UNSAVED = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
 """Attributes of `ModelCheckpoint` that its `state_dict` leaves out.
@@ -220,13 +225,25 @@ def step_arguments(trainer: Any, batch: Any) -> OrderedDict[str, Any]:
     return loop._build_kwargs(OrderedDict(), batch, loop.batch_idx)  # type: ignore[no-any-return]
 
 
-def accumulate(trainer: Any, arguments: OrderedDict[str, Any], optimizer: Any) -> bool:
-    """Run forward and backward for a batch unless it is the last of its step. Return whether they ran."""
+def accumulate(trainer: Any, arguments: OrderedDict[str, Any], optimizer: Any) -> dict[str, Any] | None:
+    """Run forward and backward for a batch and return its output, or None if it is the last of its step."""
     loop = trainer.fit_loop.epoch_loop
     if not loop._should_accumulate():
-        return False
-    loop.automatic_optimization._make_closure(arguments, optimizer, loop.batch_idx)()
-    return True
+        return None
+    closure = loop.automatic_optimization._make_closure(arguments, optimizer, loop.batch_idx)
+    closure()
+    result = closure.consume_result()
+    return {} if result.loss is None else dict(result.asdict())
+
+
+def run_batch_hooks(trainer: Any, callbacks: list[Any], output: Any, before: Any, batch: Any) -> None:
+    """Call the hooks for the end of the batch `before`, and for the start of the batch just counted."""
+    module, index = trainer.lightning_module, trainer.fit_loop.epoch_loop.batch_idx
+    for name, arguments in zip(BATCH_HOOKS, ((output, before, index - 1), (batch, index)), strict=True):
+        with patched(module, _current_fx_name=name):
+            for callback in callbacks:
+                getattr(callback, name)(trainer, module, *arguments)
+            getattr(module, name)(*arguments)
 
 
 def keep_gradients(closure: Any) -> None:

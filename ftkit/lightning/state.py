@@ -133,6 +133,7 @@ class SharedState:
             # SWA's extra epoch for BatchNorm has no backward pass, and updates with the last gradients.
             "gradients": [p.grad for p in module.parameters()] if inside.skips_backward(trainer) else None,
             "accumulate_grad_batches": trainer.accumulate_grad_batches,
+            "hooked_batches": strategy.batch_hooks.num_done,
             "should_stop": bool(trainer.should_stop),
             "loaders_epoch": inside.loaders_epoch(trainer),
             "in_epoch": self._is_in_epoch,
@@ -252,6 +253,7 @@ class SharedState:
         strategy, trainer = self._strategy, self._trainer
         self.attributes.load(state["attributes"], layers=final)  # SWA's hook reads BatchNorm's momentum
         load_place(trainer, state)
+        strategy.batch_hooks.load(trainer, state.get("hooked_batches", 0))
         if not strategy.shards:
             _load_hooks(trainer, state)
         # SWA adds or replaces a scheduler in its hook, and a replica that joins after its last use has none.

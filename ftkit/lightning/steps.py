@@ -19,6 +19,7 @@ from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
+from ftkit.lightning.batch_hooks import BatchHooks
 from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import metrics_of, save_totals
@@ -55,6 +56,7 @@ class Steps(CommonStrategy):
         self._wrappers: list[Optimizer] = []
         self._num_batches = 0
         """The number of batches that have begun since the last committed step."""
+        self.batch_hooks = BatchHooks(partial(getattr, self, "_num_batches"))  # A lambda cannot be pickled.
         self._accumulates = False
         self._in_training_step = False
         self._torchmetrics: list[Any] | None = None
@@ -186,6 +188,7 @@ class Steps(CommonStrategy):
                 self._stepped.append(self._num_batches)
                 self._hold_schedulers(optimizer)
             self._num_batches = 0
+            self.batch_hooks.clear()
             return output
 
     @property
@@ -288,12 +291,14 @@ class Steps(CommonStrategy):
         All batches except the last are run here. Lightning's `closure` runs the last batch afterwards.
         """
         trainer = self.lightning_module.trainer
+        self.batch_hooks.num_done = max(self.batch_hooks.num_done, self._num_batches - 1)
         self._begin_again()
         self._accumulates = True
         arguments = self._draw()
-        while inside.accumulate(trainer, arguments, optimizer):
+        while (output := inside.accumulate(trainer, arguments, optimizer)) is not None:
             count_batches(trainer, ended=1)
-            arguments = self._draw()
+            before, arguments = arguments, self._draw()
+            self.batch_hooks.run_in_repeat(trainer, output, before["batch"], arguments["batch"])
         if self._num_batches > 1:
             inside.keep_gradients(closure)  # the failed step had one batch, at the end of a shorter epoch
         count_updates(trainer, begun=1)

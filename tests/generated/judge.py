@@ -110,6 +110,13 @@ def _has_fixed_length(spec: Spec) -> bool:
     return spec.planned_epochs or spec.front == "trainer" or spec.loader == "none"
 
 
+def _since_total_loss(job: Job) -> list[Process]:
+    """Return the processes that give the final model. An earlier one may have ended without storing it."""
+    faults = job.spec.faults[: len(_struck(job))]
+    last = max((number for number, fault in enumerate(faults) if fault.hits_all), default=-1)
+    return [process for process in job.processes if process.order["after"] >= last]
+
+
 def _committed(job: Job) -> list[Step]:
     """Return the steps of the final model. After a total loss, a step's last commit counts."""
     spec, steps = job.spec, []
@@ -117,7 +124,8 @@ def _committed(job: Job) -> list[Step]:
     votes.sort(key=lambda pair: pair[0]["time"])
     commits = [note for process in job.processes for note in process.notes("commit")]
     _require(commits, "steps: the job has committed no step")
-    for number in range(max(note["step"] for note in commits) + 1):
+    final = [note for process in _since_total_loss(job) for note in process.notes("commit")]
+    for number in range(max(note["step"] for note in final or commits) + 1):
         last = max(
             (note for note in commits if note["step"] == number), key=lambda n: n["time"], default=None
         )
@@ -242,7 +250,7 @@ def _check_rates(spec: Spec, rates: list[float], planned: list[float]) -> None:
 def _check_ends(job: Job, oracle: list[Process]) -> None:
     """Compare what each process holds at the end of its script, unless it has come too late to join."""
     expected = oracle[0].notes("end")[0]["values"]
-    ended = [process for process in job.processes if process.notes("end")]
+    ended = [process for process in _since_total_loss(job) if process.notes("end")]
     _require(ended, "end: no replica has reached the end of its script")
     for process in ended:
         if not (process.notes("commit") or job.spec.checkpoint_every) and process.order["after"] >= 0:

@@ -1,7 +1,6 @@
 """Generated scripts train the model of plain torch through their faults, and the port check is right."""
 
 import random
-from itertools import count, islice
 
 import pytest
 
@@ -47,37 +46,32 @@ FOUND = {
         checkpoint_every=4,
         faults=(Fault("total loss", 5),),
     ),
+    "a-new-stream-in-each-epoch": Spec(
+        loader="stream", renews_loader=True, scheduler="step", faults=(Fault("kill", 2, absence=2),)
+    ),
+    **{
+        f"lightnings-hooks-within-a-step-and-a-{fault.kind}": Spec(
+            front="lightning",
+            loader="shuffle",
+            samples=48,
+            accumulate=3,
+            values=("number",),
+            ema=True,
+            waits=fault.kind == "kill",
+            faults=(fault,),
+        )
+        for fault in (Fault("kill", 2, delay=11, victim=1), Fault("freeze", 2, delay=2, victim=1))
+    },
     "sampler-of-one-rank": Spec(front="fabric", scheduler="step", planned_epochs=True),
 }
 """Small scripts for faults that seeds have found. They stay the same when the generator changes."""
 pytestmark = pytest.mark.timeout(400)
 
 
-def is_settled(spec):
-    """Return whether enough specs of this kind have passed for a failure to point at a recent change.
-
-    Widen this after a long run of `scripts/generate.py` without a failure.
-    """
-    is_simple = spec.front == "plain" and spec.ranks == 1 and not (spec.workers or spec.stops_early)
-    kinds = {fault.kind for fault in spec.faults}
-    has_uneven_steps = spec.accumulate > 1 or (spec.loader, spec.scheduler) == ("stream", "step")
-    return (
-        is_simple
-        and kinds <= {"kill", "error"}
-        and not (has_uneven_steps and "kill" in kinds and not spec.waits)
-    )
-
-
-def fresh_seeds(number):
-    """Return seeds of settled specs that follow from the commit's hash."""
-    first = random.Random(commit()).randrange(10**9)
-    return [*islice((seed for seed in count(first) if is_settled(draw(seed))), number)]
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("number", range(FRESH))
 def test_a_script_of_this_commit_equals_plain_torch(number, etcd_url, tmp_path):
-    seed = fresh_seeds(FRESH)[number]
+    seed = random.Random(commit()).randrange(10**9) + number
     verdict = judge(draw(seed), tmp_path, etcd_url)
     assert verdict.outcome == "equal", f"{verdict}\nscripts/generate.py --seed {seed} --shrink"
 
