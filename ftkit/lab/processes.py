@@ -102,6 +102,10 @@ class Victim:
         struck = {pid: opened.pop(pid) for pid in self._pids(whom, chance) if pid in opened}
         for unused in opened.values():
             os.close(unused)
+        # A host is lost at once. Between two kills, the trainer could start a new keeper that survives it.
+        for descriptor in struck.values() if number == signal.SIGKILL and len(struck) > 1 else ():
+            with contextlib.suppress(ProcessLookupError):
+                send_signal(descriptor, signal.SIGSTOP)
         self._signal(number, struck)
         return (lambda: self._signal(signal.SIGCONT, struck)) if number == signal.SIGSTOP else None
 
