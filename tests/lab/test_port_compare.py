@@ -324,6 +324,26 @@ def test_a_resumed_job_must_write_the_files_whose_names_do_not_vary(names, expec
     assert verdict(base, run, repeated) == expected
 
 
+@pytest.mark.parametrize(
+    ("usual", "resumed", "expected"),
+    [
+        ("logs/v_0/metrics.csv", "logs/v_1/metrics.csv", "OK"),
+        ("logs/v_0/step-16", "logs/v_1/step-7", "FAILED"),
+        ("logs/step-16/weights", "logs/step-7/weights", "FAILED"),
+    ],
+)
+def test_only_a_folder_from_before_the_fault_may_get_a_new_number(usual, resumed, expected):
+    def writing(kind, files):
+        return make(kind, each=lambda s, p: {"written": {files[s]: False} if s in files and not p else {}})
+
+    base, repeated = (
+        writing(kind, {0: "logs/v_0/hparams.yaml", 16: usual}) for kind in (Kind.UNDISTURBED, Kind.REPEATED)
+    )
+    run = writing(Kind.LOSS, {16: resumed})
+    run.ends = {0: Update(), 1: Update()}
+    assert verdict(base, run, repeated) == expected
+
+
 @pytest.mark.parametrize(("drawn", "call"), [({"torch"}, "manager.seed"), (set(), "ftkit.Lanes")])
 def test_a_seed_is_advised_only_if_the_script_draws_random_numbers(drawn, call):
     base = make(batch=lambda s: [s], drawn=lambda s: drawn)

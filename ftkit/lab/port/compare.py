@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import math
+import os.path
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -362,7 +363,10 @@ def _through_fault(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
 
 
 def _missing_files(base: Run, run: Run, repeated: Run, fault: int) -> Iterator[Finding]:
-    """Check that a resumed job writes the files that both undisturbed runs have written after that step."""
+    """Check that a resumed job writes the files that both undisturbed runs have written after that step.
+
+    A folder that was in use before the fault may get a new number, as Lightning's `version_0` does.
+    """
     usual, again, found = (
         {
             path
@@ -372,7 +376,14 @@ def _missing_files(base: Run, run: Run, repeated: Run, fault: int) -> Iterator[F
         }
         for one, since in ((base, fault), (repeated, fault), (run, -1))
     )
-    if missing := (usual & again) - found:
+    early = {
+        os.path.dirname(path) for one in base.updates.values() if one.index <= fault for path in one.written
+    }
+    missing = (usual & again) - found
+    for folder in early:
+        renumbered = re.compile("^" + re.sub(r"\d+", r"\\d+", re.escape(folder)) + "/")
+        missing -= {folder + path[same.end() - 1 :] for path in found if (same := renumbered.match(path))}
+    if missing:
         fix = advice.COUNTER * any(_NUMBER.search(path) for path in missing)
         yield Finding(Verdict.FAILED, f"the resumed job has not written {_names(missing)}", fix)
 
