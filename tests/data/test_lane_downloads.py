@@ -2,7 +2,9 @@
 
 import gzip
 import http.server
+import sys
 import threading
+import time
 from functools import partial
 from pathlib import Path
 
@@ -57,6 +59,15 @@ def test_a_dropped_download_loses_no_sample_although_the_handler_ignores_errors(
     server.cuts = (len(server.data) * percent // 100 for percent in (0, 30, 10, 55, 0, 0, 75))
     assert Rank(lanes_of(server.url, wds.ignore_and_continue)).train().trained == [*range(40)]
     assert next(server.cuts, None) is None
+
+
+def test_the_bytes_of_a_broken_download_count_although_its_command_has_already_failed(server, monkeypatch):
+    """WebDataset's pipe discards them. Eight downloads that each get further would use up the retries."""
+    pipe = sys.modules["webdataset.gopen"].Pipe
+    check = pipe.check_status
+    monkeypatch.setattr(pipe, "check_status", lambda self: time.sleep(0.05) or check(self))
+    server.cuts = iter(range(2048, 9 * 2048, 2048))
+    assert Rank(lanes_of(server.url)).train().trained == [*range(40)]
 
 
 def test_a_pipeline_that_opens_and_expands_in_one_stage_continues_too(server):

@@ -44,7 +44,8 @@ class _Raw(io.RawIOBase):
     """Lets `io` buffer a stream that has only `read`, such as WebDataset's pipes."""
 
     def __init__(self, stream: Any) -> None:
-        self._stream = stream
+        # A pipe's own `read` discards what it has received if the command has failed meanwhile.
+        self._stream = getattr(stream, "stream", stream) if hasattr(stream, "wait_for_child") else stream
 
     def readable(self) -> bool:
         return True
