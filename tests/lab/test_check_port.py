@@ -142,8 +142,9 @@ def test_a_planted_mistake_is_reported_with_its_step_value_and_fix(check, mistak
 
 
 @extended
-@pytest.mark.parametrize("name", sorted({path.stem for path in EXAMPLES.glob("*.py")} - {"ddp"}))
+@pytest.mark.parametrize("name", sorted({path.stem for path in EXAMPLES.glob("*.py")} - {"ddp", "ray_train"}))
 def test_no_example_raises_an_alarm(check, name):
+    """Ray's example starts its own workers, and runs only in the closed network of tests/deploy."""
     imports = {"finetuning": ("transformers.trainer",), "forecasting": ("pytorch_forecasting",)}
     flags = ("--reference", EXAMPLES / "ddp.py") if name == "ddp_ported" else ()
     with warm.forking(imports.get(name, ())):
