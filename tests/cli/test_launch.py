@@ -348,7 +348,9 @@ def test_launch_reports_an_etcd_outage_and_its_end(start: Start, script: Path, o
     run.says(f"waiting for etcd: no etcd server at {own_etcd.url} can be reached")
     own_etcd.thaw()
     run.says("etcd answers now")
-    run.says("trainer-0, trainer-1: waiting for the script to join job default")
+    run.says("trainer-1: waiting for the script to join job default")
+    # The groups share a line only if their waits become long enough in the same tick.
+    assert re.search("trainer-0(, trainer-1)?: waiting for the script to join job default", run.text)
     run.signal(signal.SIGINT)
     assert run.wait() == 0
     assert "stopped by SIGINT before any group had joined job default" in run.text
