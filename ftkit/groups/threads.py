@@ -39,6 +39,8 @@ def _join() -> None:
     global _ends
     _ends = True
     until = time.monotonic() + _LAST_WAIT_S
-    for thread in threading.enumerate():
-        if isinstance(thread, TorchThread) and thread.is_alive():
-            thread.join(max(0.0, until - time.monotonic()))
+    # A thread may start another before it ends, for example to free its process group.
+    while (left_s := until - time.monotonic()) > 0 and (
+        alive := [one for one in threading.enumerate() if isinstance(one, TorchThread) and one.is_alive()]
+    ):
+        alive[0].join(left_s)
