@@ -113,7 +113,9 @@ def _has_fixed_length(spec: Spec) -> bool:
 def _since_total_loss(job: Job) -> list[Process]:
     """Return the processes that give the final model. An earlier one may have ended without storing it."""
     faults = job.spec.faults[: len(_struck(job))]
-    last = max((number for number, fault in enumerate(faults) if fault.hits_all), default=-1)
+    # After a fault in the last step, the job may finish. The processes that start later then exit at once.
+    too_late = {one.order["after"] for one in job.processes if "nothing is left to do" in one.log()}
+    last = max((n for n, fault in enumerate(faults) if fault.hits_all and n not in too_late), default=-1)
     return [process for process in job.processes if process.order["after"] >= last]
 
 
