@@ -28,6 +28,12 @@ class Held(NamedTuple):
 
     The value is 0 if the replica has trained from the start, and `_SPOILED` if its state is not finite.
     """
+    place: int = 0
+    """A number that identifies where the script is between two steps.
+
+    One script may have edited its weights at the head of an epoch, while another has yet to begin that epoch.
+    Their states differ although neither is wrong.
+    """
 
 
 NOTHING = Held(0, 0)
@@ -66,12 +72,15 @@ def without_drifted(made: Plan, quorum: Quorum, replica_id: str, held: Sequence[
         entry.replica_id for entry, state in zip(quorum.members, held, strict=True) if state.digest == right
     }
     ids = [entry.replica_id for entry in quorum.members]
+    places = {state.place for state in held if state.digest == right}
     return msgspec.structs.replace(
         made,
         sources=tuple(r for r in ids if r in whole),
         healing=tuple(r for r in ids if r not in whole),
         heals=replica_id not in whole,
-        drifted=tuple(r for r, h in zip(ids, held, strict=True) if r not in whole and h.digest),
+        drifted=tuple(
+            r for r, h in zip(ids, held, strict=True) if h.digest not in (0, right) and h.place in places
+        ),
     )
 
 
@@ -123,12 +132,12 @@ class Drift:
         """
         return self.every > 0 and (self.found or (bool(made.healing) and len(made.sources) > 1))
 
-    def held(self, digest: int, *, finite: bool = True) -> Held:
+    def held(self, digest: int, *, finite: bool = True, place: int = 0) -> Held:
         """Return what this replica contributes to a comparison of states, given its state hash.
 
         Call this method only if the replica has the newest state version.
         """
-        return Held(digest, self._healed_at if finite else _SPOILED)
+        return Held(digest, self._healed_at if finite else _SPOILED, place)
 
     def compared(self, made: Plan, replica_id: str) -> None:
         """Record the result of a comparison of state hashes. `made.drifted` lists the diverged replicas."""

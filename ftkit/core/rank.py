@@ -622,14 +622,16 @@ class Rank:
             return False
         return self.trains_since is not None or not self.plan.heals  # a checkpoint is not the live state
 
-    def holding(self, digest: int, *, finite: bool = True) -> list[int]:
+    def holding(self, digest: int, *, finite: bool = True, place: int = 0) -> list[int]:
         """Encode this replica's state hash as integers, so that the replicas can compare their states.
 
         `digest` is the hash of the whole replica group's state. A replica that is behind sends zeros instead.
-        The caller combines the integers with a MAX all-reduce, and passes the result to `compared`.
+        `place` identifies the part of the script's loop. The caller combines the integers with a MAX
+        all-reduce, and passes the result to `compared`.
         """
         assert self.quorum is not None, "there are members"
-        own = self.drift.held(digest, finite=finite) if self.is_up_to_date else NOTHING
+        place = place << 24 | self.question % (1 << 24)
+        own = self.drift.held(digest, finite=finite, place=place) if self.is_up_to_date else NOTHING
         return [n for s in self.quorum.members for n in (own if s.replica_id == self.replica_id else NOTHING)]
 
     def compared(self, numbers: Sequence[int]) -> Plan:
@@ -640,7 +642,7 @@ class Rank:
         """
         assert self.quorum is not None, "there are members"
         assert self.plan is not None, "the rendezvous has succeeded"
-        held = [Held(*pair) for pair in zip(numbers[::2], numbers[1::2], strict=True)]
+        held = list(map(Held, numbers[::3], numbers[1::3], numbers[2::3]))
         self.plan = made = without_drifted(self.plan, self.quorum, self.replica_id, held)
         self.drift.compared(made, self.replica_id)
         self.phase = Phase.HEALING if made.healing else Phase.READY

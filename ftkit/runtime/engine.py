@@ -20,7 +20,7 @@ import torch
 from ftkit.config import Settings
 from ftkit.config.addresses import Address
 from ftkit.core.role import Role
-from ftkit.core.script import Exit, Script
+from ftkit.core.script import Exit, Script, Stage
 from ftkit.errors import (
     AlreadyFinished,
     ConfigError,
@@ -212,6 +212,7 @@ class Engine:
         self.adapters = AdapterInterface(*parts, self.standing, self.writer)
         self.script = Script()
         """Where the script is in its loops. The runtime only reads this."""
+        self._healer.place = lambda: len(Stage) * self.script.epoch + self.script.stage
         self.succession = Succession(
             self.driver,
             self.step,

@@ -36,7 +36,7 @@ def test_the_hash_of_a_group_changes_when_one_rank_diverges() -> None:
     assert 0 < digest_of([]) < 1 << 62
 
 
-def meet(number: int, digests: dict[str, int], ranks: dict[str, Rank]) -> None:
+def meet(number: int, digests: dict[str, int], ranks: dict[str, Rank], **places: int) -> None:
     """Let the members enter a quorum, and exchange their hashes if that is the next phase."""
     entries = tuple(QuorumMember(name, name, rank.version) for name, rank in ranks.items())
     for rank in ranks.values():
@@ -46,7 +46,9 @@ def meet(number: int, digests: dict[str, int], ranks: dict[str, Rank]) -> None:
     for rank in ranks.values():
         rank.met(greetings)
     if all(rank.phase is Phase.COMPARING for rank in ranks.values()):
-        told = highest([rank.holding(digests[name]) for name, rank in ranks.items()])
+        told = highest(
+            [rank.holding(digests[name], place=places.get(name, 0)) for name, rank in ranks.items()]
+        )
         for rank in ranks.values():
             rank.compared(told)
 
@@ -182,3 +184,14 @@ def test_salvaging_a_step_does_not_wait_for_a_hash() -> None:
         rank.apply_group_status(rank.group_status(0.0, can_salvage=True), 0.0)
     meet(9, EQUAL, ranks)
     assert {rank.phase for rank in ranks.values()} == {Phase.COMPUTING}
+
+
+@pytest.mark.parametrize(("place", "question", "drifted"), [(0, 0, ("b",)), (1, 0, ()), (0, 1, ())])
+def test_a_member_elsewhere_in_its_loop_heals_but_has_not_diverged(place, question, drifted) -> None:
+    """It has edited its weights in an epoch that its peer had yet to begin when a third joined."""
+    ranks = {name: Rank(name, digest_every=50) for name in "abc"}
+    for name in "ab":
+        ranks[name].version, ranks[name].trains_since = Version(1, 4), 0
+    ranks["b"].note_question(question)
+    meet(2, {"a": 7, "b": 8, "c": 9}, ranks, b=place)
+    assert {(rank.plan.healing, rank.plan.drifted) for rank in ranks.values()} == {(("b", "c"), drifted)}

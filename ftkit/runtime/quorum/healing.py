@@ -87,6 +87,8 @@ class Healer:
         """The tensors that a joiner may copy early, or None in local training or with another transport."""
         self.show_progress: Callable[[int, int], None] = lambda done, total: None
         """A callback that receives the finished and the total bytes of a long transfer."""
+        self.place: Callable[[], int] = int
+        """A callback that returns a number for the script's epoch and its stage in it."""
         self._hyperparameters = ""
         """A description of the hyperparameters that differed before the last comparison."""
         self._lock = threading.Lock()
@@ -160,7 +162,7 @@ class Healer:
             self._repair_copies(rank)
             return self._exchange_digests(rank)
         numbers = self._together(self._exchange_digests, rank)
-        if len(set(numbers[::2]) - {0}) > 1 and self._connections.shard_table is None:
+        if len(set(numbers[::3]) - {0}) > 1 and self._connections.shard_table is None:
             self._together(examine, highest)
             numbers = self._exchange_digests(rank, differ=True)  # they may have exempted more parameters
         return numbers
@@ -252,7 +254,8 @@ class Healer:
             digest = self.digest() * rank.is_up_to_date
         elif rank.is_up_to_date:
             digest = digest_of(self._connections.gather(self.digest()))
-        return self._connections.votes.highest(rank.holding(digest, finite=finite), timeout_s=self._timeout_s)
+        own = rank.holding(digest, finite=finite, place=self.place())
+        return self._connections.votes.highest(own, timeout_s=self._timeout_s)
 
     @rare_collections()
     def heal(self, plan: Plan, records: Mapping[str, Record], rank: Rank) -> Progress | None:
