@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from ftkit.loop.savepoint import Savepoint
-from ftkit.runtime.state.digest import fingerprint, plain_tensors
+from ftkit.runtime.state.digest import plain_tensors, sketch
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.tree import tensors_in
@@ -69,11 +69,11 @@ def undone(state: StateRegistry) -> Iterator[None]:
     limit = next((size for size, total in totals if total > MOST_BYTES), math.inf)
     large = [tensor for tensor in tensors if tensor.nbytes >= limit]
     before = Savepoint(on_host=True).add(parts, state.load_parts, below=limit)
-    prints = [*map(fingerprint, large)]
+    sketches = [*map(sketch, large)]
     yield
     if not before.equals(_script_parts(state)):
         before.restore()
-    if not all(map(torch.equal, map(fingerprint, large), prints)):
+    if not all(map(torch.equal, map(sketch, large), sketches)):
         logger.warning(_TOO_LARGE)
 
 

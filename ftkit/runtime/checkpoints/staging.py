@@ -18,7 +18,7 @@ import torch
 
 from ftkit.checkpoint import buffer
 from ftkit.checkpoint.share import Share, dense_parts, storages
-from ftkit.runtime.state.digest import fingerprint
+from ftkit.runtime.state.digest import sketch
 from transport.state.staging import beside_training
 
 logger = logging.getLogger(__name__)
@@ -50,7 +50,7 @@ class Staging:
         self._share = share
         memory = storages(trained)
         self._later = {
-            part.entry.name: (tensor, fingerprint(tensor))
+            part.entry.name: (tensor, sketch(tensor))
             for part in share.parts
             if (tensor := part.source) is not None
             and tensor.nbytes > SMALL_BYTES
@@ -68,7 +68,7 @@ class Staging:
         for device in {tensor.device for tensor, _ in later.values()}:  # The host waits once for each device.
             pairs = {name: pair for name, pair in later.items() if pair[0].device == device}
             with beside_training(device, own_stream=False):  # The reads must follow training's writes.
-                differs = [before.ne(fingerprint(tensor)).any() for tensor, before in pairs.values()]
+                differs = [before.ne(sketch(tensor)).any() for tensor, before in pairs.values()]
                 changed.update(compress(pairs, torch.stack(differs).tolist()))
         return changed
 

@@ -36,7 +36,7 @@ An 8-byte element is read as two 32-bit halves. Otherwise its top bits would be 
 _LARGE, _LARGE_TOTAL = 1 << 20, 64 << 20
 
 _SAMPLES = 64
-"""About how many elements of a vector are in its fingerprint. A matrix gives some from each row."""
+"""About how many elements of a vector are in its sketch. A matrix gives some from each row."""
 
 WRAP = 1 << 62
 """The modulus of the numbers that `total` returns."""
@@ -109,7 +109,7 @@ def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
     return [digest_of(filter(None, parts)) for parts in _read(sums)]
 
 
-def fingerprint(tensor: torch.Tensor) -> torch.Tensor:
+def sketch(tensor: torch.Tensor) -> torch.Tensor:
     """Return some bytes that change when a plain tensor does. The CPU does not wait for them.
 
     torch's version counter is not enough, because it misses writes through `.data`. The sum of the memory
