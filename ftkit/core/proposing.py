@@ -100,5 +100,11 @@ class Proposing:
         # A planned change may race with a member that finishes, and must not delete its report.
         finished_revision = seen.finished_revision if at_work is None else None
         return ev.PutQuorum(
-            quorum, seen.quorum_revision, decision.absent, by_time, finished_revision, replaces=seen.quorum
+            quorum,
+            seen.quorum_revision,
+            decision.absent,
+            by_time,
+            finished_revision,
+            replaces=seen.quorum,
+            if_untraced=decision.if_untraced,
         )

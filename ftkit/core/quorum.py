@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
@@ -33,6 +34,13 @@ MAX_ABSENT = 100
 
 A new quorum may drop replicas that have disappeared from etcd. The transaction that writes the quorum checks
 that they have not come back. etcd allows only 128 conditions per transaction.
+"""
+
+RETURN_S = 5.0
+"""The seconds for which a replica must itself have missed the members before it takes over early.
+
+Their traces also expire while etcd is cut off from everyone. Live members then reconnect within this time.
+It is at most a quarter of `takeover_after`.
 """
 
 
@@ -72,6 +80,8 @@ class View(msgspec.Struct, kw_only=True):
     This is set when the quorum in etcd disappears or is replaced by an older one. etcd may then also have
     lost newer quorums that this process never saw.
     """
+    trusts_traces: bool = False
+    """Whether this replica may take over early; see `Propose.if_untraced`. An outage of etcd ends that."""
 
 
 class Propose(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,6 +96,12 @@ class Propose(msgspec.Struct, frozen=True, kw_only=True):
     """The members that the new quorum excludes because their etcd keys have been missing for a long time.
 
     The proposal is valid only while those keys are still missing.
+    """
+    if_untraced: bool = False
+    """Whether the proposal is valid only if etcd holds no trace of the members in `absent`.
+
+    A member's trace is a key that outlives its registration by at least `takeover_after`. A replica that
+    starts long after a total loss thus learns that the wait is already over.
     """
 
 
@@ -195,7 +211,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     wait = _wait_for_last_holder(view, tickets, best)  # rule 4
     if wait is not None:
         return wait
-    given_up = []
+    given_up, is_early = [], False
     newest = max((candidates[r].version for r in old), default=BROKEN)
     if not old or (view.quorum is not None and newest < view.quorum.newest()):  # rule 4
         asking = {(r, ticket.incarnation) for r, ticket in candidates.items()}
@@ -203,7 +219,10 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
         begun = min((view.tickets_seen.get(r, now) for r in old), default=None)
         wait = _wait_to_replace(view, given_up, policy, now, begun)
         if wait is not None:
-            return wait
+            early_at = math.inf if old else _early_takeover_at(view, given_up, policy)
+            if now < early_at:
+                return Wait(reason=wait.reason, until=wait.until and min(wait.until, early_at))
+            is_early = True
     reason = describe({s.replica_id for s in entries}, set(chosen), joined=set(chosen) - set(old))
     if not old:
         wait = _wait_to_lead(view, candidates, chosen, policy, now)
@@ -219,6 +238,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
         members=tuple(QuorumMember(r, candidates[r].incarnation, candidates[r].version) for r in chosen),
         reason=reason,
         absent=tuple(s.replica_id for s in given_up if s.replica_id not in view.members)[:MAX_ABSENT],
+        if_untraced=is_early,
     )
 
 
@@ -334,6 +354,19 @@ def _wait_to_replace(
         why = f"only {names} had the state of {quorum}"
     then = f"the other replicas wait up to {policy.takeover_after:g} s (takeover_after) before they continue"
     return Wait(reason=f"{why}; {then}", until=until)
+
+
+def _early_takeover_at(view: View, unproven: list[QuorumMember], policy: Policy) -> float:
+    """Return the time from which etcd's traces may decide whether the members are gone for long enough.
+
+    The traces cannot tell if etcd has lost its data, or if one transaction cannot check them all.
+    """
+    if not view.trusts_traces or view.quorum is None or view.quorum.restored or len(unproven) > MAX_ABSENT:
+        return math.inf
+    if any(s.replica_id in view.members for s in unproven):
+        return math.inf
+    since = max(view.gone_since.get(s.replica_id, math.inf) for s in unproven)
+    return since + min(RETURN_S, policy.takeover_after / 4)
 
 
 def _missing_since(view: View, entry: QuorumMember, begun: float | None, now: float) -> float:

@@ -39,6 +39,7 @@ class Seen(View):
     The copy also records when each change was first noticed. Timeouts are measured from those times.
     """
 
+    trusts_traces: bool = True
     control: dict[str, Control] = field(default_factory=dict)
     quorum_revision: int = 0
     finished_revision: int = 0
@@ -194,6 +195,7 @@ class Seen(View):
         """
         self.tickets_seen.clear()
         self.gone_since.clear()
+        self.trusts_traces = False
         self._look_at_all(now)
 
     def entry(self, replica_id: str) -> QuorumMember | None:

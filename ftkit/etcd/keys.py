@@ -154,6 +154,7 @@ class JobKeys:
         self.log = self.prefix + "timeline-log/"  # It directly precedes `timeline`, which is as large.
         self.stats = self.prefix + "stats/"
         self.nodes = self.prefix + "nodes/"
+        self.recent = self.prefix + "recent/"
         self.setup = self.prefix + "setup/"
         self.sizes = self.prefix + "sizes/"
         self.spent = self.prefix + "spent"  # It sorts after the keys that every keeper watches.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import threading
 import time
 from collections import deque
@@ -18,6 +19,11 @@ from ftkit.etcd.client import Etcd
 
 logger = logging.getLogger(__name__)
 
+_TRACE_PERIOD_S = 10.0
+"""The seconds between two renewals of the lease `trace_id`."""
+_LONGEST_TTL_S = 9e9
+"""etcd refuses a longer lease."""
+
 
 class LeaseKeeper:
     """Obtains an etcd lease and keeps renewing it in a background thread.
@@ -27,6 +33,9 @@ class LeaseKeeper:
 
     The thread calls `on_new` each time it obtains a new lease. It calls `on_error` when it cannot obtain or
     renew the lease.
+
+    With `trace_s`, the thread also holds the lease `trace_id`, which ends at least that many seconds later
+    than the first. It is renewed less often, but always before the first.
     """
 
     def __init__(
@@ -36,8 +45,9 @@ class LeaseKeeper:
         period_s: float,
         on_new: Callable[[], None],
         on_error: Callable[[Exception], None],
+        trace_s: float = 0.0,
     ) -> None:
-        self.id = 0
+        self.id = self.trace_id = 0
         self.heard = 0.0
         """The time at which the last successful request to obtain or renew the lease was sent.
 
@@ -45,6 +55,7 @@ class LeaseKeeper:
         """
         self._etcd = etcd
         self._ttl_s = ttl_s
+        self._trace_s, self._traced = trace_s, -math.inf
         self._longest_period_s = min(period_s, ttl_s / 3)
         self._round_trips: deque[float] = deque(maxlen=8)
         """The durations of the latest lease renewals, in seconds.
@@ -64,6 +75,7 @@ class LeaseKeeper:
 
     def renew_soon(self) -> None:
         """Renew the lease immediately, for example because etcd has reported that it does not exist."""
+        self._traced = -math.inf
         self._wake.set()
 
     def close(self) -> None:
@@ -98,7 +110,18 @@ class LeaseKeeper:
             self._wake.wait(max(0.2, self._period_s - (time.monotonic() - began)))
             self._wake.clear()
 
+    def _renew_trace(self) -> None:
+        sent = time.monotonic()
+        if not (self.trace_id and self._etcd.keep_alive(self.trace_id, timeout_s=max(1.0, self._period_s))):
+            if self.id:  # No registration may outlive its trace.
+                self._etcd.revoke(self.id)
+            ttl_s = min(self._trace_s + self._ttl_s + _TRACE_PERIOD_S, _LONGEST_TTL_S)
+            self.trace_id = self._etcd.grant(math.ceil(ttl_s))
+        self._traced = sent
+
     def _renew(self) -> None:
+        if self._trace_s and time.monotonic() >= self._traced + _TRACE_PERIOD_S:
+            self._renew_trace()
         sent = time.monotonic()
         if self.id and self._etcd.keep_alive(self.id, timeout_s=max(1.0, self._period_s)):
             self.heard = sent

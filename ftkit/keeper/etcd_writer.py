@@ -227,6 +227,8 @@ class EtcdWriter:
                 if record is None
                 else Put(self._member, encode_record(self._member, record, self._keys.token), lease)
             )
+            if record is not None and self._lease.trace_id:
+                then.append(Put(self._keys.recent + self._replica_id, b"{}", self._lease.trace_id))
         answer = self._etcd.txn(conditions, then)
         if answer.succeeded:
             if admission is not None:
@@ -415,10 +417,11 @@ class EtcdWriter:
             Delete(self._keys.timeline, oldest),
         ]
         fits_twice = len(value) <= _TWICE_BYTES
+        section = self._keys.recent if effect.if_untraced else self._keys.members
         answer = self._etcd.txn(
             [
                 Unchanged(self._keys.quorum, effect.revision),
-                *(Unchanged(self._keys.member_of(name), 0) for name in effect.absent),
+                *(Unchanged(section + name, 0) for name in effect.absent),
                 *([] if seen is None else [Unchanged(end, seen)]),
             ],
             [
@@ -428,7 +431,8 @@ class EtcdWriter:
             ],
         )
         if not answer.succeeded:
-            self._post(ev.ProposalFailed())
+            if not effect.if_untraced:
+                self._post(ev.ProposalFailed())
             return
         logger.info("quorum %d proposed: %s", quorum.id, quorum.reason)
         if not fits_twice:

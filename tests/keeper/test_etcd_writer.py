@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
 
@@ -211,3 +212,18 @@ def test_a_proposal_replaces_only_the_quorum_that_its_proposer_has_seen(scene: S
     scene.etcd.let.release(10)
     wait_until(lambda: ev.ProposalFailed() in scene.posted or scene.etcd.get(scene.keys.timeline_of(3)))
     assert decode("epoch", "", scene.etcd.get(scene.keys.quorum).value).id == result
+
+
+def test_no_registration_outlives_its_trace(etcd_url: str):
+    with closing(Etcd(EtcdSettings(endpoints=(etcd_url,)))) as etcd:
+        lease = LeaseKeeper(etcd, 10, 3.0, lambda: None, lambda error: None, trace_s=90)
+        lease.start()
+        wait_until(lambda: lease.id)
+        first, trace = lease.id, lease.trace_id
+        assert etcd.time_to_live(trace) > 90 + 10
+        etcd.revoke(trace)
+        lease.renew_soon()
+        wait_until(lambda: lease.id not in (0, first))
+        assert etcd.time_to_live(first) == 0
+        assert etcd.time_to_live(lease.trace_id) > 90 + 10
+        lease.close()

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from ftkit.config import STATUS_PIPE, Settings
+from ftkit.core.quorum import RETURN_S
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.keeper.client import KeeperClient
 from ftkit.keeper.processes import process_state
@@ -387,6 +388,26 @@ def test_a_lost_machine_is_a_suspect_when_its_lease_has_run_out(world: World):
     assert a.wait("Suspects", quorum_id=1)["value"]["names"] == ["b"]
     assert world.get(world.keys.departed_of("b")) is None
     assert not [r for r in a.seen if r["kind"] == "AbortWork"]
+
+
+@pytest.mark.slow
+def test_a_lost_job_is_taken_over_when_its_traces_have_expired_and_not_before(world: World):
+    world.settings |= {"lease_ttl": 2, "takeover_after": 3000}
+    (a,) = world.train("a")
+    keeper = a.keeper_pid()
+    os.kill(keeper, signal.SIGSTOP)
+    a.kill()
+    os.kill(keeper, signal.SIGKILL)
+    b = world.start("b")
+    b.wait("Welcome")
+    b.do("want", [0, 0], "")
+    wait_until(lambda: world.member("a") is None)
+    trace = world.etcd.get(world.keys.recent + "a").lease
+    assert world.etcd.time_to_live(trace) > 2990
+    time.sleep(RETURN_S + 1.5)
+    assert world.get(world.keys.quorum)["id"] == 1
+    world.etcd.revoke(trace)
+    assert [seat[0] for seat in b.quorum()["seats"]] == ["b"]
 
 
 @pytest.mark.slow

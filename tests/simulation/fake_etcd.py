@@ -7,6 +7,7 @@ lost. This module does not interpret the values.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -44,6 +45,7 @@ class Lease:
     keys: set[str] = field(default_factory=set)
     round: int = 0
     """A counter that is incremented to cancel all expiries that have been scheduled so far."""
+    ended_at: float = math.inf
 
 
 @dataclass(eq=False)
@@ -81,6 +83,8 @@ class FakeEtcd:
         self.cluster = 1
         self.kv: dict[str, Item] = {}
         self.leases: list[Lease] = []
+        self.traces: dict[str, Lease] = {}
+        """The lease with which each replica has last registered. Its trace outlives that lease."""
         self.streams: list[Stream] = []
         self.up = True
         self.weather = Weather()
@@ -172,7 +176,7 @@ class FakeEtcd:
 
     def revoke(self, lease: Lease) -> None:
         """Revoke a lease and delete its keys."""
-        lease.alive = False
+        lease.alive, lease.ended_at = False, min(lease.ended_at, self.world.now)
         if lease in self.leases:
             self.leases.remove(lease)
         for key in sorted(lease.keys):
@@ -222,6 +226,7 @@ class FakeEtcd:
         self.up = True
         for lease in list(self.leases):
             if frozen_for > self.ttl:
+                lease.ended_at = self.world.now - frozen_for + self.ttl
                 self.revoke(lease)
                 self.tell_lost(lease)
         for owner in self._owners() + [x.owner for x in self.leases if not x.owner.linked()]:
@@ -230,6 +235,7 @@ class FakeEtcd:
     def wipe(self) -> None:
         """Delete all data and change the cluster id."""
         self.kv.clear()
+        self.traces.clear()
         self.revision = self.world.rng.randrange(3)
         self.cluster += 1
         for lease in list(self.leases):
