@@ -292,8 +292,11 @@ class Settings(DeprecatedSettingsNames):
     checkpoint_every: int = _setting(
         "write a checkpoint after each step whose number is a multiple of this; 0: never", values.whole(0), 0
     )
-    checkpoint_interval: float = _setting(
-        "write a checkpoint when the last one is this old; 0: never", values.seconds(), 600.0
+    checkpoint_interval: float | str = _setting(
+        "write a checkpoint when the last one is this old; 0: never; `auto`: as often as costs about 1 % of "
+        "the time",
+        values.read_interval,
+        600.0,
     )
     checkpoint_keep: int = _setting("number of checkpoints to keep; 0: all", values.whole(0), 3)
     checkpoint_keep_every: int = _setting(

@@ -17,6 +17,7 @@ from contextlib import suppress
 from datetime import timedelta
 from urllib.parse import urlsplit
 
+from ftkit.core.checkpoints import AUTO
 from transport.durations import seconds_of
 
 Reader = Callable[[object], object]
@@ -205,6 +206,16 @@ def seconds(above: float | None = None, *, or_off: bool = False) -> Reader:
         return number
 
     return read
+
+
+def read_interval(raw: object) -> object:
+    """Parse a duration in seconds, or the word `auto`."""
+    if isinstance(raw, str) and raw.lower() == AUTO:
+        return AUTO
+    try:
+        return seconds()(raw)
+    except ValueError as error:
+        raise ValueError(f"{error}; `{AUTO}` is valid too") from None
 
 
 def read_endpoints(raw: object) -> tuple[str, ...]:

@@ -10,6 +10,8 @@ The module has no clock, I/O or threads.
 from __future__ import annotations
 
 import math
+import statistics
+from collections import deque
 from collections.abc import Iterable, Sequence
 
 from ftkit.core.model import FRESH, Quorum, QuorumMember, Version
@@ -20,6 +22,52 @@ RETRY_S = 60.0
 
 _SHARED, _ALONE = 1, 2
 
+AUTO = "auto"
+SHARE = 0.01
+"""The share of the training time that automatic checkpoints may cost."""
+FIRST_S, LEAST_S = 5.0, 1.0
+"""The automatic interval until a checkpoint has been measured, and its lower limit."""
+_MOST_DELAY_S = 6.0
+"""Steps beside a checkpoint count as this much slower at most, because an evaluation may delay them too."""
+
+
+class Pace:
+    """Chooses the interval for `checkpoint_interval="auto"` from the last five checkpoints.
+
+    A checkpoint costs the time for which it blocks training, or the delay of the steps beside it if that is
+    more. The interval keeps this cost at `SHARE`, and leaves the storage idle for half of the time.
+    """
+
+    def __init__(self) -> None:
+        self.interval_s = 0.0
+        """The chosen interval, or 0 if nothing has been measured."""
+        self.blocked_s = 0.0
+        """For how long the running checkpoint has blocked training. The caller adds to this value."""
+        self._intervals: deque[float] = deque(maxlen=5)
+        self._usual: deque[float] = deque(maxlen=15)
+        self._beside: list[float] | None = None
+        """The durations of the steps since the running checkpoint began."""
+        self._voted_at: float | None = None
+
+    def begin(self) -> None:
+        """Record that a checkpoint has begun."""
+        self._beside, self.blocked_s = [], 0.0
+
+    def interrupt(self) -> None:
+        """Drop the running measurement, because a membership change or a storage error has distorted it."""
+        self._beside = self._voted_at = None
+
+    def count(self, now: float, *, busy: bool) -> None:
+        """Record a committed step. `busy` says whether any rank is still writing the checkpoint."""
+        before, self._voted_at = self._voted_at, now
+        if before is not None:
+            (self._usual if self._beside is None else self._beside).append(now - before)
+        if self._beside and not busy:
+            took_s, usual_s = sum(self._beside), statistics.median(self._usual or self._beside)
+            delay_s = min(took_s - len(self._beside) * usual_s, _MOST_DELAY_S)
+            self._intervals.append(max(LEAST_S, 2 * took_s, max(self.blocked_s, delay_s) / SHARE))
+            self.interval_s, self._beside = statistics.median_low(self._intervals), None
+
 
 class Schedule:
     """Decides when the next periodic checkpoint begins. Each rank has its own instance.
@@ -28,11 +76,12 @@ class Schedule:
     All replicas therefore begin a checkpoint at the same step (invariant C1).
     """
 
-    def __init__(self, every: int, interval_s: float, now: float) -> None:
+    def __init__(self, every: int, interval_s: float | str, now: float) -> None:
         """Plan a checkpoint every `every` steps and every `interval_s` seconds; 0 turns either off."""
         self._every = every
-        self._interval_s = interval_s or math.inf
-        self._last_at = now
+        self._fixed_s = None if interval_s == AUTO else float(interval_s) or math.inf
+        self.pace = Pace()
+        self._last_at = self._voted_at = now
         self._retry_at = math.inf
         self._agreed = 0
         self.requested = False
@@ -63,7 +112,8 @@ class Schedule:
         checkpoint is still being written) and `failed` (that write has failed).
         """
         is_multiple = self._every > 0 and step % self._every == 0
-        wanted = self.requested or is_multiple or now >= min(self._last_at + self._interval_s, self._retry_at)
+        self._voted_at, interval_s = now, self._fixed_s or self.pace.interval_s or FIRST_S
+        wanted = self.requested or is_multiple or now >= min(self._last_at + interval_s, self._retry_at)
         return [wanted * (_SHARED if self.can_share else _ALONE), int(busy), int(failed)]
 
     def count(self, reduced: Sequence[int]) -> bool:
@@ -76,6 +126,9 @@ class Schedule:
         two checkpoint copies in memory.
         """
         wanted, busy, failed = reduced
+        if failed:
+            self.pace.interrupt()
+        self.pace.count(self._voted_at, busy=bool(busy))
         self._agreed = 0 if busy else wanted
         self.requested = self.requested or self.due
         return bool(failed)
@@ -83,9 +136,10 @@ class Schedule:
     def greeting(self, now: float) -> list[int]:
         """Return the integers that this rank adds to the all-reduce when a new set of replicas connects.
 
-        They say whether a checkpoint is due, and how many seconds ago the last one began.
+        They say whether a checkpoint is due, how many seconds ago the last one began, and how many
+        milliseconds the automatic interval has.
         """
-        return [self._agreed, int(now - self._last_at)]
+        return [self._agreed, int(now - self._last_at), round(1e3 * self.pace.interval_s)]
 
     def met(self, reduced: Sequence[int], now: float) -> None:
         """Synchronize the checkpoint timer with the other replicas after a membership change.
@@ -96,12 +150,15 @@ class Schedule:
         Without this exchange, each new replica would restart the timer. A job whose replicas are replaced
         often might then never write a checkpoint.
         """
-        self._agreed, age_s = reduced
+        self._agreed, age_s, interval_ms = reduced
+        self.pace.interrupt()
+        self.pace.interval_s = self.pace.interval_s or interval_ms / 1e3
         self._last_at = min(self._last_at, now - age_s)
 
     def begin(self, now: float) -> None:
         """Record that a checkpoint has begun."""
         self._agreed, self.requested, self._last_at, self._retry_at = 0, False, now, math.inf
+        self.pace.begin()
 
     def retry_later(self, now: float) -> None:
         """Schedule another attempt after a checkpoint could not be written to storage."""

@@ -133,10 +133,10 @@ class SavingProcess(Process):
         super()._collect(kind, deadline, ballot)
 
     def _greeted(self, greetings: list[int]) -> None:
-        *greetings, self._token, unsaved, due, age = greetings
+        *greetings, self._token, unsaved, due, age, interval = greetings
         quorum = self.rank.quorum
         assert quorum is not None
-        self.schedule.met([due, age], self.world.now)
+        self.schedule.met([due, age, interval], self.world.now)
         if not quorum.after:
             self._stopped.add(self._attempt)
         self._looks = True

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from itertools import compress
@@ -292,10 +292,16 @@ class Checkpointer(Feature):
         if self._discarded_at:
             self._discards, self._discarded_at = False, 0
         if self.schedule.due:
-            with self._stalling():
-                self._saver.start()
+            self._block(self._saver.start)
         elif self._settings.checkpoint_every or self._settings.checkpoint_interval:
             self._saver.warm_up()
+
+    def _block(self, work: Callable[[], object]) -> None:
+        """Hold up training for a periodic checkpoint, and count that time as its cost."""
+        began = time.monotonic()
+        with self._stalling():
+            work()
+        self.schedule.pace.blocked_s += time.monotonic() - began
 
     def before_ballot(self) -> None:
         """Do the checkpoint work that must come before the replicas vote on whether a step succeeded.
@@ -311,8 +317,7 @@ class Checkpointer(Feature):
         side effects of the discarded step, such as an extra `scheduler.step()`.
         """
         if not self._saver.staged.is_set():
-            with self._stalling():
-                self._saver.staged.wait()
+            self._block(self._saver.staged.wait)
         if self._discards and self.resumed is not None:
             self._discarded_at = self._rank.version.step
             self._quorums.fail(Aborted("the script may have reached its end at the step of the checkpoint"))
