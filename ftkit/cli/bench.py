@@ -19,6 +19,7 @@ EXAMPLES = """\
 examples:
   ftkit bench goodput --plot goodput.svg       useful throughput under kills: ftkit, torchft and torchrun
   ftkit bench goodput --state-mib 512          the same with 512 MiB of trained state
+  ftkit bench goodput --trace p3-trace.csv     replay a trace of spot machines against all three
   ftkit bench goodput --groups 1               one sharded group with snapshots, against dcp.async_save
   ftkit bench steady --groups 4                overhead per step compared with plain DDP
   ftkit bench steady --model medium            the same with 16.8 MB of gradients
@@ -80,7 +81,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         state_mib=(0, "MiB of trained state to add to the small model"),
         seed=(0, "seed for the kill times and the victims"),
     )
-    padded = "time in ms to which each step is padded (default 100, and 1000 with --state-mib 512)"
+    padded = (
+        "time in ms to which each step is padded (default 100, 250 with --trace, and more with --state-mib)"
+    )
     goodput.add_argument("--period-ms", type=float, metavar="N", help=padded)
     lost = "kill the training process, all processes of its host, or each in turn (default process)"
     goodput.add_argument("--failure", choices=("process", "host", "both"), default="process", help=lost)
@@ -89,6 +92,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "again; ftkit-stored takes no snapshots, and needs --groups 1 (default: all that apply)"
     )
     goodput.add_argument("--systems", type=systems, metavar="NAME,...", help=compared)
+    traces = (
+        "replay these lines of `milliseconds,add|remove,node` with four replicas, instead of single kills; "
+        "github.com/uclasystem/bamboo has traces of AWS in its folder `traces`"
+    )
+    goodput.add_argument("--trace", type=Path, metavar="FILE.csv", help=traces)
     goodput.add_argument("--plot", type=Path, metavar="FILE.svg", help="also draw the lost time as a chart")
 
     steady = which.add_parser("steady", help="time per step while nothing fails, against plain DDP")

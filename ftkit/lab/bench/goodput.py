@@ -2,7 +2,8 @@
 
 The systems run one after the other. Each system first trains without faults, which gives its undisturbed
 rate. Each kill then follows as soon as the system has recovered from the previous one. The time lost per kill
-gives the throughput for a stated failure rate. The package `comparison` holds the parts of the benchmark.
+gives the throughput for a stated failure rate. With `--trace`, the systems replay a trace of spot machines
+instead. The package `comparison` holds the parts of the benchmark.
 """
 
 from __future__ import annotations
@@ -17,13 +18,14 @@ import subprocess
 import sys
 from argparse import Namespace
 from dataclasses import asdict
+from functools import partial
 
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.etcd.ports import free_port
-from ftkit.lab.bench.comparison import group_systems, one_group, systems
+from ftkit.lab.bench.comparison import group_systems, one_group, replay, systems, trace
 from ftkit.lab.bench.comparison.accounting import Timeline, back_after_s, useful
 from ftkit.lab.bench.comparison.job import Job, Run, started
-from ftkit.lab.bench.comparison.plot import Curve, as_svg
+from ftkit.lab.bench.comparison.plot import Curve, as_svg, trace_as_svg
 from ftkit.lab.bench.comparison.schedule import Schedule, draw
 from ftkit.lab.bench.figures import Progress, Row, chosen, median, spread
 from ftkit.lab.job import find_script
@@ -37,10 +39,24 @@ PLOT_POINTS = 360
 INSTALL = (
     "pip install torchft-nightly opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1"
 )
+_TOO_SLOW = (
+    "the steps of {} took over 1% longer than {:g} ms without faults, so the results depend on the CPU load; "
+    "use an idle machine or raise --period-ms"
+)
+_NOT_WITH_TRACE = {
+    "groups": (3, trace.REPLICAS),
+    "kills": (2,),
+    "kill_every": (30,),
+    "return_after": (1,),
+    "failure": ("process", "host"),
+}
+"""The flags that a trace replaces, and the values that it accepts: the default, or what it does anyway."""
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
     """Run ftkit, torchft and torchrun under the same kills, and return one row of results for each."""
+    if args.trace:
+        return _measure_trace(args, progress)
     args.systems = args.systems or (group_systems.NAMES if args.groups == 1 else systems.NAMES)
     _check(args)
     is_one = args.groups == 1
@@ -55,14 +71,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
         args.period_ms = 100.0 + PERIOD_MS_PER_MIB * args.state_mib
     workload = {"model": MODEL, "batch_size": BATCH_SIZE, **chosen(args, "period_ms", "state_mib")}
     workload |= {"spares": 1, "storage_mib_s": args.storage_mib_s} if is_one else {}
-    notes: Row = {}
-    names = list(args.systems)
-    if any(name.startswith("torchft") for name in names) and (why_not := _why_no_torchft()):
-        notes["skipped"] = f"torchft was skipped because {why_not}; install it with: {INSTALL}"
-        names = [name for name in names if not name.startswith("torchft")]
-        if not names:
-            raise ConfigError(notes["skipped"])
-        progress(notes["skipped"])
+    names, notes = _installed(args.systems, progress)
     rows, each, curves = [], [], []
     for number, name in enumerate(names, 1):
         progress(f"{name} ({number} of {len(names)}): starting")
@@ -98,6 +107,70 @@ def measure(args: Namespace, progress: Progress) -> Row:
         "ftkit_loss_over": _ftkit_loss_over(rows),
         "each": each,
     }
+
+
+def _measure_trace(args: Namespace, progress: Progress) -> Row:
+    """Replay a trace against each system."""
+    args.systems = args.systems or [name for name in systems.NAMES if not name.endswith("-cold")]
+    for flag, default in _NOT_WITH_TRACE.items():
+        if getattr(args, flag) not in default:
+            raise ConfigError(
+                f"--{flag.replace('_', '-')} has no meaning with --trace, which sets the faults"
+            )
+    _check(args)
+    periods = trace.read(args.trace)
+    names, notes = _installed(args.systems, progress)
+    period_ms = 250.0 + PERIOD_MS_PER_MIB * 2 * args.state_mib if args.period_ms is None else args.period_ms
+    workload = {"model": MODEL, "batch_size": BATCH_SIZE, "period_ms": period_ms, "state_mib": args.state_mib}
+    flags = {**workload, "samples": replay.SAMPLES, "scripts": find_script().parent}
+    schedule = Schedule(groups=trace.REPLICAS, every_s=0.0, return_after_s=0.0, kills=(), is_trace=True)
+    rows, each, curves = [], [], []
+    for number, name in enumerate(names, 1):
+        progress(f"{name} ({number} of {len(names)}): starting")
+        system = systems.describe(name, schedule, port := free_port(), flags)
+        try:
+            with started(
+                system, port, trace.REPLICAS, flags, partial(replay.TraceJob, workload=flags)
+            ) as job:
+                edges = job.replay(periods, args.undisturbed, args.seed, lambda text: progress(f"  {text}"))
+                row, changes = replay.evaluate(job.commits(), periods, edges, args.undisturbed)
+        except FtkitError as error:
+            rows.append({"system": name, "error": f"{name}: {error}"})
+            continue
+        notes[f"settings_{name.replace('-', '_')}"] = system.settings
+        rows.append({"system": name, **row})
+        each += [{"system": name, **change} for change in changes]
+        curves.append(Curve(system=name, label=system.label, lost_s=replay.curve(changes, PLOT_POINTS)))
+        progress(f"  lost {row['lost_s']} s of machine time")
+    if slow := [row["system"] for row in rows if row.get("step_ms", 0) > 1.01 * period_ms]:
+        notes["warning"] = _TOO_SLOW.format(", ".join(slow), period_ms)
+    if args.plot and curves:
+        args.plot.write_text(trace_as_svg(curves, periods))
+    return {
+        "trace": args.trace.name,
+        "changes": len(periods) - 1,
+        "machine_hours": round(trace.available_s(periods) / 3600, 2),
+        **workload,
+        "cores": len(os.sched_getaffinity(0)),
+        "versions": _versions(),
+        **notes,
+        "rows": rows,
+        "ftkit_loss_over_best_peer": replay.over_best_peer(rows),
+        "each": each,
+    }
+
+
+def _installed(wanted: list[str], progress: Progress) -> tuple[list[str], Row]:
+    """Return the systems that can run, and a note for the report if torchft cannot."""
+    notes: Row = {}
+    names = list(wanted)
+    if any(name.startswith("torchft") for name in names) and (why_not := _why_no_torchft()):
+        notes["skipped"] = f"torchft was skipped because {why_not}; install it with: {INSTALL}"
+        names = [name for name in names if not name.startswith("torchft")]
+        if not names:
+            raise ConfigError(notes["skipped"])
+        progress(notes["skipped"])
+    return names, notes
 
 
 def _train(
@@ -166,12 +239,7 @@ def too_slow(rows: list[Row], groups: int, period_ms: float) -> str:
         for row in rows
         if "error" not in row and row["undisturbed_samples_per_s"] * period_ms < 990 * groups * BATCH_SIZE
     ]
-    if not slow:
-        return ""
-    return (
-        f"the steps of {', '.join(slow)} took over 1% longer than {period_ms:g} ms without faults, so the "
-        "results depend on the CPU load; use an idle machine or raise --period-ms"
-    )
+    return _TOO_SLOW.format(", ".join(slow), period_ms) if slow else ""
 
 
 def _check(args: Namespace) -> None:

@@ -28,6 +28,8 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
     loss: float = 0.0
     digest: str = ""
     """In a sharded group, a hash of the rank's samples and of its state before the step."""
+    samples: tuple[int, ...] = ()
+    """In the replay of a trace, the samples of all replicas whose gradients the step has used."""
 
 
 def read_commits(journal: Path) -> list[Commit]:

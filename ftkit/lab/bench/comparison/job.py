@@ -49,7 +49,7 @@ class Host:
 
     def __init__(self, folder: Path, argv: Sequence[str]) -> None:
         folder.mkdir()
-        self.folder, self._argv = folder, argv
+        self.folder, self.argv = folder, argv
         self.start()
 
     def start(self) -> None:
@@ -58,7 +58,7 @@ class Host:
         # Variables such as TORCHFT_TIMEOUT_SEC would override the settings that the report states.
         clean = {k: v for k, v in environment({}).items() if not k.startswith(("TORCHFT_", "PET_"))}
         self._is_ended = False
-        self.command = Command(self._argv, self.folder / "log", clean | own, cwd=self.folder)
+        self.command = Command(self.argv, self.folder / "log", clean | own, cwd=self.folder)
 
     def pids(self) -> list[int]:
         """Return the ids of this host's running processes."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from html import escape
 
 from ftkit.lab.bench.comparison.schedule import Schedule
+from ftkit.lab.bench.comparison.trace import Period, available_s
 
 WIDTH, HEIGHT = 880, 340
 LEFT, RIGHT, TOP, FLOOR = 44, 600, 56, 306
@@ -44,10 +45,31 @@ def _tick(extent: float, most_ticks: int) -> int:
 
 def as_svg(curves: Sequence[Curve], schedule: Schedule) -> str:
     """Return the SVG chart. Each label gives a system's throughput relative to its fault-free rate."""
+    title = f"Training time that a job of {schedule.groups} replicas loses to a kill every"
+    kills = [number * schedule.every_s for number in range(len(schedule.kills))]
+    legend = "{:.1f}% of its undisturbed rate"
+    return _chart(
+        curves, f"{title} {schedule.every_s:g} s", legend, kills, schedule.seconds, schedule.seconds
+    )
+
+
+def trace_as_svg(curves: Sequence[Curve], periods: Sequence[Period]) -> str:
+    """Return the SVG chart of a replay. Each dashed line is a preemption."""
+    times = [0.0, *itertools.accumulate(period.seconds for period in periods)]
+    marks = [at_s for at_s, period in zip(times, periods, strict=False) if period.lost]
+    title, legend = "Machine time that does not become training", "trains {:.2f}% of the machine time"
+    return _chart(curves, title, legend, marks, times[-1], available_s(periods))
+
+
+def _chart(
+    curves: Sequence[Curve], title: str, legend: str, kills: Sequence[float], length_s: float, whole_s: float
+) -> str:
+    """Draw `length_s` seconds. `legend` formats the share of `whole_s` that a system has not lost."""
+    unit, unit_s = ("s", 1) if length_s < 3600 else ("min", 60)
     most = max(1.0, *(max(curve.lost_s) for curve in curves))
 
     def x(seconds: float) -> float:
-        return round(LEFT + (RIGHT - LEFT) * seconds / schedule.seconds, 1)
+        return round(LEFT + (RIGHT - LEFT) * seconds / length_s, 1)
 
     def y(lost_s: float) -> float:
         return round(FLOOR - (FLOOR - TOP) * lost_s / most, 1)
@@ -55,30 +77,29 @@ def as_svg(curves: Sequence[Curve], schedule: Schedule) -> str:
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" font-size="13" '
         f'font-family="system-ui, sans-serif" fill="{GREY}">',
-        f'<text x="0" y="16" font-size="15" font-weight="600">Training time that a job of {schedule.groups} '
-        f"replicas loses to a kill every {schedule.every_s:g} s (lower is better)</text>",
+        f'<text x="0" y="16" font-size="15" font-weight="600">{title} (lower is better)</text>',
     ]
     for value in range(0, int(most) + 1, _tick(most, 6)):
         parts.append(f'<path d="M{LEFT} {y(value)}H{RIGHT}" stroke="{GREY}" stroke-opacity="0.25"/>')
         parts.append(f'<text x="{LEFT - 8}" y="{y(value) + 4:.1f}" text-anchor="end">{value} s</text>')
-    for at in range(0, int(schedule.seconds) + 1, _tick(schedule.seconds, 8)):
-        parts.append(f'<text x="{x(at)}" y="{FLOOR + 24}" text-anchor="middle">{at} s</text>')
-    for at_s in (number * schedule.every_s for number in range(len(schedule.kills))):
+    for at in range(0, int(length_s / unit_s) + 1, _tick(length_s / unit_s, 8)):
+        parts.append(f'<text x="{x(at * unit_s)}" y="{FLOOR + 24}" text-anchor="middle">{at} {unit}</text>')
+    for at_s in kills:
         parts.append(f'<path d="M{x(at_s)} {TOP - 8}V{FLOOR}" stroke="{GREY}" stroke-dasharray="3 3"/>')
-        if len(schedule.kills) <= 20:
+        if all(x(at_s) + 24 < x(later) for later in kills if later > at_s):
             parts.append(f'<text x="{x(at_s)}" y="{TOP - 13}" text-anchor="middle">kill</text>')
     label_y = FLOOR + LABEL_HEIGHT + 0.0
     for curve in sorted(curves, key=lambda curve: curve.lost_s[-1]):
         colour, end = COLOURS[curve.system], curve.lost_s[-1]
-        gap_s = schedule.seconds / (len(curve.lost_s) - 1)
+        gap_s = length_s / (len(curve.lost_s) - 1)
         points = " ".join(f"{x(n * gap_s)},{y(lost)}" for n, lost in enumerate(curve.lost_s))
         label_y = max(TOP - 20, min(y(end), label_y - LABEL_HEIGHT))  # Labels must not overlap.
-        percent = 100 * (1 - end / schedule.seconds)
+        share = legend.format(100 * (1 - end / whole_s))
         parts += [
             f'<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="2.5"/>',
             f'<path d="M{RIGHT + 3} {y(end)}L{RIGHT + 22} {label_y:.1f}" stroke="{colour}"/>',
             f'<text x="{RIGHT + 27}" y="{label_y:.1f}" fill="{colour}" font-weight="600">'
             f"{escape(curve.label)}</text>",
-            f'<text x="{RIGHT + 27}" y="{label_y + 15:.1f}">{percent:.1f}% of its undisturbed rate</text>',
+            f'<text x="{RIGHT + 27}" y="{label_y + 15:.1f}">{share}</text>',
         ]
     return "\n".join([*parts, "</svg>"]) + "\n"

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from ftkit.core.checkpoints import LEAST_S, SHARE
 from ftkit.etcd.ports import free_port
 from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.figures import Row, write_flags
@@ -26,6 +27,8 @@ FTKIT = ("--restart-delay=0", "--lease-ttl=2", "--gather-window=0", "--no-rehear
 A rehearsal spares the survivors a pause, but keeps the joiner out for some steps. With three
 replicas, a fast link and no compilation, those steps cost more than the pause.
 """
+TAKEOVER = ("--outage-grace=3", "--takeover-after=4")
+"""The further settings with which ftkit resumes soonest after a total loss."""
 LIGHTHOUSE = {
     "min_replicas": 1,
     "heartbeat_timeout_ms": 5000,
@@ -86,6 +89,8 @@ class System:
     """The seconds that the first checkpoint takes, which the rate without faults leaves out."""
     lag_s: float = 0.0
     """The seconds after a recovery until a new save is complete. An earlier kill would not be typical."""
+    forgets_s: float = 20.0
+    """The seconds after a total loss until the coordinator has forgotten the nodes. No replay skips them."""
 
 
 def describe(name: str, schedule: Schedule, port: int, workload: Row) -> System:
@@ -99,34 +104,48 @@ def describe(name: str, schedule: Schedule, port: int, workload: Row) -> System:
     return make(variant, schedule, port, workload["period_ms"] / 1e3, workload["state_mib"])
 
 
+def _usual_interval_s(state_mib: int) -> float:
+    """Return the time between the checkpoints of a trace, by the rule of ftkit's automatic interval."""
+    return max(LEAST_S, (SAVE_S[0] + SAVE_S[1] * state_mib) / SHARE)
+
+
+def _steps_in(seconds: float, period_s: float) -> int:
+    return max(1, round(seconds / max(period_s, 0.01)))
+
+
 def _label(system: str, variant: str, best: str = "preloaded imports") -> str:
     return f"{system}, " + {"": best, "cold": "cold restart", "default": "default settings"}[variant]
 
 
-def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, _state_mib: int) -> System:
+def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, state_mib: int) -> System:
     """Return the configuration for ftkit. Each replica runs under its own `ftkit launch`."""
     flags = ["--healthy-after=0"]  # The kills follow each other so closely that they look like a crash loop.
     flags += ["--no-same-host"]  # The other systems send their state through sockets too.
     flags += [] if variant == "default" else FTKIT
-    flags += [] if variant else [f"--standby={__package__}.workload,ftkit.data.loader"]
+    has_standby = not (variant or schedule.is_trace)  # A standby is lost together with its node.
+    flags += [f"--standby={__package__}.workload,ftkit.data.loader"] if has_standby else []
+    if schedule.is_trace:
+        flags += ["--checkpoint-interval=auto", *(() if variant == "default" else TAKEOVER)]
 
     def replica(index: int, workload: Row) -> list[str]:
         place = [f"--first-index={index}", f"--expected-replicas={schedule.groups}"]
+        place += [f"--checkpoint-dir={workload['journal'].with_name('saved')}"] if schedule.is_trace else []
         launch = ["launch", "--groups=1", *place, f"--etcd=http://127.0.0.1:{port}", *flags]
         script = [str(_HERE / "with_ftkit.py"), write_flags(**workload)]
         return [sys.executable, "-m", "ftkit.cli.main", *launch, "--", *script]
 
     return System(
-        label=_label("ftkit", variant, "standby"),
+        label=_label("ftkit", variant, "standby" if has_standby else "best settings"),
         settings={"launch": " ".join(flags)},
         coordinator=None,
         replica=replica,
-        cycle_s=period_s,
-        has_standby=not variant,
+        cycle_s=_usual_interval_s(state_mib) if schedule.is_trace else period_s,
+        has_standby=has_standby,
+        forgets_s=110.0 if variant == "default" else 20.0,
     )
 
 
-def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, _state_mib: int) -> System:
+def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, state_mib: int) -> System:
     """Return the configuration for torchft. Each replica runs under its own torchrun agent."""
     restarts: Sequence[str]
     modules, restarts = ("", AGENT) if variant else (f"{PRELOADED}, torchft", (*AGENT, *FORKING))
@@ -137,10 +156,12 @@ def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, _stat
     lighthouse["join_timeout_ms"] = max(200, round(2e3 * period_s))
     if variant == "default":
         lighthouse, times, restarts = LIGHTHOUSE, {}, (RESTARTS,)
+    every = _steps_in(_usual_interval_s(state_mib), period_s) if schedule.is_trace else 0
 
     def replica(index: int, workload: Row) -> list[str]:
         store = ["--master-addr=127.0.0.1", f"--master-port={free_port([port])}"]
-        flags = write_flags(**workload, **times, port=port, groups=schedule.groups)
+        more = {"node": index, "port": port, "groups": schedule.groups, "checkpoint_every_steps": every}
+        flags = write_flags(**workload, **times, **more)
         return [*agent(modules), *store, *restarts, str(_HERE / "with_torchft.py"), flags]
 
     return System(
@@ -153,7 +174,7 @@ def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, _stat
         },
         coordinator=coordinator(port, lighthouse),
         replica=replica,
-        cycle_s=period_s,
+        cycle_s=max(1, every) * period_s,
     )
 
 
@@ -161,6 +182,7 @@ def _torchrun(variant: str, schedule: Schedule, port: int, period_s: float, stat
     """Return the configuration for DDP with checkpoints. Each replica is a node of one torchrun job."""
     shrinks = schedule.return_after_s > SHRINK_AFTER_S
     least, rendezvous = (schedule.groups - 1, SHRINKING) if shrinks else (schedule.groups, WAITING)
+    least, rendezvous = (1, SHRINKING) if schedule.is_trace else (least, rendezvous)
     modules, rendezvous, restarts = (
         ("", "is_host=0", (RESTARTS,)) if variant else (PRELOADED, rendezvous, (*AGENT, *FORKING))
     )
@@ -171,7 +193,7 @@ def _torchrun(variant: str, schedule: Schedule, port: int, period_s: float, stat
         *restarts,
     ]
     every_s = math.sqrt(2 * (SAVE_S[0] + SAVE_S[1] * state_mib) * schedule.every_s)
-    every = max(1, round(every_s / max(period_s, 0.01)))
+    every = _steps_in(_usual_interval_s(state_mib) if schedule.is_trace else every_s, period_s)
 
     def replica(index: int, workload: Row) -> list[str]:
         place = [f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=goodput", "--local-addr=127.0.0.1"]

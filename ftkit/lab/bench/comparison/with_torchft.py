@@ -6,6 +6,7 @@ import importlib
 import os
 from datetime import timedelta
 
+from ftkit.lab.bench.comparison.saving import Saving
 from ftkit.lab.bench.comparison.workload import Workload
 
 
@@ -23,11 +24,13 @@ def main() -> None:
         state_dict=work.state_dict,
         load_state_dict=work.load_state_dict,
         min_replica_size=1,
-        replica_id=f"trainer_{flags['replica']}",
+        replica_id=f"trainer_{flags['node']}",
         lighthouse_addr=f"http://127.0.0.1:{flags['port']}",
         hostname="127.0.0.1",
         **option("heartbeat_interval", "heartbeat_interval_s"),
     )
+    if counters := (saving := Saving(work)).resume():
+        manager.load_state_dict(counters)
     model = torchft.DistributedDataParallel(manager, work.model)
     optimizer = torchft.Optimizer(manager, work.optimizer)
     sampler = torchft.DistributedSampler(
@@ -39,6 +42,8 @@ def main() -> None:
         # The step number cannot show a commit, because it also grows when a replica heals.
         if manager.errored() is None:
             work.log(manager.current_step(), manager.num_participants(), loss)
+            if manager.participating_rank() == 0:
+                saving.after_step(manager.state_dict())
 
 
 if __name__ == "__main__":

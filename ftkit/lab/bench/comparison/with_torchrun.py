@@ -2,45 +2,38 @@
 
 from __future__ import annotations
 
-import copy
-from concurrent.futures import Future, ThreadPoolExecutor
-from pathlib import Path
-from typing import Any
+import itertools
+from collections.abc import Iterator
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DistributedSampler
 
+from ftkit.lab.bench.comparison.saving import Saving
 from ftkit.lab.bench.comparison.workload import Workload
 
 
-def save(state: dict[str, Any], path: Path) -> None:
-    """Replace the checkpoint file atomically, without an fsync."""
-    torch.save(state, path.with_suffix(".new"))
-    path.with_suffix(".new").replace(path)
+def order(size: int, position: int) -> Iterator[int]:
+    """Yield the samples of all epochs from `position` on. The number of ranks does not matter."""
+    for epoch in itertools.count(position // size):
+        shuffled = torch.randperm(size, generator=torch.Generator().manual_seed(epoch))
+        yield from shuffled[max(0, position - epoch * size) :].tolist()
 
 
 def main() -> None:
     """Train, and log each step. A failed collective raises an error, and torchrun then restarts all ranks."""
     work = Workload()
     dist.init_process_group("gloo")
-    path, step = Path(work.flags["journal"]).with_name("checkpoint.pt"), 0
-    if path.exists():
-        state = torch.load(path, weights_only=True)
-        work.load_state_dict(state)
-        step = state["step"]
+    saving, rank, ranks = Saving(work), dist.get_rank(), dist.get_world_size()
+    counters = saving.resume() or {"step": 0, "position": 0}
     model = DistributedDataParallel(work.model, gradient_as_bucket_view=True)
-    saving: Future[None] | None = None
-    with ThreadPoolExecutor(1) as writer:
-        for batch in work.batches(DistributedSampler(work.dataset), first_epoch=step):
-            loss = work.train(model, work.optimizer, batch)
-            step += 1
-            work.log(step, dist.get_world_size(), loss)
-            if dist.get_rank() == 0 and step % work.flags["checkpoint_every_steps"] == 0:
-                if saving is not None:
-                    saving.result()
-                saving = writer.submit(save, {**copy.deepcopy(work.state_dict()), "step": step}, path)
+    samples = order(len(work.dataset), counters["position"])
+    while indices := [*itertools.islice(samples, ranks * work.flags["batch_size"])]:
+        loss = work.train(model, work.optimizer, torch.stack([work.dataset[i] for i in indices[rank::ranks]]))
+        counters = {"step": counters["step"] + 1, "position": counters["position"] + len(indices)}
+        work.log(counters["step"], ranks, loss)
+        if rank == 0:
+            saving.after_step(counters)
 
 
 if __name__ == "__main__":

@@ -65,10 +65,12 @@ class Workload:
         """Whether this process is a rank of one FSDP2 group, and not a replica."""
         if self.is_sharded:
             self._shard()
+        self.dataset = tiny_lm.Windows(tiny_lm.read_text(TEXT_BYTES), self.flags["model"]["context"])
+        if "samples" in self.flags:
+            self._count_samples(self.flags["samples"])
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-3, fused=True)
         if self.flags["state_mib"]:
             self._add_weights(self.flags["state_mib"] << 20)
-        self.dataset = tiny_lm.Windows(tiny_lm.read_text(TEXT_BYTES), self.flags["model"]["context"])
         self._end = 0.0
         self._digest = ""
         self.model.bytes.register_forward_hook(self._pad)
@@ -80,6 +82,24 @@ class Workload:
         (folder / f"rank-{dist.get_rank()}").write_text(str(os.getpid()))
         mount(folder, self.flags["storage_mib_s"])
         fully_shard(self.model)
+
+    def _count_samples(self, size: int) -> None:
+        """Give each sample a weight of its own, whose averaged gradient shows whether a step has used it."""
+        self.dataset = torch.cat([self.dataset.pieces[:size].long(), torch.arange(size)[:, None]], 1)
+        weights = self.model.per_sample = nn.Parameter(torch.zeros(size))
+        forward = self.model.forward
+
+        def with_weights(batch: torch.Tensor) -> Any:
+            mean = weights[batch[:, -1]].mean()
+            return forward(batch[:, :-1]) + (mean - mean.detach())
+
+        self.model.forward = with_weights
+
+    def _used_samples(self) -> list[int]:
+        gradient = self.model.per_sample.grad if "samples" in self.flags else None
+        if gradient is None or not gradient.any():
+            return []
+        return torch.repeat_interleave((gradient / gradient[gradient > 0].min()).round().long()).tolist()
 
     def _add_weights(self, state_bytes: int) -> None:
         """Add weights that cost little computation, although each of their elements changes in every step.
@@ -143,6 +163,7 @@ class Workload:
             "loss": loss,
         }
         line |= {"replica": self.flags["replica"], "pid": os.getpid(), "digest": self._digest}
+        line["samples"] = self._used_samples()
         with open(self.flags["journal"], "ab", buffering=0) as journal:
             journal.write(json.dumps(line).encode() + b"\n")
 

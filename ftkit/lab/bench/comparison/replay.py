@@ -1,0 +1,140 @@
+"""The part of `ftkit bench goodput --trace` that replays the trace against one system, and evaluates it.
+
+The replay skips quiet time: a period ends as soon as all its nodes train together and have had time to save.
+The skipped time counts as training. A system loses the machine time of the rest that did not become
+training, measured against its own rate without faults.
+"""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+import os
+import random
+import signal
+import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+from ftkit.errors import FtkitError
+from ftkit.lab.bench.comparison.accounting import Commit, Timeline, useful
+from ftkit.lab.bench.comparison.job import SETTLE_STEPS, Host, Job
+from ftkit.lab.bench.comparison.trace import EVERY_SLOT, REPLICAS, Period, available_s
+from ftkit.lab.bench.figures import Progress, Row
+
+NOTICE_S = 30.0
+"""The seconds from a notice until the node is gone. A node counts as taken away from the notice on."""
+SAMPLES = 1920
+"""The size of the dataset. It is small, so that a skipped sample shows within the replay."""
+
+
+@dataclass(frozen=True, slots=True)
+class TraceJob(Job):
+    """A job whose nodes come and go. A new node has a new name, so nothing proves its predecessor dead."""
+
+    workload: Row = field(default_factory=dict)
+    slots: set[int] = field(default_factory=lambda: {*EVERY_SLOT})
+
+    def replay(
+        self, periods: Sequence[Period], undisturbed_s: float, seed: int, progress: Progress
+    ) -> list[float]:
+        """Return the time at which each period has begun, and the end of the last one."""
+        self._settle()
+        edges, numbers, dice = [time.monotonic()], itertools.count(REPLICAS), random.Random(seed)
+        time.sleep(undisturbed_s + self.system.cycle_s)
+        for number, period in enumerate(periods[1:], 1):
+            edges.append(time.monotonic())
+            self._take_away(period)
+            for slot in sorted(period.slots - self.slots):
+                flags = {**self.workload, "journal": self.journal, "replica": slot}
+                self.replicas[slot].argv = self.system.replica(next(numbers), flags)
+                self.replicas[slot].start()
+                self.slots.add(slot)
+            end = edges[-1] + period.seconds
+            self._wait(partial(self._has_recovered, edges[-1], end), "all nodes to train together")
+            quiet_s = (1 + dice.random()) * self.system.cycle_s
+            if not (self.slots or period.has_notice):
+                quiet_s = self.system.forgets_s
+            time.sleep(max(0.0, min(quiet_s, end - time.monotonic())))
+            took_s = time.monotonic() - edges[-1]
+            progress(f"change {number} of {len(periods) - 1}: {len(self.slots)} nodes, {took_s:.1f} s")
+        return [*edges, time.monotonic()]
+
+    def _take_away(self, period: Period) -> None:
+        hosts: list[Host] = [self.replicas[slot] for slot in period.lost]
+        self.slots.difference_update(period.lost)
+        if period.has_notice:
+            until = time.monotonic() + NOTICE_S
+            for host in hosts:
+                host.command.process.terminate()
+            while time.monotonic() < until and any(host.command.exit_code is None for host in hosts):
+                time.sleep(0.1)
+        for pid in [pid for host in hosts for pid in host.pids()]:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGSTOP)  # No process may live to report the death of another.
+        for host in hosts:
+            host.end()
+
+    def _has_recovered(self, since: float, end: float) -> bool:
+        steps = [c for c in self.commits() if c.monotonic > since and c.batches == len(self.slots)]
+        counts = Counter(commit.replica for commit in steps)
+        return time.monotonic() > end or all(counts[slot] >= SETTLE_STEPS for slot in self.slots)
+
+    def _check(self) -> None:
+        """Restart a launcher that has exited, as a service manager would. A job must start by itself."""
+        if not self.journal.stat().st_size:
+            Job._check(self)
+        for host in (self.replicas[slot] for slot in self.slots):
+            if host.command.exit_code is not None:
+                host.end()
+                host.start()
+
+
+def evaluate(
+    commits: Sequence[Commit], periods: Sequence[Period], edges: Sequence[float], undisturbed_s: float
+) -> tuple[Row, list[Row]]:
+    """Return the results of a replay, and those of each period. Losses are in seconds of one machine."""
+    timeline = Timeline(useful(commits), REPLICAS)
+    if not (rate := timeline.usual_rate(edges[0], edges[0] + undisturbed_s) / REPLICAS):
+        raise FtkitError("a restart has discarded even the steps before the first fault")
+    batches = timeline.batches_until(edges)
+    each: list[Row] = []
+    for number, period in enumerate(periods):
+        replayed_s = len(period.slots) * (edges[number + 1] - edges[number])
+        lost_s = replayed_s - (batches[number + 1] - batches[number]) / rate
+        changed = {"nodes": len(period.slots), "removed": len(period.lost), "notice": period.has_notice}
+        each.append({**changed, "seconds": period.seconds, "lost_s": round(lost_s, 2)})
+    lost_s = sum(period["lost_s"] for period in each)
+    row = {
+        "step_ms": round(1e3 / rate),
+        "lost_s": round(lost_s, 1),
+        "share_percent": round(100 - 100 * lost_s / available_s(periods), 3),
+        "samples_lost_or_repeated": miscounted([sample for s in timeline.steps for sample in s.samples]),
+    }
+    return row, each
+
+
+def curve(each: Sequence[Row], points: int) -> list[float]:
+    """Return the machine time that was lost so far, at even intervals over the trace."""
+    starts = [0.0, *itertools.accumulate(period["seconds"] for period in each)]
+    lost = [0.0, *itertools.accumulate(period["lost_s"] for period in each)]
+    return [lost[bisect.bisect(starts, starts[-1] * n / points, hi=len(each))] for n in range(points + 1)]
+
+
+def over_best_peer(rows: Sequence[Row]) -> dict[str, float]:
+    """Return ftkit's loss over that of the better peer, with default settings and with the best ones."""
+    lost, found = {row["system"]: row["lost_s"] for row in rows if "error" not in row}, {}
+    for label, suffix in (("default", "-default"), ("best", "")):
+        ours, *peers = (lost.get(name + suffix) for name in ("ftkit", "torchft", "torchrun"))
+        if ours is not None and any(peers):
+            found[label] = round(ours / min(filter(None, peers)), 2)
+    return found
+
+
+def miscounted(samples: Sequence[int], size: int = SAMPLES) -> int:
+    """Return how often samples were left out or repeated, compared with training each once per epoch."""
+    epochs, counts = len(samples) // size, Counter(samples)
+    return sum(max(0, epochs - counts[sample], counts[sample] - epochs - 1) for sample in range(size))
