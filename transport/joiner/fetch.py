@@ -62,6 +62,8 @@ MIN_COMPARED: Final = 256 << 10
 
 A smaller state is faster to download than to compare.
 """
+MIN_BLOCK: Final = 1 << 10
+"""The same limit for the mean size of a state's blocks, because each one takes a checksum on both sides."""
 MIN_PRESENT: Final = 0.02
 """The minimum fraction of a state that the receiver must already have for those parts to be skipped.
 
@@ -131,7 +133,7 @@ class Fetch:
         everything.
         """
         manifest = destination.manifest
-        if manifest.size < MIN_COMPARED:
+        if manifest.size < max(MIN_COMPARED, MIN_BLOCK * len(manifest.blocks)):
             return False
         pieces = pieces_of(manifest)
         present = self._compare(pieces, destination.memories(new=False))
