@@ -612,5 +612,5 @@ def draw_takeover(seed: int) -> Schedule:
 def draw_late_start(seed: int) -> Schedule:
     """Draw a takeover in which the new replicas start at any time before or after the traces expire."""
     schedule, later = draw_takeover(seed), random.Random(f"late start {seed}").uniform(0.0, 10.0)
-    faults = (replace(f, at=f.at + later) if f.what == "join" else f for f in schedule.faults)
+    faults = (f._replace(at=f.at + later) if f.what == "join" else f for f in schedule.faults)
     return replace(schedule, faults=tuple(sorted(faults)), window=schedule.window + later)

@@ -108,11 +108,13 @@ def evaluate(
         changed = {"nodes": len(period.slots), "removed": len(period.lost), "notice": period.has_notice}
         each.append({**changed, "seconds": period.seconds, "lost_s": round(lost_s, 2)})
     lost_s = sum(period["lost_s"] for period in each)
+    samples = [sample for step in timeline.steps for sample in step.samples]
     row = {
         "step_ms": round(1e3 / rate),
         "lost_s": round(lost_s, 1),
         "share_percent": round(100 - 100 * lost_s / available_s(periods), 3),
-        "samples_lost_or_repeated": miscounted([sample for s in timeline.steps for sample in s.samples]),
+        "samples": len(samples),
+        "samples_lost_or_repeated": miscounted(samples),
     }
     return row, each
 
