@@ -103,6 +103,11 @@ def test_only_available_machines_lose_time_and_a_rollback_counts():
     assert "trains 99.65% of the machine time" in [item.text for item in ElementTree.fromstring(chart)]
 
 
+def test_training_through_a_notice_does_not_make_up_for_other_losses():
+    periods = [Period(seconds=500, slots=EVERY_SLOT), Period(seconds=120, slots=frozenset(), has_notice=True)]
+    assert replay.evaluate(steps(-1, 0, 41, 4), periods, [0, 10, 40], 5)[0]["lost_s"] == 0
+
+
 def test_a_skipped_or_repeated_sample_counts_but_an_unfinished_epoch_does_not():
     samples = [*islice(order(10, 0), 25)]
     assert samples[13:] == [*islice(order(10, 13), 12)]

@@ -26,7 +26,10 @@ from ftkit.lab.bench.comparison.trace import EVERY_SLOT, REPLICAS, Period, avail
 from ftkit.lab.bench.figures import Progress, Row
 
 NOTICE_S = 30.0
-"""The seconds from a notice until the node is gone. A node counts as taken away from the notice on."""
+"""The seconds from a notice until the node is gone.
+
+A node counts as taken away from the notice on. A system that ignores the notice gains no time by that.
+"""
 SAMPLES = 1920
 """The size of the dataset. It is small, so that a skipped sample shows within the replay."""
 
@@ -105,6 +108,7 @@ def evaluate(
     for number, period in enumerate(periods):
         replayed_s = len(period.slots) * (edges[number + 1] - edges[number])
         lost_s = replayed_s - (batches[number + 1] - batches[number]) / rate
+        lost_s = max(0.0, lost_s) if period.has_notice else lost_s
         changed = {"nodes": len(period.slots), "removed": len(period.lost), "notice": period.has_notice}
         each.append({**changed, "seconds": period.seconds, "lost_s": round(lost_s, 2)})
     lost_s = sum(period["lost_s"] for period in each)
