@@ -3,7 +3,8 @@
 With gradient accumulation, `on_train_batch_end` and the next `on_train_batch_start` run before the vote. They
 may update an EMA or a counter, and a failed step keeps those changes. The state therefore records how many of
 these pairs it contains. A repeat runs only the further ones, and a replica that joins skips the earlier ones.
-A repeat with fewer batches than the failed step keeps the effects of the surplus pairs.
+A repeat with fewer batches than the failed step keeps the effects of the surplus pairs. A repeat does not
+end the epoch if a hook returns -1, and it leaves out the callbacks that derive from one of Lightning's own.
 """
 
 from __future__ import annotations
