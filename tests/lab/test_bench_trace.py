@@ -16,7 +16,7 @@ from ftkit.lab.bench.comparison import replay, trace
 from ftkit.lab.bench.comparison.accounting import Commit
 from ftkit.lab.bench.comparison.plot import Curve, trace_as_svg
 from ftkit.lab.bench.comparison.trace import EVERY_SLOT, Period
-from ftkit.lab.bench.comparison.with_torchrun import order
+from ftkit.lab.bench.comparison.workload import order
 
 FOUR = "".join(f"0,add,{name}\n" for name in "abcd")
 

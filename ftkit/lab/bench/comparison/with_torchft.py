@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import importlib
-import os
+import itertools
 from datetime import timedelta
 
 from ftkit.lab.bench.comparison.saving import Saving
-from ftkit.lab.bench.comparison.workload import Workload
+from ftkit.lab.bench.comparison.workload import Workload, order
 
 
 def main() -> None:
@@ -33,12 +33,11 @@ def main() -> None:
         manager.load_state_dict(counters)
     model = torchft.DistributedDataParallel(manager, work.model)
     optimizer = torchft.Optimizer(manager, work.optimizer)
-    sampler = torchft.DistributedSampler(
-        work.dataset, flags["replica"], flags["groups"], group_rank=0, num_replicas=1
-    )
-    # Each process starts with a different order, so that a restarted replica does not repeat its batches.
-    for batch in work.batches(sampler, first_epoch=os.getpid()):
-        loss = work.train(model, optimizer, batch)
+    size = flags["groups"] * flags["batch_size"]
+    while True:
+        # As with torchft's sampler, each replica has a fixed share, which is lost while the replica is away.
+        indices = [*itertools.islice(order(len(work.dataset), size * manager.current_step()), size)]
+        loss = work.train(model, optimizer, work.batch(indices[flags["replica"] :: flags["groups"]]))
         # The step number cannot show a commit, because it also grows when a replica heals.
         if manager.errored() is None:
             work.log(manager.current_step(), manager.num_participants(), loss)

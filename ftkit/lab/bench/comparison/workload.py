@@ -52,6 +52,13 @@ def end_of_backward(started: float, previous_end: float, period_s: float) -> flo
     return max(started + COMPUTE_FRACTION * period_s, previous_end + period_s)
 
 
+def order(size: int, position: int) -> Iterator[int]:
+    """Yield the samples of all epochs from `position` on. The number of ranks does not matter."""
+    for epoch in itertools.count(position // size):
+        shuffled = torch.randperm(size, generator=torch.Generator().manual_seed(epoch))
+        yield from shuffled[max(0, position - epoch * size) :].tolist()
+
+
 class Workload:
     """One replica's model, optimizer and dataset, built from the JSON object on the command line."""
 
@@ -136,6 +143,10 @@ class Workload:
         return xxhash.xxh3_64_hexdigest(
             b"".join(xxhash.xxh3_64_digest(_local(t.detach()).numpy().data) for t in tensors)
         )
+
+    def batch(self, indices: list[int]) -> torch.Tensor:
+        """Return the batch of these samples."""
+        return torch.stack([self.dataset[index] for index in indices])
 
     def batches(self, sampler: DistributedSampler[int], first_epoch: int) -> Iterator[torch.Tensor]:
         """Yield batches from torch's DataLoader without end."""
