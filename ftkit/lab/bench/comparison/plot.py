@@ -11,7 +11,7 @@ from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.comparison.trace import Period, available_s
 
 WIDTH, HEIGHT = 880, 340
-LEFT, RIGHT, TOP, FLOOR = 44, 600, 56, 306
+LEFT, RIGHT, TOP, FLOOR = 60, 600, 56, 306
 LABEL_HEIGHT = 36
 GREY = "#768390"
 COLOURS = {
