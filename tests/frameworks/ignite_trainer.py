@@ -23,6 +23,7 @@ parser.add_argument("--until", type=Path)
 parser.add_argument("--accumulate", type=int)
 parser.add_argument("--oracle", type=int, help="the rank under DDP")
 parser.add_argument("--die-at", type=int, help="the iteration")
+parser.add_argument("--victims", type=int, default=1, help="how many replicas die in that iteration")
 args = parser.parse_args()
 
 
@@ -82,6 +83,9 @@ def die():
         folder, every = Path(manager.settings.checkpoint_dir), manager.settings.checkpoint_every
         while manager.current_step() >= every and not any(folder.glob(f"step-{every:09d}-*/manifest.json")):
             time.sleep(0.02)  # The job must resume from the checkpoint that the test expects.
+        args.until.with_name(f"dying-{args.die_at}-{os.getpid()}").touch()
+        while len([*args.until.parent.glob(f"dying-{args.die_at}-*")]) < args.victims:
+            time.sleep(0.02)  # A replica that has lost its peer would not begin this iteration.
         os.kill(os.getpid(), signal.SIGKILL)
 
 

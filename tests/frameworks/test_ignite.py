@@ -46,9 +46,9 @@ def test_it_equals_ddp_through_a_kill_and_a_total_loss(
 
     expected, _ = job.wait_end([start(rank, "--oracle", rank) for rank in range(2)], PATIENCE_S)
     assert expected["epochs"] == [6, 12, 18, 24, 30]
-    survivor, victim = start(0, "--die-at", 21), start(1, "--die-at", 10)
+    survivor, victim = start(0, "--die-at", 21, "--victims", 2), start(1, "--die-at", 10)
     job.wait(lambda: not victim.alive, "the kill", [survivor], PATIENCE_S)
-    joiner = start(1, "--die-at", 21)
+    joiner = start(1, "--die-at", 21, "--victims", 2)
     job.wait(lambda: not (survivor.alive or joiner.alive), "the total loss", timeout=PATIENCE_S)
     assert [one.process.returncode for one in (victim, survivor, joiner)] == [-9] * 3, joiner.stderr()
     resumed = [start(0), start(1)]
