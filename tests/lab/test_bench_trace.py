@@ -103,6 +103,12 @@ def test_only_available_machines_lose_time_and_a_rollback_counts():
     assert "trains 99.65% of the machine time" in [item.text for item in ElementTree.fromstring(chart)]
 
 
+def test_the_rate_without_faults_survives_a_rollback_to_the_start():
+    periods = [Period(seconds=500, slots=EVERY_SLOT)] * 2
+    row, _ = replay.evaluate(steps(-1, 0, 11, 4) + steps(13, 1, 7, 4), periods, [0, 10, 20], 5)
+    assert (row["step_ms"], row["lost_s"]) == (1000, 13 * 4)
+
+
 def test_training_through_a_notice_does_not_make_up_for_other_losses():
     periods = [Period(seconds=500, slots=EVERY_SLOT), Period(seconds=120, slots=frozenset(), has_notice=True)]
     assert replay.evaluate(steps(-1, 0, 41, 4), periods, [0, 10, 40], 5)[0]["lost_s"] == 0

@@ -101,8 +101,10 @@ def evaluate(
 ) -> tuple[Row, list[Row]]:
     """Return the results of a replay, and those of each period. Losses are in seconds of one machine."""
     timeline = Timeline(useful(commits), REPLICAS)
-    if not (rate := timeline.usual_rate(edges[0], edges[0] + undisturbed_s) / REPLICAS):
-        raise FtkitError("a restart has discarded even the steps before the first fault")
+    # A later restart may discard the steps from which the rate is measured.
+    calm = Timeline(useful(commit for commit in commits if commit.monotonic <= edges[1]), REPLICAS)
+    if not (rate := calm.usual_rate(edges[0], edges[0] + undisturbed_s) / REPLICAS):
+        raise FtkitError("the job stood still before the first fault; use an idle machine")
     batches = timeline.batches_until(edges)
     each: list[Row] = []
     for number, period in enumerate(periods):
