@@ -330,11 +330,11 @@ class PutQuorum(msgspec.Struct, frozen=True):
     * The key `epoch` has the mod revision `revision`, and holds the quorum `replaces` unless that is None.
       The revision alone is not enough, because an etcd that has lost its data reuses revisions.
     * No member listed in `absent` has a member key. The new quorum replaces these members although they are
-      not known to be dead. With `if_untraced`, none of them has a trace, which outlives the member key.
+      not known to be dead. With `unless_recent`, none of them has a recent key either.
     * The key `finished` has the mod revision `finished_revision`, unless that field is None. This condition
       keeps the proposer from missing the end of the job (I11).
 
-    If a condition fails, the answer is `ProposalFailed`. With `if_untraced` there is no answer, because an
+    If a condition fails, the answer is `ProposalFailed`. With `unless_recent` there is no answer, because an
     immediate retry would fail too. The etcd watch reports a successful write.
 
     If `finished_revision` is set and `quorum.finished_at` is None, training resumes. The write then also
@@ -350,7 +350,7 @@ class PutQuorum(msgspec.Struct, frozen=True):
     by_time: bool = False
     finished_revision: int | None = None
     replaces: Quorum | None = None
-    if_untraced: bool = False
+    unless_recent: bool = False
 
 
 class WatchTickets(msgspec.Struct, frozen=True):

@@ -106,5 +106,5 @@ class Proposing:
             by_time,
             finished_revision,
             replaces=seen.quorum,
-            if_untraced=decision.if_untraced,
+            unless_recent=decision.unless_recent,
         )

@@ -39,8 +39,8 @@ that they have not come back. etcd allows only 128 conditions per transaction.
 RETURN_S = 5.0
 """The seconds for which a replica must itself have missed the members before it takes over early.
 
-Their traces also expire while etcd is cut off from everyone. Live members then reconnect within this time.
-It is at most a quarter of `takeover_after`.
+Their recent keys also expire while etcd is cut off from everyone. Live members then reconnect within this
+time. It is at most a quarter of `takeover_after`.
 """
 
 
@@ -80,8 +80,8 @@ class View(msgspec.Struct, kw_only=True):
     This is set when the quorum in etcd disappears or is replaced by an older one. etcd may then also have
     lost newer quorums that this process never saw.
     """
-    trusts_traces: bool = False
-    """Whether this replica may take over early; see `Propose.if_untraced`. An outage of etcd ends that."""
+    trusts_recent_keys: bool = False
+    """Whether this replica may take over early; see `Propose.unless_recent`. An outage of etcd ends that."""
 
 
 class Propose(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,10 +97,10 @@ class Propose(msgspec.Struct, frozen=True, kw_only=True):
 
     The proposal is valid only while those keys are still missing.
     """
-    if_untraced: bool = False
-    """Whether the proposal is valid only if etcd holds no trace of the members in `absent`.
+    unless_recent: bool = False
+    """Whether the proposal is valid only if etcd holds no recent key of the members in `absent`.
 
-    A member's trace is a key that outlives its registration by at least `takeover_after`. A replica that
+    A member's recent key outlives its registration by at least `takeover_after`. A replica that
     starts long after a total loss thus learns that the wait is already over.
     """
 
@@ -238,7 +238,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
         members=tuple(QuorumMember(r, candidates[r].incarnation, candidates[r].version) for r in chosen),
         reason=reason,
         absent=tuple(s.replica_id for s in given_up if s.replica_id not in view.members)[:MAX_ABSENT],
-        if_untraced=is_early,
+        unless_recent=is_early,
     )
 
 
@@ -357,11 +357,16 @@ def _wait_to_replace(
 
 
 def _early_takeover_at(view: View, unproven: list[QuorumMember], policy: Policy) -> float:
-    """Return the time from which etcd's traces may decide whether the members are gone for long enough.
+    """Return the time from which the recent keys may decide whether the members are gone for long enough.
 
-    The traces cannot tell if etcd has lost its data, or if one transaction cannot check them all.
+    Those keys cannot tell if etcd has lost its data, or if one transaction cannot check them all.
     """
-    if not view.trusts_traces or view.quorum is None or view.quorum.restored or len(unproven) > MAX_ABSENT:
+    if (
+        not view.trusts_recent_keys
+        or view.quorum is None
+        or view.quorum.restored
+        or len(unproven) > MAX_ABSENT
+    ):
         return math.inf
     if any(s.replica_id in view.members for s in unproven):
         return math.inf

@@ -39,7 +39,7 @@ class Seen(View):
     The copy also records when each change was first noticed. Timeouts are measured from those times.
     """
 
-    trusts_traces: bool = True
+    trusts_recent_keys: bool = True
     control: dict[str, Control] = field(default_factory=dict)
     quorum_revision: int = 0
     finished_revision: int = 0
@@ -195,7 +195,7 @@ class Seen(View):
         """
         self.tickets_seen.clear()
         self.gone_since.clear()
-        self.trusts_traces = False
+        self.trusts_recent_keys = False
         self._look_at_all(now)
 
     def entry(self, replica_id: str) -> QuorumMember | None:

@@ -19,8 +19,8 @@ from ftkit.etcd.client import Etcd
 
 logger = logging.getLogger(__name__)
 
-_TRACE_PERIOD_S = 10.0
-"""The seconds between two renewals of the lease `trace_id`."""
+_RECENT_PERIOD_S = 10.0
+"""The seconds between two renewals of the lease `recent_id`."""
 _LONGEST_TTL_S = 9e9
 """etcd refuses a longer lease."""
 
@@ -34,8 +34,8 @@ class LeaseKeeper:
     The thread calls `on_new` each time it obtains a new lease. It calls `on_error` when it cannot obtain or
     renew the lease.
 
-    With `trace_s`, the thread also holds the lease `trace_id`, which ends at least that many seconds later
-    than the first. It is renewed less often, but always before the first.
+    With `recent_s`, the thread also holds the lease `recent_id` for the member's recent key. That lease ends
+    at least so many seconds later than the first. It is renewed less often, but always before the first.
     """
 
     def __init__(
@@ -45,9 +45,9 @@ class LeaseKeeper:
         period_s: float,
         on_new: Callable[[], None],
         on_error: Callable[[Exception], None],
-        trace_s: float = 0.0,
+        recent_s: float = 0.0,
     ) -> None:
-        self.id = self.trace_id = 0
+        self.id = self.recent_id = 0
         self.heard = 0.0
         """The time at which the last successful request to obtain or renew the lease was sent.
 
@@ -55,7 +55,7 @@ class LeaseKeeper:
         """
         self._etcd = etcd
         self._ttl_s = ttl_s
-        self._trace_s, self._traced = trace_s, -math.inf
+        self._recent_s, self._recent_at = recent_s, -math.inf
         self._longest_period_s = min(period_s, ttl_s / 3)
         self._round_trips: deque[float] = deque(maxlen=8)
         """The durations of the latest lease renewals, in seconds.
@@ -75,7 +75,7 @@ class LeaseKeeper:
 
     def renew_soon(self) -> None:
         """Renew the lease immediately, for example because etcd has reported that it does not exist."""
-        self._traced = -math.inf
+        self._recent_at = -math.inf
         self._wake.set()
 
     def close(self) -> None:
@@ -110,18 +110,18 @@ class LeaseKeeper:
             self._wake.wait(max(0.2, self._period_s - (time.monotonic() - began)))
             self._wake.clear()
 
-    def _renew_trace(self) -> None:
+    def _renew_recent(self) -> None:
         sent = time.monotonic()
-        if not (self.trace_id and self._etcd.keep_alive(self.trace_id, timeout_s=max(1.0, self._period_s))):
-            if self.id:  # No registration may outlive its trace.
+        if not (self.recent_id and self._etcd.keep_alive(self.recent_id, timeout_s=max(1.0, self._period_s))):
+            if self.id:  # No registration may outlive its recent key.
                 self._etcd.revoke(self.id)
-            ttl_s = min(self._trace_s + self._ttl_s + _TRACE_PERIOD_S, _LONGEST_TTL_S)
-            self.trace_id = self._etcd.grant(math.ceil(ttl_s))
-        self._traced = sent
+            ttl_s = min(self._recent_s + self._ttl_s + _RECENT_PERIOD_S, _LONGEST_TTL_S)
+            self.recent_id = self._etcd.grant(math.ceil(ttl_s))
+        self._recent_at = sent
 
     def _renew(self) -> None:
-        if self._trace_s and time.monotonic() >= self._traced + _TRACE_PERIOD_S:
-            self._renew_trace()
+        if self._recent_s and time.monotonic() >= self._recent_at + _RECENT_PERIOD_S:
+            self._renew_recent()
         sent = time.monotonic()
         if self.id and self._etcd.keep_alive(self.id, timeout_s=max(1.0, self._period_s)):
             self.heard = sent

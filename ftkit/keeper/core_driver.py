@@ -97,7 +97,7 @@ class CoreDriver:
             # This event makes the core rewrite its keys under the new lease.
             on_new=lambda: self.post(ev.Held(None, member=False)),
             on_error=self.post,
-            trace_s=policy.takeover_after,
+            recent_s=policy.takeover_after,
         )
         self.writer = EtcdWriter(etcd, keys, replica_id, incarnation, self.lease, self.post)
         self._watcher = EtcdWatcher(etcd, keys, replica_id, self.post)

@@ -227,8 +227,8 @@ class EtcdWriter:
                 if record is None
                 else Put(self._member, encode_record(self._member, record, self._keys.token), lease)
             )
-            if record is not None and self._lease.trace_id:
-                then.append(Put(self._keys.recent + self._replica_id, b"{}", self._lease.trace_id))
+            if record is not None and self._lease.recent_id:
+                then.append(Put(self._keys.recent + self._replica_id, b"{}", self._lease.recent_id))
         answer = self._etcd.txn(conditions, then)
         if answer.succeeded:
             if admission is not None:
@@ -417,7 +417,7 @@ class EtcdWriter:
             Delete(self._keys.timeline, oldest),
         ]
         fits_twice = len(value) <= _TWICE_BYTES
-        section = self._keys.recent if effect.if_untraced else self._keys.members
+        section = self._keys.recent if effect.unless_recent else self._keys.members
         answer = self._etcd.txn(
             [
                 Unchanged(self._keys.quorum, effect.revision),
@@ -431,7 +431,7 @@ class EtcdWriter:
             ],
         )
         if not answer.succeeded:
-            if not effect.if_untraced:
+            if not effect.unless_recent:
                 self._post(ev.ProposalFailed())
             return
         logger.info("quorum %d proposed: %s", quorum.id, quorum.reason)

@@ -132,19 +132,19 @@ def test_rule_4_outsiders_wait_until_a_vanished_member_must_have_fenced_itself()
     assert names(taken) == "b"
     assert isinstance(taken, Propose)
     assert taken.absent == ("a",)
-    assert not taken.if_untraced
+    assert not taken.unless_recent
 
 
-def test_rule_4_lets_the_traces_decide_early_only_if_they_can_tell() -> None:
+def test_rule_4_lets_the_recent_keys_decide_early_only_if_they_can_tell() -> None:
     def decided(now: float = 110.0, entries="a", live: str = "b", trusts: bool = True, **more: Any):
         current, gone = quorum(7, dict.fromkeys(entries, V(6, 9)), **more), dict.fromkeys(entries, 100.0)
         return decide(
-            view(live, [ticket("b", 8)], current, gone_since=gone, trusts_traces=trusts), POLICY, now
+            view(live, [ticket("b", 8)], current, gone_since=gone, trusts_recent_keys=trusts), POLICY, now
         )
 
     assert decided(104.0).until == 105.0
-    assert (decided().if_untraced, decided().absent) == (True, ("a",))
-    assert not decided(130.0).if_untraced
+    assert (decided().unless_recent, decided().absent) == (True, ("a",))
+    assert not decided(130.0).unless_recent
     assert decided(restored=True).until == decided(trusts=False).until == 130.0
     assert decided(entries=[f"a{number}" for number in range(101)]).until == 130.0
     assert "held by c" in reason(decided(entries="ac", live="bc"))

@@ -214,16 +214,16 @@ def test_a_proposal_replaces_only_the_quorum_that_its_proposer_has_seen(scene: S
     assert decode("epoch", "", scene.etcd.get(scene.keys.quorum).value).id == result
 
 
-def test_no_registration_outlives_its_trace(etcd_url: str):
+def test_no_registration_outlives_its_recent_key(etcd_url: str):
     with closing(Etcd(EtcdSettings(endpoints=(etcd_url,)))) as etcd:
-        lease = LeaseKeeper(etcd, 10, 3.0, lambda: None, lambda error: None, trace_s=90)
+        lease = LeaseKeeper(etcd, 10, 3.0, lambda: None, lambda error: None, recent_s=90)
         lease.start()
         wait_until(lambda: lease.id)
-        first, trace = lease.id, lease.trace_id
-        assert etcd.time_to_live(trace) > 90 + 10
-        etcd.revoke(trace)
+        first, recent = lease.id, lease.recent_id
+        assert etcd.time_to_live(recent) > 90 + 10
+        etcd.revoke(recent)
         lease.renew_soon()
         wait_until(lambda: lease.id not in (0, first))
         assert etcd.time_to_live(first) == 0
-        assert etcd.time_to_live(lease.trace_id) > 90 + 10
+        assert etcd.time_to_live(lease.recent_id) > 90 + 10
         lease.close()

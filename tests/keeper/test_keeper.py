@@ -391,7 +391,7 @@ def test_a_lost_machine_is_a_suspect_when_its_lease_has_run_out(world: World):
 
 
 @pytest.mark.slow
-def test_a_lost_job_is_taken_over_when_its_traces_have_expired_and_not_before(world: World):
+def test_a_lost_job_is_taken_over_when_its_recent_keys_have_expired_and_not_before(world: World):
     world.settings |= {"lease_ttl": 2, "takeover_after": 3000}
     (a,) = world.train("a")
     keeper = a.keeper_pid()
@@ -402,11 +402,11 @@ def test_a_lost_job_is_taken_over_when_its_traces_have_expired_and_not_before(wo
     b.wait("Welcome")
     b.do("want", [0, 0], "")
     wait_until(lambda: world.member("a") is None)
-    trace = world.etcd.get(world.keys.recent + "a").lease
-    assert world.etcd.time_to_live(trace) > 2990
+    recent = world.etcd.get(world.keys.recent + "a").lease
+    assert world.etcd.time_to_live(recent) > 2990
     time.sleep(RETURN_S + 1.5)
     assert world.get(world.keys.quorum)["id"] == 1
-    world.etcd.revoke(trace)
+    world.etcd.revoke(recent)
     assert [seat[0] for seat in b.quorum()["seats"]] == ["b"]
 
 

@@ -83,8 +83,8 @@ class FakeEtcd:
         self.cluster = 1
         self.kv: dict[str, Item] = {}
         self.leases: list[Lease] = []
-        self.traces: dict[str, Lease] = {}
-        """The lease with which each replica has last registered. Its trace outlives that lease."""
+        self.recent: dict[str, Lease] = {}
+        """The lease with which each replica has last registered. Its recent key outlives that lease."""
         self.streams: list[Stream] = []
         self.up = True
         self.weather = Weather()
@@ -235,7 +235,7 @@ class FakeEtcd:
     def wipe(self) -> None:
         """Delete all data and change the cluster id."""
         self.kv.clear()
-        self.traces.clear()
+        self.recent.clear()
         self.revision = self.world.rng.randrange(3)
         self.cluster += 1
         for lease in list(self.leases):

@@ -274,9 +274,13 @@ class Keeper:
             self._request(lambda g: self._depart(effect), self._gone)
         elif isinstance(effect, ev.PutAbort):
             self._request(lambda g: self._put_abort(effect.abort), lambda result: None)
-        elif isinstance(effect, ev.PutQuorum) and effect.if_untraced:
-            if not self._is_traced(effect):  # Attempts that fail anyway would only slow the simulation down.
-                self._request(lambda g: self._is_traced(effect) or self._put_quorum(effect), lambda _: None)
+        elif isinstance(effect, ev.PutQuorum) and effect.unless_recent:
+            if not self._has_recent_key(
+                effect
+            ):  # Attempts that fail anyway would only slow the simulation down.
+                self._request(
+                    lambda g: self._has_recent_key(effect) or self._put_quorum(effect), lambda _: None
+                )
         elif isinstance(effect, ev.PutQuorum):
             self._request(lambda g: self._put_quorum(effect), self._proposed)
         elif isinstance(effect, ev.AckControl):
@@ -324,7 +328,7 @@ class Keeper:
             return None
         if holder != record or etcd.kv[f"members/{self.name}"].lease is not lease:
             etcd.put(f"members/{self.name}", record, lease)
-            etcd.traces[self.name] = lease
+            etcd.recent[self.name] = lease
         if effect.ticket is not None:
             etcd.put(f"tickets/{self.name}", effect.ticket, lease)
         else:
@@ -383,13 +387,13 @@ class Keeper:
         if stands is None or stands.epoch < abort.epoch:  # type: ignore[attr-defined]
             self.etcd.put("abort", abort)
 
-    def trace_s(self) -> float:
-        """Return by how many seconds a trace outlives the member's lease."""
+    def recent_s(self) -> float:
+        """Return by how many seconds a recent key outlives the member's lease."""
         return self.replica.job.policy.takeover_after
 
-    def _is_traced(self, effect: ev.PutQuorum) -> bool:
-        leases = filter(None, map(self.etcd.traces.get, effect.absent))
-        return any(self.world.now < lease.ended_at + self.trace_s() for lease in leases)
+    def _has_recent_key(self, effect: ev.PutQuorum) -> bool:
+        leases = filter(None, map(self.etcd.recent.get, effect.absent))
+        return any(self.world.now < lease.ended_at + self.recent_s() for lease in leases)
 
     def _put_quorum(self, effect: ev.PutQuorum) -> object:
         if self.etcd.revision_of("epoch") != effect.revision:

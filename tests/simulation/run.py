@@ -610,7 +610,7 @@ def draw_takeover(seed: int) -> Schedule:
 
 
 def draw_late_start(seed: int) -> Schedule:
-    """Draw a takeover in which the new replicas start at any time before or after the traces expire."""
+    """Draw a takeover in which the new replicas start at any time before or after the recent keys expire."""
     schedule, later = draw_takeover(seed), random.Random(f"late start {seed}").uniform(0.0, 10.0)
     faults = (f._replace(at=f.at + later) if f.what == "join" else f for f in schedule.faults)
     return replace(schedule, faults=tuple(sorted(faults)), window=schedule.window + later)

@@ -231,9 +231,9 @@ def trust_old_news(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-def a_trace_ends_with_the_lease(patch: pytest.MonkeyPatch) -> None:
-    """A member's trace disappears together with its member key."""
-    patch.setattr(keeper.Keeper, "trace_s", lambda self: 0.0)
+def a_recent_key_ends_with_the_lease(patch: pytest.MonkeyPatch) -> None:
+    """A member's recent key disappears together with its member key."""
+    patch.setattr(keeper.Keeper, "recent_s", lambda self: 0.0)
 
 
 def believe_an_older_record(patch: pytest.MonkeyPatch) -> None:
@@ -702,7 +702,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (a_delta_fits_any_quorum, "I2", ANY),
     (skip_rule_4, "I3", TAKEOVERS),
     (no_fence, "I3", TAKEOVERS),
-    (a_trace_ends_with_the_lease, "I3", TAKEOVERS),
+    (a_recent_key_ends_with_the_lease, "I3", TAKEOVERS),
     (trust_a_lease_before_the_watches, "I3", NEW_KEEPER),
     (trust_old_news, "I3", RETURN),
     (believe_an_older_record, "I3", REPLACED),
