@@ -122,6 +122,12 @@ def test_a_skipped_or_repeated_sample_counts_but_an_unfinished_epoch_does_not():
     assert replay.miscounted([sample for sample in samples[:10] if sample != 3] + samples[:1], 10) == 1
 
 
+def test_too_few_logged_samples_do_not_pass_as_correct():
+    assert [replay.miscounted(samples, 10) for samples in ([], [0, 2], [2, 2])] == [None, None, 1]
+    row, _ = replay.evaluate(steps(-1, 0, 21, 4), [Period(seconds=500, slots=EVERY_SLOT)], [0, 20], 5)
+    assert (row["samples"], row["samples_lost_or_repeated"]) == (0, "could not count")
+
+
 def test_the_ratio_compares_like_settings_with_the_better_peer():
     lost = {"ftkit": 3, "torchft": 6, "torchrun": 4, "ftkit-default": 5, "torchrun-default": 50}
     rows = [{"system": name, "lost_s": lost_s} for name, lost_s in lost.items()]

@@ -115,12 +115,13 @@ def evaluate(
         each.append({**changed, "seconds": period.seconds, "lost_s": round(lost_s, 2)})
     lost_s = sum(period["lost_s"] for period in each)
     samples = [sample for step in timeline.steps for sample in step.samples]
+    wrong = miscounted(samples)
     row = {
         "step_ms": round(1e3 / rate),
         "lost_s": round(lost_s, 1),
         "share_percent": round(100 - 100 * lost_s / available_s(periods), 3),
         "samples": len(samples),
-        "samples_lost_or_repeated": miscounted(samples),
+        "samples_lost_or_repeated": "could not count" if wrong is None else wrong,
     }
     return row, each
 
@@ -142,7 +143,11 @@ def over_best_peer(rows: Sequence[Row]) -> dict[str, float]:
     return found
 
 
-def miscounted(samples: Sequence[int], size: int = SAMPLES) -> int:
-    """Return how often samples were left out or repeated, compared with training each once per epoch."""
+def miscounted(samples: Sequence[int], size: int = SAMPLES) -> int | None:
+    """Return how often samples were left out or repeated, compared with training each once per epoch.
+
+    Return None instead of 0 if less than one epoch was logged, because a lost sample would not show yet.
+    """
     epochs, counts = len(samples) // size, Counter(samples)
-    return sum(max(0, epochs - counts[sample], counts[sample] - epochs - 1) for sample in range(size))
+    wrong = sum(max(0, epochs - counts[sample], counts[sample] - epochs - 1) for sample in range(size))
+    return wrong if wrong or epochs else None
