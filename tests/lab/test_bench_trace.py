@@ -131,8 +131,13 @@ def test_too_few_logged_samples_do_not_pass_as_correct():
 def test_the_ratio_compares_like_settings_with_the_better_peer():
     lost = {"ftkit": 3, "torchft": 6, "torchrun": 4, "ftkit-default": 5, "torchrun-default": 50}
     rows = [{"system": name, "lost_s": lost_s} for name, lost_s in lost.items()]
-    rows.append({"system": "torchft-default", "error": "timed out"})
     assert replay.over_best_peer(rows) == {"default": 0.1, "best": 0.75}
+
+
+@pytest.mark.parametrize("result", [{"error": "timed out"}, {"lost_s": 0.0}])
+def test_the_worse_peer_never_stands_in_for_the_better_one(result):
+    rows = [{"system": "ftkit", "lost_s": 5}, {"system": "torchrun", "lost_s": 50}]
+    assert replay.over_best_peer([*rows, {"system": "torchft", **result}]) == {"best": None}
 
 
 @pytest.mark.slow

@@ -133,13 +133,19 @@ def curve(each: Sequence[Row], points: int) -> list[float]:
     return [lost[bisect.bisect(starts, starts[-1] * n / points, hi=len(each))] for n in range(points + 1)]
 
 
-def over_best_peer(rows: Sequence[Row]) -> dict[str, float]:
-    """Return ftkit's loss over that of the better peer, with default settings and with the best ones."""
-    lost, found = {row["system"]: row["lost_s"] for row in rows if "error" not in row}, {}
+def over_best_peer(rows: Sequence[Row]) -> dict[str, float | None]:
+    """Return ftkit's loss over that of the better peer, with default settings and with the best ones.
+
+    A ratio is None if one of its runs has failed, or if the better peer has lost nothing.
+    """
+    lost: Row = {row["system"]: row.get("lost_s") for row in rows}
+    found = {}
     for label, suffix in (("default", "-default"), ("best", "")):
-        ours, *peers = (lost.get(name + suffix) for name in ("ftkit", "torchft", "torchrun"))
-        if ours is not None and any(peers):
-            found[label] = round(ours / min(filter(None, peers)), 2)
+        peers = [lost[name + suffix] for name in ("torchft", "torchrun") if name + suffix in lost]
+        if f"ftkit{suffix}" in lost and peers:
+            ours = lost[f"ftkit{suffix}"]
+            is_known = ours is not None and None not in peers and min(peers) > 0
+            found[label] = round(ours / min(peers), 2) if is_known else None
     return found
 
 
