@@ -16,6 +16,7 @@ from xml.etree import ElementTree
 import msgspec
 import pytest
 
+from ftkit.cli.bench import SYSTEMS
 from ftkit.cli.main import main
 from ftkit.errors import FtkitError
 from ftkit.lab.bench import goodput
@@ -140,6 +141,14 @@ def test_the_chart_labels_each_system_with_its_share_without_overlaps():
     texts = [item for item in ElementTree.fromstring(as_svg(curves, ONE_KILL)) if "%" in (item.text or "")]
     assert [text.text.split("%")[0] for text in texts] == ["99.0", "98.0", "70.0"]
     assert float(texts[0].get("y")) - float(texts[1].get("y")) >= 30
+
+
+def test_the_chart_can_draw_every_system():
+    """The chart is drawn last, so an error there would discard the results of the whole run."""
+    chart = as_svg([Curve(system=name, label=name, lost_s=[0.0, 1.0]) for name in SYSTEMS], ONE_KILL)
+    assert len({item.get("stroke") for item in ElementTree.fromstring(chart) if item.get("points")}) == len(
+        SYSTEMS
+    )
 
 
 @pytest.fixture

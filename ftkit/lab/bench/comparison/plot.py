@@ -17,6 +17,7 @@ GREY = "#768390"
 COLOURS = {
     "ftkit": "#2b7de9",
     "ftkit-cold": "#1b9e8f",
+    "ftkit-stored": "#6e7fd1",
     "torchft": "#d9730d",
     "torchft-cold": "#cf4d6f",
     "torchrun": "#a35ce0",
