@@ -98,6 +98,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     goodput.add_argument("--trace", type=Path, metavar="FILE.csv", help=traces)
     goodput.add_argument("--plot", type=Path, metavar="FILE.svg", help="also draw the lost time as a chart")
+    # A trace replaces these flags. They stay None unless they are given, and the benchmark fills them in.
+    of_kills = ("groups", "kills", "kill_every", "return_after", "failure", "storage_mib_s", "random_faults")
+    goodput.set_defaults(
+        kill_defaults={name: goodput.get_default(name) for name in of_kills}, **dict.fromkeys(of_kills)
+    )
 
     steady = which.add_parser("steady", help="time per step while nothing fails, against plain DDP")
     several = "ranks per group; several ranks shard the model by default, and the baseline is torch's HSDP"

@@ -179,6 +179,21 @@ def test_flags_that_do_not_fit_the_number_of_groups_are_refused(refusal):
     assert "compares only the systems" in refusal("--groups 1 --systems torchft")
 
 
+@pytest.mark.parametrize(
+    "words",
+    [
+        *("--groups 3", "--kills 2", "--kill-every 30", "--return-after 1", "--failure process"),
+        *("--storage-mib-s 0", "--random-faults 0", "--kills 5"),
+    ],
+)
+def test_a_trace_refuses_the_flags_of_kills_even_with_their_defaults(refusal, words):
+    assert f"{words.split()[0]} has no meaning with --trace" in refusal(f"--trace missing.csv {words}")
+
+
+def test_a_trace_accepts_flags_that_say_what_it_does(refusal):
+    assert "cannot read missing.csv" in refusal("--trace missing.csv --groups 4 --failure host")
+
+
 def test_a_step_that_differed_counts_even_if_it_was_rolled_back():
     calm = [Commit(monotonic=n, step=n, batches=2, digest=str(n)) for n in (1, 2, 3)]
     assert one_group.equal_steps(calm + calm[1:], calm) == 3

@@ -43,18 +43,19 @@ _TOO_SLOW = (
     "the steps of {} took over 1% longer than {:g} ms without faults, so the results depend on the CPU load; "
     "use an idle machine or raise --period-ms"
 )
-_NOT_WITH_TRACE = {
-    "groups": (3, trace.REPLICAS),
-    "kills": (2,),
-    "kill_every": (30,),
-    "return_after": (1,),
-    "failure": ("process", "host"),
-}
-"""The flags that a trace replaces, and the values that it accepts: the default, or what it does anyway."""
+_AS_IN_TRACE = {"groups": trace.REPLICAS, "failure": "host"}
+"""The values that a trace accepts for the flags that it replaces, because it does just that."""
 
 
 def measure(args: Namespace, progress: Progress) -> Row:
     """Run ftkit, torchft and torchrun under the same kills, and return one row of results for each."""
+    for flag, default in args.kill_defaults.items():
+        if getattr(args, flag) is None:
+            setattr(args, flag, default)
+        elif args.trace and getattr(args, flag) != _AS_IN_TRACE.get(flag):
+            raise ConfigError(
+                f"--{flag.replace('_', '-')} has no meaning with --trace, which sets the faults"
+            )
     if args.trace:
         return _measure_trace(args, progress)
     args.systems = args.systems or (group_systems.NAMES if args.groups == 1 else systems.NAMES)
@@ -112,11 +113,6 @@ def measure(args: Namespace, progress: Progress) -> Row:
 def _measure_trace(args: Namespace, progress: Progress) -> Row:
     """Replay a trace against each system."""
     args.systems = args.systems or [name for name in systems.NAMES if not name.endswith("-cold")]
-    for flag, default in _NOT_WITH_TRACE.items():
-        if getattr(args, flag) not in default:
-            raise ConfigError(
-                f"--{flag.replace('_', '-')} has no meaning with --trace, which sets the faults"
-            )
     _check(args)
     periods = trace.read(args.trace)
     names, notes = _installed(args.systems, progress)
