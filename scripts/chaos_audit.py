@@ -29,6 +29,7 @@ LATE_S = defaultdict(lambda: 20.0, {"hang": 90.0})
 NOTICED_S = 1.6
 """The shortest suspension that a keeper must notice."""
 AT_ONCE_S = 0.05
+"""Two faults may kill a keeper and its trainer. If they are further apart, a new keeper may start."""
 NAMED = {
     "raise": ("exception",),
     "hang": ("hang",),
