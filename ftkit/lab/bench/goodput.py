@@ -17,6 +17,7 @@ import statistics
 import subprocess
 import sys
 from argparse import Namespace
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial
 
@@ -46,6 +47,9 @@ _TOO_SLOW = (
 _AS_IN_TRACE = {"groups": trace.REPLICAS, "failure": "host"}
 """The values that a trace accepts for the flags that it replaces, because it does just that."""
 
+Result = tuple[systems.System, Row, list[Row], list[float]]
+"""A system, its overall results, its results per fault, and the curve of the time that it has lost."""
+
 
 def measure(args: Namespace, progress: Progress) -> Row:
     """Run ftkit, torchft and torchrun under the same kills, and return one row of results for each."""
@@ -72,23 +76,15 @@ def measure(args: Namespace, progress: Progress) -> Row:
         args.period_ms = 100.0 + PERIOD_MS_PER_MIB * args.state_mib
     workload = {"model": MODEL, "batch_size": BATCH_SIZE, **chosen(args, "period_ms", "state_mib")}
     workload |= {"spares": 1, "storage_mib_s": args.storage_mib_s} if is_one else {}
-    names, notes = _installed(args.systems, progress)
-    rows, each, curves = [], [], []
-    for number, name in enumerate(names, 1):
-        progress(f"{name} ({number} of {len(names)}): starting")
-        flags = {**workload, "scripts": find_script().parent}
-        try:
-            train = one_group.train if is_one else _train
-            system, run, more = train(name, schedule, flags, args, lambda text: progress(f"  {text}"))
-            row, kills, lost_s = evaluate(run, schedule)
-        except FtkitError as error:
-            rows.append({"system": name, "error": f"{name}: {error}"})
-            continue
-        notes[f"settings_{name.replace('-', '_')}"] = system.settings
-        rows.append({"system": name, **row, **more})
-        each += [{"system": name, **kill} for kill in kills]
-        curves.append(Curve(system=name, label=system.label, lost_s=lost_s))
-        progress(f"  lost {row['lost_s']} s per kill")
+    flags = {**workload, "scripts": find_script().parent}
+    train = one_group.train if is_one else _train
+
+    def run_system(name: str, progress: Progress) -> Result:
+        system, run, more = train(name, schedule, flags, args, progress)
+        row, kills, lost_s = evaluate(run, schedule)
+        return system, row | more, kills, lost_s
+
+    notes, rows, each, curves = _compare(args.systems, run_system, "per kill", progress)
     if not is_one and (warning := too_slow(rows, args.groups, args.period_ms)):
         notes["warning"] = warning
     if args.plot and curves:
@@ -99,8 +95,6 @@ def measure(args: Namespace, progress: Progress) -> Row:
         "return_after_s": args.return_after,
         "undisturbed_s": args.undisturbed,
         **workload,
-        "cores": len(os.sched_getaffinity(0)),
-        "versions": _versions(),
         **notes,
         "schedule": [asdict(kill) for kill in schedule.kills],
         "rows": rows,
@@ -115,29 +109,19 @@ def _measure_trace(args: Namespace, progress: Progress) -> Row:
     args.systems = args.systems or [name for name in systems.NAMES if not name.endswith("-cold")]
     _check(args)
     periods = trace.read(args.trace)
-    names, notes = _installed(args.systems, progress)
     period_ms = 250.0 + PERIOD_MS_PER_MIB * 2 * args.state_mib if args.period_ms is None else args.period_ms
     workload = {"model": MODEL, "batch_size": BATCH_SIZE, "period_ms": period_ms, "state_mib": args.state_mib}
     flags = {**workload, "samples": replay.SAMPLES, "scripts": find_script().parent}
     schedule = Schedule(groups=trace.REPLICAS, every_s=0.0, return_after_s=0.0, kills=(), is_trace=True)
-    rows, each, curves = [], [], []
-    for number, name in enumerate(names, 1):
-        progress(f"{name} ({number} of {len(names)}): starting")
+
+    def run_system(name: str, progress: Progress) -> Result:
         system = systems.describe(name, schedule, port := free_port(), flags)
-        try:
-            with started(
-                system, port, trace.REPLICAS, flags, partial(replay.TraceJob, workload=flags)
-            ) as job:
-                edges = job.replay(periods, args.undisturbed, args.seed, lambda text: progress(f"  {text}"))
-                row, changes = replay.evaluate(job.commits(), periods, edges, args.undisturbed)
-        except FtkitError as error:
-            rows.append({"system": name, "error": f"{name}: {error}"})
-            continue
-        notes[f"settings_{name.replace('-', '_')}"] = system.settings
-        rows.append({"system": name, **row})
-        each += [{"system": name, **change} for change in changes]
-        curves.append(Curve(system=name, label=system.label, lost_s=replay.curve(changes, PLOT_POINTS)))
-        progress(f"  lost {row['lost_s']} s of machine time")
+        with started(system, port, trace.REPLICAS, flags, partial(replay.TraceJob, workload=flags)) as job:
+            edges = job.replay(periods, args.undisturbed, args.seed, progress)
+            row, changes = replay.evaluate(job.commits(), periods, edges, args.undisturbed)
+        return system, row, changes, replay.curve(changes, PLOT_POINTS)
+
+    notes, rows, each, curves = _compare(args.systems, run_system, "of machine time", progress)
     if slow := [row["system"] for row in rows if row.get("step_ms", 0) > 1.01 * period_ms]:
         notes["warning"] = _TOO_SLOW.format(", ".join(slow), period_ms)
     if args.plot and curves:
@@ -147,8 +131,6 @@ def _measure_trace(args: Namespace, progress: Progress) -> Row:
         "changes": len(periods) - 1,
         "machine_hours": round(trace.available_s(periods) / 3600, 2),
         **workload,
-        "cores": len(os.sched_getaffinity(0)),
-        "versions": _versions(),
         **notes,
         "rows": rows,
         "ftkit_loss_over_best_peer": replay.over_best_peer(rows),
@@ -156,17 +138,31 @@ def _measure_trace(args: Namespace, progress: Progress) -> Row:
     }
 
 
-def _installed(wanted: list[str], progress: Progress) -> tuple[list[str], Row]:
-    """Return the systems that can run, and a note for the report if torchft cannot."""
-    notes: Row = {}
-    names = list(wanted)
+def _compare(
+    names: Sequence[str], run_system: Callable[[str, Progress], Result], unit: str, progress: Progress
+) -> tuple[Row, list[Row], list[Row], list[Curve]]:
+    """Run each installed system. Return the notes for the report, the rows, their details and the curves."""
+    notes: Row = {"cores": len(os.sched_getaffinity(0)), "versions": _versions()}
     if any(name.startswith("torchft") for name in names) and (why_not := _why_no_torchft()):
         notes["skipped"] = f"torchft was skipped because {why_not}; install it with: {INSTALL}"
         names = [name for name in names if not name.startswith("torchft")]
         if not names:
             raise ConfigError(notes["skipped"])
         progress(notes["skipped"])
-    return names, notes
+    rows, each, curves = [], [], []
+    for number, name in enumerate(names, 1):
+        progress(f"{name} ({number} of {len(names)}): starting")
+        try:
+            system, row, faults, lost_s = run_system(name, lambda text: progress(f"  {text}"))
+        except FtkitError as error:
+            rows.append({"system": name, "error": f"{name}: {error}"})
+            continue
+        notes[f"settings_{name.replace('-', '_')}"] = system.settings
+        rows.append({"system": name, **row})
+        each += [{"system": name, **fault} for fault in faults]
+        curves.append(Curve(system=name, label=system.label, lost_s=lost_s))
+        progress(f"  lost {row['lost_s']} s {unit}")
+    return notes, rows, each, curves
 
 
 def _train(

@@ -7,7 +7,7 @@ import signal
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -105,7 +105,7 @@ class Job:
             progress(
                 f"kill {number} of {len(schedule.kills)}: the {planned.failure} of replica {planned.victim}"
             )
-            _sleep_until(killed_at[-1] + schedule.return_after_s)
+            time.sleep(max(0.0, killed_at[-1] + schedule.return_after_s - time.monotonic()))
             self._bring_back(host, planned.failure == "host")
             self._settle()
         until = time.monotonic()
@@ -119,12 +119,15 @@ class Job:
             self._wait_for_steps()
 
     def _wait_for_steps(self) -> None:
-        def have_all_trained(since: float) -> bool:
-            full = [c for c in self.commits() if c.monotonic > since and c.batches == self.size]
-            counts = Counter(commit.replica for commit in full)
-            return all(counts[index] >= SETTLE_STEPS for index in range(self.size))
+        have_trained = partial(self._have_trained, range(self.size), time.monotonic())
+        self._wait(have_trained, "all replicas to train together")
 
-        self._wait(partial(have_all_trained, time.monotonic()), "all replicas to train together")
+    def _have_trained(self, replicas: Collection[int], since: float) -> bool:
+        """Return whether exactly these replicas have committed `SETTLE_STEPS` steps together since then."""
+        counts = Counter(
+            c.replica for c in self.commits() if c.monotonic > since and c.batches == len(replicas)
+        )
+        return all(counts[replica] >= SETTLE_STEPS for replica in replicas)
 
     def train_until(self, step: int) -> list[Commit]:
         """Wait until all trainers have committed a step, and return the journal."""
@@ -214,7 +217,3 @@ def started(
         flags = [{**workload, "journal": journal, "replica": index} for index in range(groups)]
         replicas = [start(f"replica-{n}", system.replica(n, flags[n])) for n in range(groups)]
         yield make(system, replicas, coordinator, journal, groups - workload.get("spares", 0))
-
-
-def _sleep_until(at: float) -> None:
-    time.sleep(max(0.0, at - time.monotonic()))

@@ -21,7 +21,7 @@ from functools import partial
 
 from ftkit.errors import FtkitError
 from ftkit.lab.bench.comparison.accounting import Commit, Timeline, useful
-from ftkit.lab.bench.comparison.job import SETTLE_STEPS, Host, Job
+from ftkit.lab.bench.comparison.job import Host, Job
 from ftkit.lab.bench.comparison.trace import EVERY_SLOT, REPLICAS, Period, available_s
 from ftkit.lab.bench.figures import Progress, Row
 
@@ -82,9 +82,7 @@ class TraceJob(Job):
             host.end()
 
     def _has_recovered(self, since: float, end: float) -> bool:
-        steps = [c for c in self.commits() if c.monotonic > since and c.batches == len(self.slots)]
-        counts = Counter(commit.replica for commit in steps)
-        return time.monotonic() > end or all(counts[slot] >= SETTLE_STEPS for slot in self.slots)
+        return self._have_trained(self.slots, since) or time.monotonic() > end
 
     def _check(self) -> None:
         """Restart a launcher that has exited, as a service manager would. A job must start by itself."""
@@ -111,8 +109,15 @@ def evaluate(
         replayed_s = len(period.slots) * (edges[number + 1] - edges[number])
         lost_s = replayed_s - (batches[number + 1] - batches[number]) / rate
         lost_s = max(0.0, lost_s) if period.has_notice else lost_s
-        changed = {"nodes": len(period.slots), "removed": len(period.lost), "notice": period.has_notice}
-        each.append({**changed, "seconds": period.seconds, "lost_s": round(lost_s, 2)})
+        each.append(
+            {
+                "nodes": len(period.slots),
+                "removed": len(period.lost),
+                "notice": period.has_notice,
+                "seconds": period.seconds,
+                "lost_s": round(lost_s, 2),
+            }
+        )
     lost_s = sum(period["lost_s"] for period in each)
     samples = [sample for step in timeline.steps for sample in step.samples]
     wrong = miscounted(samples)
