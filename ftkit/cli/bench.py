@@ -81,22 +81,33 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         state_mib=(0, "MiB of trained state to add to the small model"),
         seed=(0, "seed for the kill times and the victims"),
     )
-    padded = (
-        "time in ms to which each step is padded (default 100, 250 with --trace, and more with --state-mib)"
+    goodput.add_argument(
+        "--period-ms",
+        type=float,
+        metavar="N",
+        help="time in ms to which each step is padded (default 100, 250 with --trace, and more with "
+        "--state-mib)",
     )
-    goodput.add_argument("--period-ms", type=float, metavar="N", help=padded)
-    lost = "kill the training process, all processes of its host, or each in turn (default process)"
-    goodput.add_argument("--failure", choices=("process", "host", "both"), default="process", help=lost)
-    compared = (
-        f"any of {', '.join(SYSTEMS)}; a plain name has the best settings, and a cold restart imports torch "
-        "again; ftkit-stored takes no snapshots, and needs --groups 1 (default: all that apply)"
+    goodput.add_argument(
+        "--failure",
+        choices=("process", "host", "both"),
+        default="process",
+        help="kill the training process, all processes of its host, or each in turn (default process)",
     )
-    goodput.add_argument("--systems", type=systems, metavar="NAME,...", help=compared)
-    traces = (
-        "replay these lines of `milliseconds,add|remove,node` with four replicas, instead of single kills; "
-        "github.com/uclasystem/bamboo has traces of AWS in its folder `traces`"
+    goodput.add_argument(
+        "--systems",
+        type=systems,
+        metavar="NAME,...",
+        help=f"any of {', '.join(SYSTEMS)}; a plain name has the best settings, and a cold restart imports "
+        "torch again; ftkit-stored takes no snapshots, and needs --groups 1 (default: all that apply)",
     )
-    goodput.add_argument("--trace", type=Path, metavar="FILE.csv", help=traces)
+    goodput.add_argument(
+        "--trace",
+        type=Path,
+        metavar="FILE.csv",
+        help="replay these lines of `milliseconds,add|remove,node` with four replicas, instead of single "
+        "kills; github.com/uclasystem/bamboo has traces of AWS in its folder `traces`",
+    )
     goodput.add_argument("--plot", type=Path, metavar="FILE.svg", help="also draw the lost time as a chart")
     # A trace replaces these flags. They stay None unless they are given, and the benchmark fills them in.
     of_kills = ("groups", "kills", "kill_every", "return_after", "failure", "storage_mib_s", "random_faults")
@@ -105,24 +116,34 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
     steady = which.add_parser("steady", help="time per step while nothing fails, against plain DDP")
-    several = "ranks per group; several ranks shard the model by default, and the baseline is torch's HSDP"
-    _numbers(steady, groups=(2, "replica groups"), nproc_per_group=(1, several))
-    _numbers(steady, pairs=(10, "pairs of alternating ftkit and baseline blocks"))
+    _numbers(
+        steady,
+        groups=(2, "replica groups"),
+        nproc_per_group=(
+            1,
+            "ranks per group; several ranks shard the model by default, and the baseline is torch's HSDP",
+        ),
+        pairs=(10, "pairs of alternating ftkit and baseline blocks"),
+    )
     steady.add_argument(
         "--unsharded", action="store_true", help="give each rank the whole model, as DDP does"
     )
     steady.add_argument("--check-gradients", action="store_true", help="turn on that setting of ftkit")
-    sizes_of_model = "medium: 16.8 MB of gradients (default tiny, with several ranks medium)"
-    steady.add_argument("--model", choices=("tiny", "medium"), help=sizes_of_model)
+    steady.add_argument(
+        "--model",
+        choices=("tiny", "medium"),
+        help="medium: 16.8 MB of gradients (default tiny, with several ranks medium)",
+    )
     steady.add_argument("--steps", type=int, metavar="N", help="steps per block (default 100, medium 20)")
 
     recovery = which.add_parser("recovery", help="how long survivors pause when a group fails and rejoins")
-    failures = (
-        "SIGKILL at any moment; SIGKILL inside backward; SIGSTOP; a hang of only the training thread "
-        "(with the watchdog at 2 s); SIGTERM (default kill)"
+    recovery.add_argument(
+        "--failure",
+        choices=("kill", "backward", "stop", "hang", "leave"),
+        default="kill",
+        help="SIGKILL at any moment; SIGKILL inside backward; SIGSTOP; a hang of only the training thread "
+        "(with the watchdog at 2 s); SIGTERM (default kill)",
     )
-    kinds = ("kill", "backward", "stop", "hang", "leave")
-    recovery.add_argument("--failure", choices=kinds, default="kill", help=failures)
     _numbers(
         recovery,
         groups=(3, "replica groups"),
@@ -134,7 +155,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         lease_ttl=(5, "time to live of the etcd lease in seconds"),
         seed=(0, "seed for the failure times"),
     )
-
     recovery.add_argument(
         "--standby", action="store_true", help="restart the group at once, in a standby process"
     )
@@ -148,11 +168,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         compile_s=(0.0, "seconds by which each process's first forward pass is slower"),
         trials=(3, "number of joins without the frozen parameters, and also with them"),
     )
-    frozen = "MiB of frozen parameters, with small adapters (default 1024, or 0 with --trained-mib)"
-    join.add_argument("--frozen-mib", type=int, metavar="N", help=frozen)
+    join.add_argument(
+        "--frozen-mib",
+        type=int,
+        metavar="N",
+        help="MiB of frozen parameters, with small adapters (default 1024, or 0 with --trained-mib)",
+    )
     join.add_argument("--layers", type=int, metavar="N", help="layers (default 4, or 64 with --trained-mib)")
-    between = "run each group on a simulated host with a link of this many Mbit/s; requires root"
-    join.add_argument("--link", type=number, metavar="MBIT", help=between)
+    join.add_argument(
+        "--link",
+        type=number,
+        metavar="MBIT",
+        help="run each group on a simulated host with a link of this many Mbit/s; requires root",
+    )
     for flag in ("--copy-ahead", "--rehearse"):
         join.add_argument(flag, action=argparse.BooleanOptionalAction, help="force this stage on or off")
     join.add_argument(
@@ -171,20 +199,35 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         seed=(0, "seed for the kill times"),
     )
     local.add_argument("--quantize", choices=("int8", "int4"), help="how averages are sent (default float32)")
-    unlike = "instead, run groups at these relative speeds and measure the slowdown of the fastest group"
-    local.add_argument("--speeds", type=speeds, metavar="S,...", help=unlike)
-    far = (
-        "instead, train a language model over links of this many Mbit/s and compare with data "
-        "parallel training; requires root"
+    local.add_argument(
+        "--speeds",
+        type=speeds,
+        metavar="S,...",
+        help="instead, run groups at these relative speeds and measure the slowdown of the fastest group",
     )
-    local.add_argument("--link", type=number, metavar="MBIT", help=far)
-    way = "one-way delay of the link, with --link (default 50)"
-    local.add_argument("--delay", type=number, default=50.0, metavar="MS", help=way)
+    local.add_argument(
+        "--link",
+        type=number,
+        metavar="MBIT",
+        help="instead, train a language model over links of this many Mbit/s and compare with data "
+        "parallel training; requires root",
+    )
+    local.add_argument(
+        "--delay",
+        type=number,
+        default=50.0,
+        metavar="MS",
+        help="one-way delay of the link, with --link (default 50)",
+    )
     _numbers(local, steps=(1000, "inner steps per group, with --link"))
 
     framework = which.add_parser("lightning", help="a step with FtkitStrategy, against Lightning's own DDP")
-    _numbers(framework, groups=(2, "replica groups"), pairs=(5, "pairs of alternating fit() runs"))
-    _numbers(framework, steps=(300, "steps per fit() run"))
+    _numbers(
+        framework,
+        groups=(2, "replica groups"),
+        pairs=(5, "pairs of alternating fit() runs"),
+        steps=(300, "steps per fit() run"),
+    )
 
     transfer = which.add_parser("transfer", help="state transfer speed, and its cost for sender and receiver")
     _sizes(transfer, 256, 1024, 4096)
@@ -214,13 +257,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="cuda uses NCCL, and cpu uses gloo (default: cuda)",
     )
     gpu.add_argument("--model", choices=("ddp", "hsdp", "copies"), help="run only this layout (default: all)")
-    parameters = "size of the model's parameters in MiB (default 1024, on CPUs 4)"
-    gpu.add_argument("--state-mib", type=int, metavar="N", help=parameters)
-    faults = (
-        "faults to inject after the kill in backward: all (default), none, or a comma-separated list of "
-        "planned, first-bucket, init, own-collective, network, pg-heal and checkpoint"
+    gpu.add_argument(
+        "--state-mib",
+        type=int,
+        metavar="N",
+        help="size of the model's parameters in MiB (default 1024, on CPUs 4)",
     )
-    gpu.add_argument("--faults", default="all", metavar="LIST", help=faults)
+    gpu.add_argument(
+        "--faults",
+        default="all",
+        metavar="LIST",
+        help="faults to inject after the kill in backward: all (default), none, or a comma-separated list of "
+        "planned, first-bucket, init, own-collective, network, pg-heal and checkpoint",
+    )
     _numbers(gpu, groups=(2, "replica groups, 2 to 4"), steps=(50, "steps to be timed"))
 
     for each in which.choices.values():

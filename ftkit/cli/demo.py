@@ -60,14 +60,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--groups", type=int, metavar="N", help="replica groups (default: 3; with --shard 2)")
     add("--shard", action="store_true", help="split the model over two ranks in each group (FSDP2)")
     add("--local", action="store_true", help="train independently and average every ten steps (DiLoCo)")
-    least = "train at least this long (default: 30 s; startup and restarts take extra time)"
-    add_duration(parser, "--seconds", least, default=30.0)
+    add_duration(
+        parser,
+        "--seconds",
+        "train at least this long (default: 30 s; startup and restarts take extra time)",
+        default=30.0,
+    )
     add("--seed", type=int, default=0, help="seed for the fault times, targets and the model (default: 0)")
     add("--no-kill", action="store_true", help="skip the SIGKILL to one group, and the one to all groups")
     add("--no-freeze", action="store_true", help="skip the SIGSTOP")
     add("--out", type=Path, metavar="DIR", help="folder for the chart and logs (default: a temporary folder)")
-    script = "the train_lm.py to run (default: the bundled script)"
-    add("--script", type=Path, metavar="FILE", help=script)
+    add("--script", type=Path, metavar="FILE", help="the train_lm.py to run (default: the bundled script)")
     add("--json", action="store_true", help="print the outcome as one JSON object; progress goes to stderr")
 
 
