@@ -16,7 +16,7 @@ import msgspec
 
 from ftkit.cli.flags import add_duration, add_json
 from ftkit.errors import ConfigError
-from ftkit.lab.history import read
+from ftkit.lab.collected import read
 from ftkit.lab.oracle.judge import as_text, judge
 
 EXAMPLES = """\

@@ -20,12 +20,18 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from ftkit.errors import ConfigError
+from ftkit.lab.history import History, Life
 from ftkit.lab.journal import HARM, TOLD, TORN, UNREADABLE, Line, Reader
 from ftkit.telemetry.logs import parse_line
 
 _OBJECT = re.compile(rb'\{\s*"')
 _COLOUR = re.compile(rb"\x1b\[[0-9;]*[A-Za-z]")
 _TYPE = re.compile(rb'"type"\s*:\s*"(?:%s)"' % "|".join(sorted(TOLD | HARM)).encode())
+
+
+def read(folder: Path, *more: Path) -> History:
+    """Read the journals of a finished run, from folders or files of any number of hosts, into a history."""
+    return History(collect([folder, *more]), one_clock=False)
 
 
 def collect(paths: Iterable[Path]) -> list[Line]:
@@ -35,7 +41,7 @@ def collect(paths: Iterable[Path]) -> list[Line]:
     """
     seen: set[bytes] = set()
     others: list[Line] = []
-    sequences: list[list[list[Line]]] = []
+    sequences: list[list[Life]] = []
     for path, name in _files(paths):
         try:
             texts, is_journal = _journal_texts(path, name)
@@ -49,12 +55,12 @@ def collect(paths: Iterable[Path]) -> list[Line]:
             if line.type == UNREADABLE and not is_journal:
                 line.type = TORN  # Processes that share an output can cut each other's lines.
         others += [line for line in lines if line.type not in TOLD]
-        lives = _lives(line for line in lines if line.type in TOLD)
-        if is_journal and len({(life[0].replica, life[0].rank) for life in lives}) == 1:
+        lives = History(lines).lives
+        if is_journal and len({(life.replica, life.rank) for life in lives}) == 1:
             sequences.append(lives)  # One rank's own file has its processes in their real order.
         else:
             sequences += [[life] for life in lives]
-    return others + [line for life in heapq.merge(*sequences, key=_beginning) for line in life]
+    return others + [line for life in heapq.merge(*sequences, key=_beginning) for line in life.lines]
 
 
 def _files(paths: Iterable[Path]) -> Iterator[tuple[Path, str]]:
@@ -123,23 +129,7 @@ def _journal_part(text: bytes) -> bytes:
     return text[start.start() :].strip() if start and _TYPE.search(text) else b""
 
 
-def _lives(lines: Iterable[Line]) -> list[list[Line]]:
-    """Group the journal lines of one file by the process that wrote them.
-
-    Containers reuse pids, so a `start` line always begins a new process, even if its pid was seen before.
-    """
-    lives: list[list[Line]] = []
-    current: dict[tuple[str, int, int], list[Line]] = {}
-    for line in lines:
-        process = (line.replica, line.rank, line.pid)
-        if line.type == "start" or process not in current:
-            current[process] = []
-            lives.append(current[process])
-        current[process].append(line)
-    return lives
-
-
-def _beginning(life: list[Line]) -> tuple[int, int, bool]:
+def _beginning(life: Life) -> tuple[int, int, bool]:
     """Return a key for sorting processes by when they began to train.
 
     Clocks of different hosts cannot be compared. The key therefore uses the quorum id and step of the first
@@ -148,5 +138,5 @@ def _beginning(life: list[Line]) -> tuple[int, int, bool]:
     Log rotation can split the lines of one process into several parts with the same quorum id and step. The
     part with the `start` line then sorts first.
     """
-    first = next((line for line in life if line.committed), life[-1])
-    return first.state.epoch, first.state.step, life[0].type != "start"
+    first = next((line for line in life.lines if line.committed), life.lines[-1])
+    return first.state.epoch, first.state.step, life.lines[0].type != "start"

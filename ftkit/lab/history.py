@@ -10,10 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from ftkit.core.model import Version
-from ftkit.lab.collected import collect
 from ftkit.lab.journal import HARM, TORN, UNREADABLE, Line
 
 
@@ -104,8 +102,8 @@ class History:
     def absorb(self, line: Line) -> None:
         """Add one parsed log line to the history.
 
-        A trainer's line is filed under the process that wrote the line. A `start` line always begins a new
-        process, even if its pid was seen before.
+        A trainer's line is filed under the process that wrote the line. Containers reuse pids, so a `start`
+        line always begins a new process, even if its pid was seen before.
         """
         self.files.add(line.file)
         if line.type in (TORN, UNREADABLE):
@@ -215,8 +213,3 @@ class History:
             if not found or found[-1].step < line.step:
                 found.append(line)
         return found
-
-
-def read(folder: Path, *more: Path) -> History:
-    """Read the journals of a finished run, from folders or files of any number of hosts, into a history."""
-    return History(collect([folder, *more]), one_clock=False)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ftkit.lab.history import read
+from ftkit.lab.collected import read
 from ftkit.lab.oracle.judge import judge
 from tests.cli.conftest import Running, alive, eventually
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ftkit.cli.main import main
-from ftkit.lab.history import read
+from ftkit.lab.collected import read
 from ftkit.lab.journal import TORN, UNREADABLE, Reader
 from ftkit.lab.oracle.judge import Judgement, as_text, judge
 from tests.lab.job import Files, Row, attempt, end, find, healthy, history_of, row, written

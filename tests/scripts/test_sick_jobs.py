@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ftkit.lab.history import read
+from ftkit.lab.collected import read
 from ftkit.lab.oracle.samples import samples_once
 from tests.cli.conftest import Running
 from tests.scripts.test_train_lm import SMALL, clean_environment, hashes

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from ftkit.etcd.ports import is_free
-from ftkit.lab.history import History, read
+from ftkit.lab.collected import read
+from ftkit.lab.history import History
 from ftkit.lab.journal import Tail
 from ftkit.lab.oracle.protocol import steps_rise_by_one
 from ftkit.lab.oracle.samples import samples_once

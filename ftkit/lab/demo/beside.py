@@ -9,7 +9,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from ftkit.lab.history import read
+from ftkit.lab.collected import read
 from ftkit.lab.job import LocalJob, environment, find_script
 
 LIMIT_S = 120.0
