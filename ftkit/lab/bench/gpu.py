@@ -16,6 +16,7 @@ import time
 from argparse import Namespace
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -51,9 +52,19 @@ class Variant(NamedTuple):
 
 FAULTS: dict[str, tuple[Variant, Callable[[LocalJob], list[Row]]]] = {
     "planned": (Variant(), gpu_faults.planned_change),
-    "first-bucket": (Variant(), gpu_faults.death_before_first_bucket),
-    "init": (Variant(), gpu_faults.death_in_init),
-    "own-collective": (Variant(own_collective=True), gpu_faults.death_after_own_collective),
+    "first-bucket": (
+        Variant(),
+        partial(gpu_faults.joiner_dies, request="first-bucket", title="death before the first bucket"),
+    ),
+    "init": (Variant(), partial(gpu_faults.joiner_dies, request="init", title="death during initialization")),
+    "own-collective": (
+        Variant(own_collective=True),
+        partial(
+            gpu_faults.joiner_dies,
+            request="first-bucket",
+            title="death before the first bucket, script has used NCCL",
+        ),
+    ),
     "network": (Variant(over_sockets=True), gpu_faults.network_error),
     "pg-heal": (Variant(transport="pg"), gpu_faults.heal_over_group),
     "checkpoint": (Variant(checkpoints=True), gpu_faults.periodic_checkpoints),
@@ -86,9 +97,15 @@ def measure(args: Namespace, progress: Progress) -> Row:
     for name in models:
         ranks = RANKS[name]
         row: Row = {"model": f"{name}, {groups} x {ranks}"}
-        flags: dict[str, Any] = {"device": device, "groups": groups, "ranks": ranks, "model_mib": state_mib}
-        flags |= {"width": 4096 if state_mib >= 256 else 512, "backend": "nccl" if gpus else "gloo"}
-        flags["copies"] = name == "COPIES"
+        flags: dict[str, Any] = {
+            "device": device,
+            "groups": groups,
+            "ranks": ranks,
+            "model_mib": state_mib,
+            "width": 4096 if state_mib >= 256 else 512,
+            "backend": "nccl" if gpus else "gloo",
+            "copies": name == "COPIES",
+        }
         # Broken sockets inside a group would end the script's own communicators.
         todo = [fault for fault in faults if ranks == 1 or fault != "network"]
         found: list[Row] = []

@@ -42,21 +42,6 @@ def planned_change(job: LocalJob) -> list[Row]:
     ]
 
 
-def death_in_init(job: LocalJob) -> list[Row]:
-    """Kill a joining replica while the NCCL or gloo process group is being initialized."""
-    return [_joiner_dies(job, "init", "death during initialization")]
-
-
-def death_before_first_bucket(job: LocalJob) -> list[Row]:
-    """Let a joining replica die before it sends its first gradients."""
-    return [_joiner_dies(job, "first-bucket", "death before the first bucket")]
-
-
-def death_after_own_collective(job: LocalJob) -> list[Row]:
-    """Kill a joining replica before it sends gradients. The script has already called NCCL directly."""
-    return [_joiner_dies(job, "first-bucket", "death before the first bucket, script has used NCCL")]
-
-
 def network_error(job: LocalJob) -> list[Row]:
     """Break the TCP connections that carry one replica's gradients, without ending any process."""
     if not ask(job, job.names[-1], "network"):
@@ -84,7 +69,8 @@ def periodic_checkpoints(job: LocalJob) -> list[Row]:
     return [_recovery(job, "periodic checkpoints", begun, len(job.names))]
 
 
-def _joiner_dies(job: LocalJob, request: str, title: str) -> Row:
+def joiner_dies(job: LocalJob, request: str, title: str) -> list[Row]:
+    """Let a joining replica die at the point that `request` names (see `gpu_worker`)."""
     victim, begun = job.names[-1], time.monotonic()
     (job.setup.folder / f"{victim}.{request}").touch()  # The restarted process takes the request.
     job.victim(victim).strike("kill")
@@ -95,7 +81,7 @@ def _joiner_dies(job: LocalJob, request: str, title: str) -> Row:
     job.wait_for(lambda: bool(deaths()), f"{victim} to restart and die")
     row = _recovery(job, title, deaths()[0], len(job.names) - 1)
     wait_commits(job, job.names, 3, time.monotonic(), len(job.names))
-    return row
+    return [row]
 
 
 def _recovery(job: LocalJob, title: str, failed_at: float, members: int) -> Row:

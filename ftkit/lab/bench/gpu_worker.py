@@ -56,7 +56,8 @@ class Requests:
         write(self._journal / "chaos.jsonl", "fault", kind=kind, replica=self._replica, pid=os.getpid())
 
     def die(self, request: str) -> None:
-        """Log the requested fault in the journal, and kill this process."""
+        """Log the requested fault in the journal, and kill this process once its peers wait for it."""
+        time.sleep(_ARRIVE_S)
         self.log(request)
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -74,7 +75,6 @@ def die_in_init(requests: Requests) -> None:
     def patched(attempt: Attempt) -> None:
         meet(attempt)
         if attempt.prefix.endswith("/data"):
-            time.sleep(_ARRIVE_S)
             requests.die("init")
 
     Attempt.meet = patched  # type: ignore[method-assign,assignment]
@@ -90,7 +90,6 @@ def die_before_first_bucket(requests: Requests) -> None:
     def patched(connections: Connections, *args: Any, **options: Any) -> dist.Work:
         if options.get("is_bucket"):
             connections.formed()
-            time.sleep(_ARRIVE_S)
             requests.die("first-bucket")
         return reduce(connections, *args, **options)
 
