@@ -119,7 +119,7 @@ def run(args: argparse.Namespace) -> int:
             print_result(args.json, roster, as_lines(faults), len(faults))
             return 0
         if not roster.targets:
-            reason = "; ".join(f"{name}: {why}" for name, why in roster.why_not.items()) or "it has no member"
+            reason = "; ".join(f"{name}: {why}" for name, why in roster.why_not.items())
             raise ConfigError(f"no member of job {settings.job} can be targeted from this machine: {reason}")
         if args.log is not None:
             args.log.mkdir(parents=True, exist_ok=True)

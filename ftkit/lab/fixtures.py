@@ -104,8 +104,7 @@ def chaos_machines() -> Iterator[Callable[..., netns.Machines]]:
 
     The hosts are network namespaces. The test is skipped if this machine cannot create namespaces.
     """
-    why_not = netns.missing()
-    if why_not:
+    if why_not := netns.missing():
         pytest.skip(why_not)
     with contextlib.ExitStack() as stack:
         yield lambda *hosts, **settings: stack.enter_context(netns.Machines(hosts, **settings))
@@ -130,9 +129,12 @@ def chaos_job(tmp_path: Path, chaos_etcd: EtcdServer) -> Iterator[Callable[..., 
             **settings: object,
         ) -> LaunchedJob:
             job, log = str(settings.pop("job", f"chaos-{time.monotonic_ns()}")), tmp_path / "launch.log"
-            command = ["--groups", groups, "--etcd", etcd or chaos_etcd.url, "--job", job]
-            command += ["--restart-delay", 0.2, "--max-restarts", -1, "--grace", 10, "--"]
-            command += [*(("-m", "ftkit.lab.faults.inside") if injector else ()), script, *words]
+            command = [
+                *("--groups", groups, "--etcd", etcd or chaos_etcd.url, "--job", job),
+                *("--restart-delay", 0.2, "--max-restarts", -1, "--grace", 10, "--"),
+                *(("-m", "ftkit.lab.faults.inside") if injector else ()),
+                *(script, *words),
+            ]
             client = stack.enter_context(Etcd(EtcdSettings(endpoints=(chaos_etcd.url,), timeout_s=3.0)))
             launch = stack.enter_context(Launch(command, log=log, settings=settings))
             made = LaunchedJob(launch, Live(client, job), log, job)

@@ -234,16 +234,17 @@ class LocalJob(Closing):
         """Start a group that connects to etcd at the given URLs."""
         setup, index = self.setup, self.names.index(name)
         ranks = setup.ranks if isinstance(setup.ranks, int) else setup.ranks[index]
-        words = ["--groups", 1, "--first-index", index, "--nproc-per-group", ranks]
-        words += ["--job", JOB, "--etcd", ",".join(etcd), "--min-replicas", setup.min_replicas]
-        words += ["--max-restarts", setup.max_restarts, "--restart-delay", setup.restart_delay_s]
-        words += ["--max-restart-delay", max(1.0, setup.restart_delay_s), "--grace", END_S / 2]
-        words += ["--standby"] if setup.standby else []
-        words += ["--log-dir", self.logs, "--"]
-        if setup.takes_orders:
-            words += ["-m", "ftkit.lab.faults.inside", "--orders", setup.folder / "orders"]
-            words += ["--journal", self._faults]
-        words += setup.script
+        injector = ("-m", "ftkit.lab.faults.inside", "--orders", setup.folder / "orders")
+        words = [
+            *("--groups", 1, "--first-index", index, "--nproc-per-group", ranks),
+            *("--job", JOB, "--etcd", ",".join(etcd), "--min-replicas", setup.min_replicas),
+            *("--max-restarts", setup.max_restarts, "--restart-delay", setup.restart_delay_s),
+            *("--max-restart-delay", max(1.0, setup.restart_delay_s), "--grace", END_S / 2),
+            *(["--standby"] if setup.standby else []),
+            *("--log-dir", self.logs, "--"),
+            *([*injector, "--journal", self._faults] if setup.takes_orders else []),
+            *setup.script,
+        ]
         self._num_launched += 1
         log = self.logs / f"launch-{name}.{self._num_launched}.log"
         settings = {"lease_ttl": setup.lease_ttl, "timeout": setup.timeout, **setup.settings, **settings}

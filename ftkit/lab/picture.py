@@ -147,9 +147,10 @@ def as_svg(
     for number, mark in enumerate(marks):
         lane = history.replicas.index(mark.victim) + 1 if mark.victim in history.replicas else 0
         parts.append(_mark(mark, x(mark.at), FLOOR + LANE * lane, number, len(marks), colours.fault))
-    foot = f'y="{height - 6}"'
-    parts.append(f'<text x="{LEFT}" {foot}>0</text>')
-    parts.append(f'<text x="{RIGHT}" {foot} text-anchor="end">{seconds:.0f} s</text>')
+    parts += [
+        f'<text x="{LEFT}" y="{height - 6}">0</text>',
+        f'<text x="{RIGHT}" y="{height - 6}" text-anchor="end">{seconds:.0f} s</text>',
+    ]
     return "\n".join([*parts, "</svg>"]) + "\n"
 
 

@@ -84,9 +84,13 @@ def _run(module: str, **flags: object) -> Any:
     The subprocess does not inherit the user's ftkit settings from the environment.
     """
     command = [sys.executable, "-m", module, write_flags(**flags)]
-    pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(
-        command, env=environment({}), text=True, start_new_session=True, **pipes
+        command,
+        env=environment({}),
+        text=True,
+        start_new_session=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
     ) as process:
         try:
             output, errors = process.communicate()

@@ -41,14 +41,14 @@ def measure(args: Namespace, progress: Progress) -> Row:
             f"--steps {steps}: must be at least --sync-every {args.sync_every}, "
             "and --sync-every must be at least 2"
         )
-    why_not = missing()
-    if why_not:
+    if why_not := missing():
         raise ConfigError(f"--link needs network namespaces: {why_not}")
     model = (*MODEL, "--decay-steps", steps)
     each = ("--batch-size", BATCH, *model)
-    local: tuple[object, ...] = ("--sync-every", args.sync_every, "--sync-delay", "any")
-    local += ("--eval-every", steps)
-    local += ("--quantize", args.quantize) if args.quantize else ()
+    local = (
+        *("--sync-every", args.sync_every, "--sync-delay", "any", "--eval-every", steps),
+        *(("--quantize", args.quantize) if args.quantize else ()),
+    )
     with scratch() as folder:
         _, ddp_step_s = _train(
             args,

@@ -72,8 +72,7 @@ class ChaosJob(LocalJob):
             host = self._machines.address(ETCD)
         self.start_etcd()
         for index, name in enumerate(self.names):
-            self._ways[name] = Proxy(*self.etcd.urls, seed=index, host=host)
-            self._ends.callback(self._ways[name].close)
+            self._ways[name] = self._ends.enter_context(Proxy(*self.etcd.urls, seed=index, host=host))
             self.start_again(name)
 
     def start_again(self, name: str) -> None:

@@ -63,15 +63,16 @@ def as_bars(report: ChaosReport) -> str:
 
 def as_text(report: ChaosReport) -> str:
     """Format the report as human-readable text."""
-    lines = [f"  {s.longest_pause_s:6.2f} s  {s.text}" for s in report.strikes]
-    lines = ["longest pause of a survivor after each fault:", *lines, judge.as_text(report.verdict)]
+    lines = [
+        "longest pause of a survivor after each fault:",
+        *(f"  {s.longest_pause_s:6.2f} s  {s.text}" for s in report.strikes),
+        judge.as_text(report.verdict),
+    ]
     if report.growth:
         most = [f"{max(getattr(g, what) for g in report.growth)} {unit}" for what, unit in UNITS.items()]
         lines.append(f"largest growth among {len(report.growth)} long-running processes: {', '.join(most)}")
     sizes = " and then ".join(f"{size // 1024} KiB" for size in report.etcd_bytes)
-    lines.append(f"etcd database size: {sizes}")
-    lines += [f"  FAILED  {leak}" for leak in report.leaks]
-    lines += report.audit
+    lines += [f"etcd database size: {sizes}", *(f"  FAILED  {leak}" for leak in report.leaks), *report.audit]
     if report.num_skipped:
         lines.append(f"{report.num_skipped} planned faults were not injected before the run ended")
     pace = f"{report.fault_free_steps_per_s:.1f} steps/s before the faults"

@@ -26,11 +26,10 @@ def readable(history: History) -> Outcome:
 
     Every line must be parsable. A line that was cut short by a crash is not a violation.
     """
-    check, torn = Check("the log is whole"), 0
+    check = Check("the log is whole")
+    torn = sum(line.type == TORN for line in history.unreadable)
     for line in history.unreadable:
-        if line.type == TORN:
-            torn += 1
-        else:
+        if line.type != TORN:
             check.complain(line, f"unreadable: {line.error}")
     what = f"lines of {len(history.files)} files, {len(history.lives)} processes"
     return check.outcome(history.num_lines, what + (f", {torn} torn" if torn else ""), "the log is empty")

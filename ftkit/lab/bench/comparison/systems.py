@@ -119,11 +119,13 @@ def _label(system: str, variant: str, best: str = "preloaded imports") -> str:
 
 def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, state_mib: int) -> System:
     """Return the configuration for ftkit. Each replica runs under its own `ftkit launch`."""
-    flags = ["--healthy-after=0"]  # The kills follow each other so closely that they look like a crash loop.
-    flags += ["--no-same-host"]  # The other systems send their state through sockets too.
-    flags += [] if variant == "default" else FTKIT
     has_standby = not (variant or schedule.is_trace)  # A standby is lost together with its node.
-    flags += [f"--standby={__package__}.workload,ftkit.data.loader"] if has_standby else []
+    flags = [
+        "--healthy-after=0",  # The kills follow each other so closely that they look like a crash loop.
+        "--no-same-host",  # The other systems send their state through sockets too.
+        *(() if variant == "default" else FTKIT),
+        *([f"--standby={__package__}.workload,ftkit.data.loader"] if has_standby else []),
+    ]
     if schedule.is_trace:
         flags += ["--checkpoint-interval=auto", *(() if variant == "default" else TAKEOVER)]
 
@@ -152,8 +154,11 @@ def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, state
     # A member that misses the join timeout has to heal, and the others wait in gloo while it heals. With
     # timeouts below the length of a step, the replicas would take turns at healing forever.
     times = {"heartbeat_interval_s": 0.01, "gloo_timeout_s": max(1.0, 3 * period_s)}
-    lighthouse = LIGHTHOUSE | {"heartbeat_timeout_ms": 100, "quorum_tick_ms": 5}
-    lighthouse["join_timeout_ms"] = max(200, round(2e3 * period_s))
+    lighthouse = LIGHTHOUSE | {
+        "heartbeat_timeout_ms": 100,
+        "quorum_tick_ms": 5,
+        "join_timeout_ms": max(200, round(2e3 * period_s)),
+    }
     if variant == "default":
         lighthouse, times, restarts = LIGHTHOUSE, {}, (RESTARTS,)
     every = _steps_in(_usual_interval_s(state_mib), period_s) if schedule.is_trace else 0

@@ -167,14 +167,16 @@ class Workload:
 
     def log(self, step: int, batches: int, loss: float) -> None:
         """Append a committed step to the journal, with one write so that a kill cannot truncate the line."""
-        line: dict[str, object] = {
+        line = {
             "monotonic": time.monotonic(),
             "step": step,
             "batches": batches,
             "loss": loss,
+            "replica": self.flags["replica"],
+            "pid": os.getpid(),
+            "digest": self._digest,
+            "samples": self._used_samples(),
         }
-        line |= {"replica": self.flags["replica"], "pid": os.getpid(), "digest": self._digest}
-        line["samples"] = self._used_samples()
         with open(self.flags["journal"], "ab", buffering=0) as journal:
             journal.write(json.dumps(line).encode() + b"\n")
 
