@@ -26,7 +26,7 @@ import msgspec
 from ftkit.cli.connect import add_connection, open_etcd, settle
 from ftkit.cli.flags import add_json
 from ftkit.config import add_arguments as add_settings
-from ftkit.config.values import is_loopback
+from ftkit.config.values import WILDCARDS, is_loopback
 from ftkit.dashboard.feed import Feed
 from ftkit.dashboard.guard import DEFAULT_HOST, DEFAULT_PORT, parse_listen
 from ftkit.errors import ConfigError, EtcdUnavailable
@@ -88,7 +88,7 @@ def run(args: argparse.Namespace) -> int:
 
                 follow(feed)
             else:
-                _serve(feed, settings.job, host, port, args)
+                _serve(feed, host, port, args)
     return 0
 
 
@@ -101,7 +101,7 @@ def _check_terminal(args: argparse.Namespace) -> None:
         raise ConfigError("--terminal needs the package rich: pip install 'ftkit[dashboard]'")
 
 
-def _serve(feed: Feed, job: str, host: str, port: int, args: argparse.Namespace) -> None:
+def _serve(feed: Feed, host: str, port: int, args: argparse.Namespace) -> None:
     from ftkit.dashboard.server import Server
 
     try:
@@ -112,14 +112,14 @@ def _serve(feed: Feed, job: str, host: str, port: int, args: argparse.Namespace)
         # The default port is taken, probably by another dashboard.
         server = Server(host, 0, feed, args.allow_host)
     with server:
-        _announce(job, host, server.server_port, args)
+        _announce(feed.job, host, server.server_port, args)
         while True:
             feed.snapshot()
             time.sleep(1.0)
 
 
 def _announce(job: str, host: str, port: int, args: argparse.Namespace) -> None:
-    everywhere = host in ("0.0.0.0", "::")
+    everywhere = host in WILDCARDS
     shown = DEFAULT_HOST if everywhere else f"[{host}]" if ":" in host else host
     url = f"http://{shown}:{port}/"
     if args.json:

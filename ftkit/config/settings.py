@@ -372,7 +372,7 @@ class Settings(DeprecatedSettingsNames):
         found["etcd_user"] = values.add_password(found["etcd_user"], environ.get("ETCDCTL_PASSWORD"))
         if not problems:  # values that could not be parsed cannot be compared
             _derive(found)
-            _choose_address(found, _gloo_interfaces(environ))
+            _choose_address(found, gloo_interfaces(environ))
             problems = clashes(found, origin, environ)
         if problems:
             one = len(problems) == 1
@@ -547,12 +547,8 @@ def launch_pipe() -> tuple[str, str]:
     return os.environ.get(STATUS_PIPE, ""), os.environ.get("FTKIT_REPLICA_ID", "")
 
 
-def gloo_interfaces() -> tuple[str, ...]:
+def gloo_interfaces(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
     """Return the network interfaces that torch's variable `GLOO_SOCKET_IFNAME` lists."""
-    return _gloo_interfaces(os.environ)
-
-
-def _gloo_interfaces(environ: Mapping[str, str]) -> tuple[str, ...]:
     names = map(values.plain, values.plain(environ.get(GLOO_INTERFACES, "")).split(","))
     return tuple(filter(None, names))
 
@@ -591,9 +587,8 @@ def _derive(found: dict[str, Any]) -> None:
     the user gave.
     """
 
-    def unset(name: str, value: object) -> None:
-        if found[name] is None:
-            found[name] = value
+    def fill(**defaults: object) -> None:
+        found.update({name: value for name, value in defaults.items() if found[name] is None})
 
     timeout = found["timeout"]
     if found["alone"]:
@@ -601,15 +596,19 @@ def _derive(found: dict[str, Any]) -> None:
     found["etcd"] = values.with_scheme(
         found["etcd"], secure=any(found[n] for n in ("etcd_ca_cert", "etcd_cert"))
     )
-    unset("replica_id", socket.gethostname())
-    unset("group_rank", 0)
-    unset("collective_timeout", timeout)
-    unset("join_timeout", min(timeout, found["quorum_timeout"]))
-    unset("heal_timeout", 10 * timeout)
-    unset("hang_grace", 2 * timeout)
-    unset("rendezvous_timeout", min(timeout, 30.0, found["join_timeout"], found["heal_timeout"]))
-    unset("suspect_grace", min(0.3, found["collective_timeout"] / 4))
-    unset("freeze_grace", float(found["lease_ttl"]))
+    fill(
+        replica_id=socket.gethostname(),
+        group_rank=0,
+        collective_timeout=timeout,
+        join_timeout=min(timeout, found["quorum_timeout"]),
+        heal_timeout=10 * timeout,
+        hang_grace=2 * timeout,
+        freeze_grace=float(found["lease_ttl"]),
+    )
+    fill(  # These depend on the defaults above.
+        rendezvous_timeout=min(timeout, 30.0, found["join_timeout"], found["heal_timeout"]),
+        suspect_grace=min(0.3, found["collective_timeout"] / 4),
+    )
 
 
 def _choose_address(found: dict[str, Any], gloo: tuple[str, ...]) -> None:

@@ -122,8 +122,8 @@ def read_location(raw: object) -> str:
 def read_host(raw: object) -> str:
     """Read a host name or an address without a port, and remove the brackets around an IPv6 address."""
     text = read_name(raw).removeprefix("[").removesuffix("]")
-    if ":" in text:
-        _ip(text)
+    if ":" in text and not is_address(text):
+        raise ValueError("must be a host name or an address, without a port")
     return text
 
 
@@ -137,8 +137,6 @@ def read_places(raw: object) -> str:
 
 def read_bool(raw: object) -> bool:
     """Read a boolean: 1, true, yes or on, or their opposites."""
-    if isinstance(raw, bool):
-        return raw
     text = str(raw).lower()
     if text not in (*YES, *NO):
         raise ValueError("must be one of 1, 0, true, false, yes, no, on, off")
@@ -294,14 +292,20 @@ def unknown(name: str, known: Iterable[str]) -> str:
     return f"{name}: there is no such setting" + (f"; did you mean {close[0]}?" if close else "")
 
 
+def is_address(host: str) -> bool:
+    """Return whether `host` is an IP address rather than a name."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
 def is_loopback(host: str) -> bool:
     """Return whether a host name or address is a loopback address. An empty name counts as loopback."""
     if host in ("", "localhost") or host.endswith(".localhost"):
         return True
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
+    return is_address(host) and ipaddress.ip_address(host).is_loopback
 
 
 def _number(raw: object, what: str) -> float:
@@ -335,10 +339,3 @@ def _subnet(text: str) -> str:
     except ValueError:
         raise ValueError("must be a subnet such as 10.1.0.0/16 or fd00::/64 if it contains a slash") from None
     return text
-
-
-def _ip(text: str) -> None:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        raise ValueError("must be a host name or an address, without a port") from None

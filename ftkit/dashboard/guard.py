@@ -7,10 +7,10 @@ cannot be rebound. This module does no I/O.
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections.abc import Iterable
 
+from ftkit.config.values import is_address
 from ftkit.errors import ConfigError
 
 DEFAULT_HOST = "127.0.0.1"
@@ -34,15 +34,6 @@ def parse_listen(text: str) -> tuple[str, int]:
     if found is None or not port or int(port[:6]) > 65535:
         raise ConfigError(f"--listen takes HOST:PORT, for example 127.0.0.1:{DEFAULT_PORT}; got {text}")
     return found[1] or found[2], int(port)
-
-
-def is_address(host: str) -> bool:
-    """Return True if `host` is an IP address rather than a name."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def host_of(header: str) -> str | None:

@@ -23,9 +23,10 @@ from typing import Any
 
 import msgspec
 
+from ftkit.config.values import is_address
 from ftkit.dashboard.account_views import page_file
 from ftkit.dashboard.feed import Feed
-from ftkit.dashboard.guard import Guard, is_address
+from ftkit.dashboard.guard import Guard
 from ftkit.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -39,10 +40,17 @@ _PAGE = {
     "/page.css": ("page.css", "text/css"),
     "/page.js": ("parts.js", "page.js", "text/javascript"),
 }
-_POLICY = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; "
-    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
-)
+_HEADERS = {
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; "
+        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
+    ),
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "no-referrer",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cache-Control": "no-store",
+}
 
 
 class Server(http.server.ThreadingHTTPServer):
@@ -111,19 +119,19 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         refusal = self.server.guard.refusal(
             self.headers.get_all("Host", []), self.headers.get("Sec-Fetch-Site", ""), is_page=path == "/"
         )
+        routes = {
+            "/state.json": self._send_state,
+            "/events": self._send_events,
+            "/metrics": self._send_metrics,
+            "/healthz": self._send_health,
+        }
         if refusal is not None:
             self.send_error(HTTPStatus.FORBIDDEN, refusal)
         elif path in _PAGE:
             *names, kind = _PAGE[path]
             self._send(page_file(*names).encode(), f"{kind}; charset=utf-8")
-        elif path == "/state.json":
-            self._send_state()
-        elif path == "/events":
-            self._send_events()
-        elif path == "/metrics":
-            self._send_metrics()
-        elif path == "/healthz":
-            self._send_health()
+        elif path in routes:
+            routes[path]()
         elif path == "/livez":  # A restart would not bring etcd back, and would silence the alert about it.
             self._send(b"ok\n", "text/plain; charset=utf-8")
         else:
@@ -191,12 +199,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
     def end_headers(self) -> None:
         """Add the security and cache headers to every response."""
-        self.send_header("Content-Security-Policy", _POLICY)
-        self.send_header("X-Content-Type-Options", "nosniff")
-        self.send_header("Referrer-Policy", "no-referrer")
-        self.send_header("Cross-Origin-Resource-Policy", "same-origin")
-        self.send_header("Cross-Origin-Opener-Policy", "same-origin")
-        self.send_header("Cache-Control", "no-store")
+        for name, value in _HEADERS.items():
+            self.send_header(name, value)
         super().end_headers()
 
     def log_message(self, format: str, *args: Any) -> None:
