@@ -6,13 +6,13 @@ job's name and the names of at most `NUM_REPLICAS` replicas. Unknown values are 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from prometheus_client import CollectorRegistry, Gauge
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import choose_encoder
 
-from ftkit.dashboard.board import Row, Snapshot, is_unremarkable
+from ftkit.dashboard.board import Snapshot, is_unremarkable
 from ftkit.dashboard.health import HEALTHS
 from ftkit.dashboard.text import state_label
 
@@ -26,8 +26,8 @@ _STATES = ("in epoch", "healing", "waiting", "spare", "starting", "leaving", "su
 _PARTS = ("data", "compute", "wait", "recovery")
 _ETCD_UP = "1 if etcd answers. Otherwise the other metrics are old."
 
-Series = Iterable[tuple[tuple[str, ...], float | None]]
-"""The data of one Prometheus metric: a `(label values, value)` pair for each time series."""
+_Definition = tuple[str, str, tuple[str, ...], Mapping[tuple[str, ...], float | None]]
+"""A metric's name, its description, the names of its labels, and its value for each tuple of label values."""
 
 
 def exposition(snapshot: Snapshot | str, accept: str) -> tuple[bytes, str]:
@@ -52,83 +52,106 @@ class _Collector:
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics that have a value."""
-        for metric in (*self._job(), *self._goodput(), *self._checkpoint(), *self._replicas()):
+        board = self._board
+        definitions = (*_job(board), *_goodput(board), *_checkpoint(board), *_replicas(board))
+        for name, about, labels, series in definitions:
+            kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+            # Prometheus itself uses the label `job` for the scrape configuration.
+            metric = kind(f"ftkit_{name}", about, labels=("ftkit_job", *labels))
+            for values, value in series.items():
+                if value is not None:
+                    metric.add_metric((board.job, *values), value)
             if metric.samples:
                 yield metric
 
-    def _metric(self, name: str, about: str, labels: tuple[str, ...], series: Series) -> Metric:
-        kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-        # Prometheus itself uses the label `job` for the scrape configuration.
-        metric = kind(f"ftkit_{name}", about, labels=("ftkit_job", *labels))
-        for values, value in series:
-            if value is not None:
-                metric.add_metric((self._board.job, *values), value)
-        return metric
 
-    def _one(self, name: str, about: str, value: float | None) -> Metric:
-        return self._metric(name, about, (), [((), value)])
+def _one(name: str, about: str, value: float | None) -> _Definition:
+    return name, about, (), {(): value}
 
-    def _by(self, name: str, about: str, label: str, values: Mapping[str, float | None]) -> Metric:
-        return self._metric(name, about, (label,), [((key,), value) for key, value in values.items()])
 
-    def _job(self) -> Iterator[Metric]:
-        board, one = self._board, self._one
-        healths = {health: health == board.health for health in HEALTHS}
-        yield self._by(
-            "job_health", "1 for the job's current health, and 0 for the others.", "health", healths
-        )
-        yield one("step", "The last committed step, or the last round in local training.", board.step)
-        yield one("steps_per_second", "The job's step rate.", board.steps_per_s)
-        yield one("last_step_timestamp_seconds", "When the dashboard last saw progress.", board.progress_time)
-        yield one("quorum_id", "The id of the current quorum.", board.epoch)
-        states = {state_label(state).replace(" ", "_"): board.counts.get(state, 0) for state in _STATES}
-        yield self._by("replicas", "The number of replicas in each state.", "state", states)
-        yield one("training_replicas", "The number of replicas that train in the quorum.", board.num_training)
-        yield one("expected_replicas", "The number of replicas that should train.", board.expected_replicas)
-        yield one("min_replicas", "The number of replicas that a step needs.", board.min_replicas)
-        yield one(
-            "lost_replicas", "The number of replicas that failed and have not returned.", board.num_lost
-        )
-        yield one("stragglers", "The number of replicas that are consistently slow.", board.num_stragglers)
-        yield one("etcd_up", _ETCD_UP, not board.etcd_error)
-        yield one("etcd_database_size_bytes", "The size of etcd's database.", board.etcd_bytes)
-        yield one(
-            "etcd_database_quota_bytes", "The size at which etcd refuses writes.", board.etcd_quota_bytes
-        )
+def _by(name: str, about: str, label: str, values: Mapping[str, float | None]) -> _Definition:
+    return name, about, (label,), {(key,): value for key, value in values.items()}
 
-    def _goodput(self) -> Iterator[Metric]:
-        if (goodput := self._board.goodput) is not None:
-            yield self._one("goodput_ratio", "The share of the time spent on committed steps.", goodput.ratio)
-            yield self._one(
-                "productive_seconds_total", "The time spent on committed steps.", goodput.productive_s
-            )
-            yield self._by("lost_seconds_total", "The time that was lost, by cause.", "cause", goodput.lost_s)
 
-    def _checkpoint(self) -> Iterator[Metric]:
-        if (newest := self._board.checkpoint) is not None:
-            about = "When the newest checkpoint was completed, or 0 if there is none yet."
-            yield self._one("checkpoint_timestamp_seconds", about, newest.time or 0.0)
-            yield self._one("checkpoint_step", "The step of the newest checkpoint.", newest.step)
-            yield self._one("checkpoint_failing", "1 if the last checkpoint has failed.", bool(newest.error))
-            yield self._one("checkpoint_non_finite", "1 if the saved state is not finite.", newest.non_finite)
+def _job(board: Snapshot) -> list[_Definition]:
+    healths = {health: health == board.health for health in HEALTHS}
+    states = {state_label(state).replace(" ", "_"): board.counts.get(state, 0) for state in _STATES}
+    return [
+        _by("job_health", "1 for the job's current health, and 0 for the others.", "health", healths),
+        _one("step", "The last committed step, or the last round in local training.", board.step),
+        _one("steps_per_second", "The job's step rate.", board.steps_per_s),
+        _one("last_step_timestamp_seconds", "When the dashboard last saw progress.", board.progress_time),
+        _one("quorum_id", "The id of the current quorum.", board.epoch),
+        _by("replicas", "The number of replicas in each state.", "state", states),
+        _one("training_replicas", "The number of replicas that train in the quorum.", board.num_training),
+        _one("expected_replicas", "The number of replicas that should train.", board.expected_replicas),
+        _one("min_replicas", "The number of replicas that a step needs.", board.min_replicas),
+        _one("lost_replicas", "The number of replicas that failed and have not returned.", board.num_lost),
+        _one("stragglers", "The number of replicas that are consistently slow.", board.num_stragglers),
+        _one("etcd_up", _ETCD_UP, not board.etcd_error),
+        _one("etcd_database_size_bytes", "The size of etcd's database.", board.etcd_bytes),
+        _one("etcd_database_quota_bytes", "The size at which etcd refuses writes.", board.etcd_quota_bytes),
+    ]
 
-    def _replicas(self) -> Iterator[Metric]:
-        # A restarted replica has two rows until it has replaced itself in the quorum. The live row is later.
-        named = {row.replica_id: row for row in self._board.rows}
-        rows: dict[str, Row] = dict(sorted(named.items(), key=lambda i: is_unremarkable(i[1]))[:NUM_REPLICAS])
-        live = {name: row.live for name, row in rows.items()}
-        yield self._by(
-            "replica_up", "1 if the replica is live, and 0 if it is gone or hung.", "replica", live
-        )
-        times = [((name, part), getattr(row, f"{part}_s")) for name, row in rows.items() for part in _PARTS]
-        about = "The mean time of each part of the replica's recent steps."
-        yield self._metric("replica_step_duration_seconds", about, ("replica", "part"), times)
-        copied = {name: row.transfer[0] / row.transfer[1] for name, row in rows.items() if row.transfer}
-        about = "The finished share of a long state transfer to the replica."
-        yield self._by("replica_transfer_ratio", about, "replica", copied)
-        costs = {name: row.straggler.cost for name, row in rows.items() if row.straggler}
-        about = "The share of the job's time that a straggler costs."
-        yield self._by("replica_straggler_cost_ratio", about, "replica", costs)
-        bad = {name: row.bad_gradients for name, row in rows.items() if row.bad_gradients}
-        about = "The steps in which the replica's own gradients were not finite or huge."
-        yield self._by("replica_bad_gradients_total", about, "replica", bad)
+
+def _goodput(board: Snapshot) -> list[_Definition]:
+    if (goodput := board.goodput) is None:
+        return []
+    return [
+        _one("goodput_ratio", "The share of the time spent on committed steps.", goodput.ratio),
+        _one("productive_seconds_total", "The time spent on committed steps.", goodput.productive_s),
+        _by("lost_seconds_total", "The time that was lost, by cause.", "cause", goodput.lost_s),
+    ]
+
+
+def _checkpoint(board: Snapshot) -> list[_Definition]:
+    if (newest := board.checkpoint) is None:
+        return []
+    return [
+        _one(
+            "checkpoint_timestamp_seconds",
+            "When the newest checkpoint was completed, or 0 if there is none yet.",
+            newest.time or 0.0,
+        ),
+        _one("checkpoint_step", "The step of the newest checkpoint.", newest.step),
+        _one("checkpoint_failing", "1 if the last checkpoint has failed.", bool(newest.error)),
+        _one("checkpoint_non_finite", "1 if the saved state is not finite.", newest.non_finite),
+    ]
+
+
+def _replicas(board: Snapshot) -> list[_Definition]:
+    # A restarted replica has two rows until it has replaced itself in the quorum. The live row is later.
+    named = {row.replica_id: row for row in board.rows}
+    rows = sorted(named.values(), key=is_unremarkable)[:NUM_REPLICAS]
+    return [
+        _by(
+            "replica_up",
+            "1 if the replica is live, and 0 if it is gone or hung.",
+            "replica",
+            {row.replica_id: row.live for row in rows},
+        ),
+        (
+            "replica_step_duration_seconds",
+            "The mean time of each part of the replica's recent steps.",
+            ("replica", "part"),
+            {(row.replica_id, part): getattr(row, f"{part}_s") for row in rows for part in _PARTS},
+        ),
+        _by(
+            "replica_transfer_ratio",
+            "The finished share of a long state transfer to the replica.",
+            "replica",
+            {row.replica_id: row.transfer[0] / row.transfer[1] for row in rows if row.transfer},
+        ),
+        _by(
+            "replica_straggler_cost_ratio",
+            "The share of the job's time that a straggler costs.",
+            "replica",
+            {row.replica_id: row.straggler.cost for row in rows if row.straggler},
+        ),
+        _by(
+            "replica_bad_gradients_total",
+            "The steps in which the replica's own gradients were not finite or huge.",
+            "replica",
+            {row.replica_id: row.bad_gradients for row in rows if row.bad_gradients},
+        ),
+    ]
