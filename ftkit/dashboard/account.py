@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Sequence
 from functools import cached_property
 
@@ -104,12 +104,12 @@ def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:
     for event in events:
         story.read(event)
     found = sorted(story.faults, key=lambda fault: fault.time)
-    numbers, costs = Counter[str](), dict[str, float]()
+    costs = defaultdict[str, list[float]](list)
     for fault in found:
         fault.cost_s = round(max(0.0, fault.cost_s), 3)
         if fault.host and fault.kind not in ("left", *_NOT_THE_HOST):
-            numbers[fault.host] += 1
-            costs[fault.host] = costs.get(fault.host, 0.0) + fault.cost_s
+            costs[fault.host].append(fault.cost_s)
+    hosts = (Host(host, len(own), round(sum(own), 3)) for host, own in costs.items())
     state, reason = story.end()
     return Account(
         job=story.quorum.job,
@@ -123,7 +123,7 @@ def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:
         departures=[fault for fault in found if fault.kind == "left"],
         skipped=[note for note in story.notes.values() if note.kind == "skipped"],
         notes=[note for note in story.notes.values() if note.kind != "skipped"],
-        hosts=[Host(host, num, round(costs[host], 3)) for host, num in numbers.most_common()],
+        hosts=sorted(hosts, key=lambda host: -host.num_faults),
         warnings=warnings,
     )
 

@@ -13,7 +13,7 @@ import msgspec
 
 from ftkit.core.goodput import describe
 from ftkit.dashboard.account import Account, Fault, Note
-from ftkit.dashboard.text import count, duration, known, table
+from ftkit.dashboard.text import count, duration, known, local_time, table
 from ftkit.dashboard.timeline import logged_moments, logged_spans
 from ftkit.telemetry.event_log import Event
 from ftkit.telemetry.logs import plain
@@ -36,19 +36,20 @@ def headline(told: Account) -> str:
 
 def as_text(told: Account) -> str:
     """Return the whole account as text. Times are in this machine's time zone."""
-    lines = [
-        plain(f"job {told.job or '?'}: {headline(told)}"),
-        f"  from {_date(told.start)} to {_date(told.end)} {time.strftime('%Z')}",
-        *(f"  warning: {warning}" for warning in told.warnings),
-    ]
     faults, notes = ("time", "replica", "host", "step", "kind", "cost", "cause"), ("time", "step", "what")
     hosts = [(one.host, str(one.num_faults), duration(one.cost_s)) for one in told.hosts[:_NUM_HOSTS]]
-    lines += _section("faults", faults, [*map(_fault, told.faults)])
-    lines += _section("departures on request", faults, [*map(_fault, told.departures)])
-    lines += ["", "goodput: unknown" if told.goodput is None else plain(describe(told.goodput))]
-    lines += _section("skipped data", notes, [_note(note, note.text) for note in told.skipped])
-    lines += _section("other events", notes, [_note(n, f"{n.kind}: {n.text}") for n in told.notes])
-    lines += _section("hosts that failed most", ("host", "faults", "cost"), hosts)
+    lines = [
+        plain(f"job {told.job or '?'}: {headline(told)}"),
+        f"  from {local_time(told.start)} to {local_time(told.end)} {time.strftime('%Z')}",
+        *(f"  warning: {warning}" for warning in told.warnings),
+        *_section("faults", faults, [*map(_fault, told.faults)]),
+        *_section("departures on request", faults, [*map(_fault, told.departures)]),
+        "",
+        "goodput: unknown" if told.goodput is None else plain(describe(told.goodput)),
+        *_section("skipped data", notes, [_note(note, note.text) for note in told.skipped]),
+        *_section("other events", notes, [_note(n, f"{n.kind}: {n.text}") for n in told.notes]),
+        *_section("hosts that failed most", ("host", "faults", "cost"), hosts),
+    ]
     return "\n".join(lines)
 
 
@@ -60,7 +61,7 @@ def _fault(fault: Fault) -> tuple[str, ...]:
     who = (fault.replica or "-") + (f" and {len(fault.others)} more" if fault.others else "")
     cause = f"{fault.cause}; {fault.error}" if fault.error else fault.cause
     return (
-        _date(fault.time),
+        local_time(fault.time),
         who,
         fault.host or "-",
         known(fault.step),
@@ -71,14 +72,7 @@ def _fault(fault: Fault) -> tuple[str, ...]:
 
 
 def _note(note: Note, text: str) -> tuple[str, ...]:
-    return _date(note.time), known(note.step), text
-
-
-def _date(when: float | None) -> str:
-    try:
-        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(when))
-    except (OverflowError, OSError, ValueError):
-        return "?"
+    return local_time(note.time), known(note.step), text
 
 
 def as_html(told: Account, events: Sequence[Event]) -> str:

@@ -11,10 +11,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from ftkit.core.goodput import describe
 from ftkit.dashboard.board import Row, Snapshot, counted
 from ftkit.dashboard.feed import Feed
-from ftkit.dashboard.text import clock, columns, headline, newest_checkpoint, state_label
+from ftkit.dashboard.text import clock, columns, headline, progress, state_label
 
 _STATES = {
     "healthy": "bold green",
@@ -56,27 +55,20 @@ def screen(snapshot: Snapshot, wall: float, height: int) -> RenderableType:
     head.highlight_words(
         [f": {snapshot.state}"], _STATES["waiting" if snapshot.etcd_error else snapshot.health]
     )
-    parts: list[RenderableType] = [head]
-    if snapshot.etcd_error:
-        parts.append(Text(f"etcd: {snapshot.etcd_error}", style="bold red"))
-    if snapshot.problem:
-        parts.append(Text(snapshot.problem, style="yellow"))
-    if snapshot.goodput is not None:
-        parts.append(Text(describe(snapshot.goodput), no_wrap=True))
-    if snapshot.checkpoint is not None:
-        parts.append(Text(newest_checkpoint(snapshot.checkpoint, wall, local=snapshot.local), no_wrap=True))
-    if snapshot.hosts:
-        parts.append(Text(snapshot.hosts))
     rates = [rate for _, rate in snapshot.rates]
-    if rates:
-        parts.append(Text.assemble("steps/s ", (sparkline(rates[-60:]), "blue"), f" {rates[-1]:.2f}"))
-    parts.append(
+    lines = (
+        head,
+        Text(f"etcd: {snapshot.etcd_error}", style="bold red") if snapshot.etcd_error else None,
+        Text(snapshot.problem, style="yellow"),
+        *(Text(line, no_wrap=True) for line in progress(snapshot, wall)),
+        Text(snapshot.hosts),
+        Text.assemble("steps/s ", (sparkline(rates[-60:]), "blue"), f" {rates[-1]:.2f}") if rates else None,
         Text(
             f"{counted(snapshot.counts) or 'no members'}, at least {snapshot.min_replicas} needed "
             "for a quorum (the set that trains together)"
-        )
+        ),
     )
-    parts.append(Text())
+    parts: list[RenderableType] = [*(line for line in lines if line), Text()]  # An empty `Text` is false.
     notes = [
         *snapshot.warnings,
         *(f"request: {r}" for r in snapshot.requests),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from ftkit.core.goodput import describe
 from ftkit.dashboard.report import CheckpointSummary, Member, Report, Summary, remark
@@ -24,14 +24,19 @@ def duration(seconds: float) -> str:
     return f"{whole} s"
 
 
+def local_time(when: float | None, form: str = "%Y-%m-%d %H:%M:%S") -> str:
+    """Format a timestamp in this machine's time zone, or return "?" if it is out of range."""
+    try:
+        return time.strftime(form, time.localtime(when))
+    except (OverflowError, OSError, ValueError):
+        return "?"
+
+
 def clock(when: float | None, now: float) -> str:
     """Format a timestamp as a time of day, with the date if it is over 12 hours old. None means unknown."""
     if when is None:
         return "earlier "
-    try:
-        return time.strftime("%m-%d %H:%M:%S" if now - when > 43200 else "%H:%M:%S", time.localtime(when))
-    except (OverflowError, OSError, ValueError):
-        return "?       "
+    return local_time(when, "%m-%d %H:%M:%S" if now - when > 43200 else "%H:%M:%S").ljust(8)
 
 
 def clip(text: str) -> str:
@@ -84,17 +89,18 @@ def headline(summary: Summary, now: float) -> str:
     return head
 
 
+def progress(summary: Summary, now: float) -> Iterator[str]:
+    """Yield a line each about the job's goodput and its newest checkpoint, if it has them."""
+    if summary.goodput is not None:
+        yield describe(summary.goodput)
+    if summary.checkpoint is not None:
+        yield newest_checkpoint(summary.checkpoint, now, local=summary.local)
+
+
 def render(report: Report) -> str:
     """Return the whole report as text."""
-    lines = [headline(report, report.time)]
-    if report.reason:
-        lines.append(f"  {report.reason}")
-    if report.goodput is not None:
-        lines.append(f"  {describe(report.goodput)}")
-    if report.checkpoint is not None:
-        lines.append(f"  {newest_checkpoint(report.checkpoint, report.time, local=report.local)}")
-    if report.hosts:
-        lines.append(f"  {report.hosts}")
+    details = (report.reason, *progress(report, report.time), report.hosts)
+    lines = [headline(report, report.time), *(f"  {line}" for line in details if line)]
     if report.members:
         num = sum(m.live for m in report.members)
         expected = report.expected_replicas
