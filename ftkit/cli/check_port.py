@@ -133,6 +133,8 @@ def run(args: argparse.Namespace) -> int:
         for result, found in check.results(args.steps):
             _report(check, result, found, as_json=args.json)
             findings += found
+            if any(finding.fix for finding in found):  # The cause is known, so no further run is needed.
+                break
     word, code = _outcome(findings)
     if not args.json:
         _summarize(findings, word)
@@ -187,11 +189,16 @@ def _report(check: Check, run: Run, findings: list[Finding], *, as_json: bool) -
         text = "; ".join(_texts(findings, *_OUTCOMES))
         text += f"\n    usual fix: {findings[0].fix}" * bool(findings[0].fix)
         text += f"\n    log: {check.folder_of(run.plan.kind) / LOG}"
-    result = {"run": name, "ok": not code, "verdict": word, "steps": run.length}
-    result["findings"] = [
-        {"text": one.text, "fix": one.fix} for one in findings if one.verdict < Verdict.COMPARED
-    ]
-    result["compared"] = _texts(findings, Verdict.COMPARED)
+    result = {
+        "run": name,
+        "ok": not code,
+        "verdict": word,
+        "steps": run.length,
+        "findings": [
+            {"text": one.text, "fix": one.fix} for one in findings if one.verdict < Verdict.COMPARED
+        ],
+        "compared": _texts(findings, Verdict.COMPARED),
+    }
     print(json.dumps(result) if as_json else f"{name:<16} {word:<7} {text}", flush=True)
 
 

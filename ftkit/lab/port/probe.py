@@ -90,13 +90,16 @@ class Probe(Recorder, Feature):
         self._averages.__enter__()  # type: ignore[no-untyped-call]
         surround(Manager, "__init__", self._create)
         surround(StepDriver, "join_job", self._join)
-        self.count(torch, "save", "num_saves")
-        for loader in (Batches, DataLoader):
-            self.count(loader, "__next__", "num_draws")
-        self.count(Manager, "allreduce", "num_collectives")
-        self.count(StepDriver, "channel", "num_collectives")
-        self.count(Manager, "is_checkpoint_writer", "num_writer_queries")
-        self.count(torch.optim.lr_scheduler.ReduceLROnPlateau, "step", "num_plateau_steps")
+        for owner, name, field in (
+            (torch, "save", "num_saves"),
+            (Batches, "__next__", "num_draws"),
+            (DataLoader, "__next__", "num_draws"),
+            (Manager, "allreduce", "num_collectives"),
+            (StepDriver, "channel", "num_collectives"),
+            (Manager, "is_checkpoint_writer", "num_writer_queries"),
+            (torch.optim.lr_scheduler.ReduceLROnPlateau, "step", "num_plateau_steps"),
+        ):
+            self.count(owner, name, field)
         if self.plan.kind is Kind.UNDISTURBED:
             surround(LibraryCheck, "harmful", self._check_all_objects)
 

@@ -59,17 +59,11 @@ class Check:
     """The second undisturbed run, once a difference has called for it."""
 
     def results(self, limit: int) -> Iterator[Result]:
-        """Yield each run with its findings, until one has failed for a known cause.
+        """Yield each run with its findings. A run starts only when its result is requested.
 
         Raises:
             ConfigError: the script is too short for a fault, or the reference needs more GPUs.
         """
-        for run, findings in self._results(limit):
-            yield run, findings
-            if any(finding.fix for finding in findings):
-                return
-
-    def _results(self, limit: int) -> Iterator[Result]:
         plan = Plan(limit=limit, groups=self.groups, ranks=self.nproc or 1, shares_devices=not self.devices)
         base = self._run(replace(plan, has_reference=bool(self.reference)))
         if base.length < MIN_UPDATES and not base.error:
