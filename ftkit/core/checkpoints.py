@@ -26,47 +26,61 @@ AUTO = "auto"
 SHARE = 0.01
 """The share of the training time that automatic checkpoints may cost."""
 FIRST_S, LEAST_S = 5.0, 1.0
-"""The automatic interval until a checkpoint has been measured, and its lower limit."""
-_MOST_DELAY_S = 6.0
-"""Steps beside a checkpoint count as this much slower at most, because an evaluation may delay them too."""
+"""The automatic interval before any measurement, and its lower limit."""
 
 
-class Pace:
+class AutoInterval:
     """Chooses the interval for `checkpoint_interval="auto"` from the last five checkpoints.
 
     A checkpoint costs the time for which it blocks training, or the delay of the steps beside it if that is
-    more. The interval keeps this cost at `SHARE`, and leaves the storage idle for half of the time.
+    more. The interval keeps this cost at `SHARE`, and leaves the storage idle for half of the time. It is the
+    lower median of the measurements and the initial value, so a single measurement never lengthens it.
+
+    Step times cannot tell a checkpoint from an evaluation. The first step beside a checkpoint counts in full,
+    because it waits for the copies of all ranks. Each later step counts at most as two usual steps and a
+    second. The interval is therefore too long if the script evaluates in the first step of most checkpoints,
+    and too short if a write delays the later steps beyond that limit.
     """
 
     def __init__(self) -> None:
-        self.interval_s = 0.0
-        """The chosen interval, or 0 if nothing has been measured."""
         self.blocked_s = 0.0
         """For how long the running checkpoint has blocked training. The caller adds to this value."""
-        self._intervals: deque[float] = deque(maxlen=5)
+        self._intervals = deque([FIRST_S], maxlen=5)
         self._usual: deque[float] = deque(maxlen=15)
         self._beside: list[float] | None = None
         """The durations of the steps since the running checkpoint began."""
         self._voted_at: float | None = None
 
+    @property
+    def interval_s(self) -> float:
+        """The chosen interval."""
+        return statistics.median_low(self._intervals)
+
     def begin(self) -> None:
         """Record that a checkpoint has begun."""
         self._beside, self.blocked_s = [], 0.0
 
-    def interrupt(self) -> None:
-        """Drop the running measurement, because a membership change or a storage error has distorted it."""
-        self._beside = self._voted_at = None
+    def met(self, interval_s: float) -> None:
+        """Leave out the step that a membership change delays. A joiner starts from its peers' interval."""
+        self._voted_at = None
+        if len(self._intervals) == 1:
+            self._intervals[0] = interval_s
 
     def count(self, now: float, *, busy: bool) -> None:
         """Record a committed step. `busy` says whether any rank is still writing the checkpoint."""
         before, self._voted_at = self._voted_at, now
         if before is not None:
             (self._usual if self._beside is None else self._beside).append(now - before)
-        if self._beside and not busy:
-            took_s, usual_s = sum(self._beside), statistics.median(self._usual or self._beside)
-            delay_s = min(took_s - len(self._beside) * usual_s, _MOST_DELAY_S)
-            self._intervals.append(max(LEAST_S, 2 * took_s, max(self.blocked_s, delay_s) / SHARE))
-            self.interval_s, self._beside = statistics.median_low(self._intervals), None
+        if self._beside is not None and not busy:
+            self._intervals.append(self._measure(self._beside))
+            self._beside = None
+
+    def _measure(self, steps: list[float]) -> float:
+        """Return the interval that suits a checkpoint beside which the steps took these times."""
+        usual_s = statistics.median_low(self._usual or steps or [0.0])
+        took_s = sum(steps[:1]) + sum(min(step_s, 2 * usual_s + 1.0) for step_s in steps[1:])
+        cost_s = max(self.blocked_s, took_s - len(steps) * usual_s)
+        return max(LEAST_S, 2 * took_s, cost_s / SHARE)
 
 
 class Schedule:
@@ -79,9 +93,9 @@ class Schedule:
     def __init__(self, every: int, interval_s: float | str, now: float) -> None:
         """Plan a checkpoint every `every` steps and every `interval_s` seconds; 0 turns either off."""
         self._every = every
-        self._fixed_s = None if interval_s == AUTO else float(interval_s) or math.inf
-        self.pace = Pace()
-        self._last_at = self._voted_at = now
+        self.auto = AutoInterval() if interval_s == AUTO else None
+        self._fixed_s = math.inf if self.auto else float(interval_s) or math.inf
+        self._last_at = now
         self._retry_at = math.inf
         self._agreed = 0
         self.requested = False
@@ -112,11 +126,11 @@ class Schedule:
         checkpoint is still being written) and `failed` (that write has failed).
         """
         is_multiple = self._every > 0 and step % self._every == 0
-        self._voted_at, interval_s = now, self._fixed_s or self.pace.interval_s or FIRST_S
+        interval_s = self.auto.interval_s if self.auto else self._fixed_s
         wanted = self.requested or is_multiple or now >= min(self._last_at + interval_s, self._retry_at)
         return [wanted * (_SHARED if self.can_share else _ALONE), int(busy), int(failed)]
 
-    def count(self, reduced: Sequence[int]) -> bool:
+    def count(self, reduced: Sequence[int], now: float) -> bool:
         """Update the schedule with the checkpoint status of all ranks, at the end of a step.
 
         `reduced` is the all-reduced result of the method `ballot`. Return True if the previous checkpoint has
@@ -126,9 +140,8 @@ class Schedule:
         two checkpoint copies in memory.
         """
         wanted, busy, failed = reduced
-        if failed:
-            self.pace.interrupt()
-        self.pace.count(self._voted_at, busy=bool(busy))
+        if self.auto:
+            self.auto.count(now, busy=bool(busy))
         self._agreed = 0 if busy else wanted
         self.requested = self.requested or self.due
         return bool(failed)
@@ -139,7 +152,7 @@ class Schedule:
         They say whether a checkpoint is due, how many seconds ago the last one began, and how many
         milliseconds the automatic interval has.
         """
-        return [self._agreed, int(now - self._last_at), round(1e3 * self.pace.interval_s)]
+        return [self._agreed, int(now - self._last_at), round(1e3 * self.auto.interval_s) if self.auto else 0]
 
     def met(self, reduced: Sequence[int], now: float) -> None:
         """Synchronize the checkpoint timer with the other replicas after a membership change.
@@ -151,14 +164,15 @@ class Schedule:
         often might then never write a checkpoint.
         """
         self._agreed, age_s, interval_ms = reduced
-        self.pace.interrupt()
-        self.pace.interval_s = self.pace.interval_s or interval_ms / 1e3
+        if self.auto:
+            self.auto.met(interval_ms / 1e3)
         self._last_at = min(self._last_at, now - age_s)
 
     def begin(self, now: float) -> None:
         """Record that a checkpoint has begun."""
         self._agreed, self.requested, self._last_at, self._retry_at = 0, False, now, math.inf
-        self.pace.begin()
+        if self.auto:
+            self.auto.begin()
 
     def retry_later(self, now: float) -> None:
         """Schedule another attempt after a checkpoint could not be written to storage."""

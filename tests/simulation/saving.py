@@ -213,7 +213,7 @@ class SavingProcess(Process):
         super()._counted(reduced)
 
     def _update(self, quorum: Quorum) -> None:
-        self.schedule.count(self._words)
+        self.schedule.count(self._words, self._voting_since)
         self._voted_at, before = self._voting_since, self.version
         super()._update(quorum)
         if self.version.step > before.step:

@@ -301,7 +301,8 @@ class Checkpointer(Feature):
         began = time.monotonic()
         with self._stalling():
             work()
-        self.schedule.pace.blocked_s += time.monotonic() - began
+        if self.schedule.auto:
+            self.schedule.auto.blocked_s += time.monotonic() - began
 
     def before_ballot(self) -> None:
         """Do the checkpoint work that must come before the replicas vote on whether a step succeeded.
@@ -340,7 +341,7 @@ class Checkpointer(Feature):
         """
         self.membership.voted_at = self._voting_since
         self.contents.loop.commit()
-        if self.schedule.count(reduced.job):
+        if self.schedule.count(reduced.job, self._voting_since):
             self._saver.stop(has_failed=True)
 
     # -- saving at once --------------------------------------------------------------------------------
