@@ -96,16 +96,10 @@ class _NcclSession(Session):
         # An idle communicator writes to no tensor, so the caller need not wait for its abort.
         return not communicator.running or communicator.abort_over.wait(0.01)
 
-    def at_rest(self) -> bool:
-        return False  # A kernel that is still on the device may write.
-
     def free(self) -> None:
         self.sever()
         super().free()
         self._store = None
-
-    def hidden_fds(self) -> list[int]:
-        return []
 
     def _watch(self) -> None:
         """Abort the communicator when a collective fails, or when a collective or its launch times out."""

@@ -62,13 +62,13 @@ class Session(ABC):
         may still write to a tensor.
         """
 
-    @abstractmethod
     def at_rest(self) -> bool:
         """Return True if all pending collectives are blocked in the backend and make no progress.
 
         After an abort, some collectives hang instead of failing. A hanging collective does not write to its
         tensors. Once this method returns True, the abort can therefore finish without waiting for them.
         """
+        return False  # A kernel that is still on a device may write.
 
     def hush(self) -> None:
         """Stop stuck operations from using CPU time.
@@ -77,9 +77,9 @@ class Session(ABC):
         """
         return
 
-    @abstractmethod
     def hidden_fds(self) -> list[int]:
         """Return the file descriptors that a forked child process must not keep open."""
+        return []
 
     def forget_in_child(self) -> None:
         """In a forked child process, make sure that this object is never freed.

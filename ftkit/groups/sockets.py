@@ -68,12 +68,8 @@ def socket_inodes() -> set[int]:
 
 def open_sockets() -> list[Descriptor]:
     """Return all sockets that this process has open."""
-    found = []
-    for name in os.listdir(_FD):
-        link = _link(name)
-        if link.startswith(_SOCKET):
-            found.append(Descriptor(int(name), int(link[len(_SOCKET) : -1])))
-    return found
+    links = ((int(name), _link(name)) for name in os.listdir(_FD))
+    return [Descriptor(fd, int(link[len(_SOCKET) : -1])) for fd, link in links if link.startswith(_SOCKET)]
 
 
 def pollers() -> list[int]:

@@ -63,13 +63,17 @@ class Owner(Protocol):
         """
 
 
-class GroupWork(Work):
-    """A pending collective."""
+class _OwnedWork(Work):
+    """A wrapper around torch's Work, which reports failures to the process group that has launched it."""
 
     def __init__(self, inner: Work, owner: Owner) -> None:
         super().__init__()
         self._inner = inner
         self._owner = owner
+
+
+class GroupWork(_OwnedWork):
+    """A pending collective."""
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait until the collective has completed; raise GroupError or Aborted if it has failed."""
@@ -134,7 +138,7 @@ class GroupWork(Work):
         self._inner.synchronize()
 
 
-class PeerWork(Work):
+class PeerWork(_OwnedWork):
     """A pending send or receive between two ranks.
 
     In gloo, a wait that times out breaks the whole process group. A helper thread therefore waits without a
@@ -142,9 +146,7 @@ class PeerWork(Work):
     """
 
     def __init__(self, inner: Work, owner: Owner) -> None:
-        super().__init__()
-        self._inner = inner
-        self._owner = owner
+        super().__init__(inner, owner)
         self._ended: threading.Event | None = None
         self._error: str | None = None
 
@@ -182,7 +184,7 @@ class PeerWork(Work):
         return self._inner.source_rank()
 
 
-class StreamWork(Work):
+class StreamWork(_OwnedWork):
     """A collective on a device's stream, which may run long after its launch.
 
     As in torch, `wait()` makes the current stream wait for the collective and returns immediately, before the
@@ -194,9 +196,7 @@ class StreamWork(Work):
     """Whether `wait()` blocks only the CUDA stream. It is False for a barrier, which blocks the CPU too."""
 
     def __init__(self, inner: Work, owner: Owner) -> None:
-        super().__init__()
-        self._inner = inner
-        self._owner = owner
+        super().__init__(inner, owner)
         self._is_well = False
 
     def wait(self, timeout: timedelta | None = None) -> bool:
