@@ -181,13 +181,13 @@ class Catalog:
         found = in_parallel(self.find, self.folders, self._storage.threads)
         return _newest_first([one for one in found if one is not None])
 
-    def lost(self) -> list[str]:
-        """Return the folders of checkpoints that were once complete but have lost their manifest file.
+    def lost(self) -> list[Checkpoint]:
+        """Return the checkpoints that were once complete but have lost their manifest file.
 
         The marker file `COMMITTED` shows that a checkpoint was once complete. The highest step comes first.
         """
         return [
-            name
+            Checkpoint(name, None, CheckpointDamaged(f"{name}/{MANIFEST} is missing"))
             for name in self.folders
             if COMMITTED in self.files(name) and MANIFEST not in self.files(name)
         ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 _T = TypeVar("_T")
@@ -36,13 +37,11 @@ def in_parallel(function: Callable[[_T], _R], items: Sequence[_T], threads: int)
                 errors.append(error)
 
     helpers = []
-    for _ in range(min(threads, len(items)) - 1):
-        thread = threading.Thread(target=work, name="ftkit-storage", daemon=True)
-        try:
+    with suppress(RuntimeError):  # No more threads can be started.
+        for _ in range(min(threads, len(items)) - 1):
+            thread = threading.Thread(target=work, name="ftkit-storage", daemon=True)
             thread.start()
-        except RuntimeError:
-            break
-        helpers.append(thread)
+            helpers.append(thread)
     work()
     for thread in helpers:
         thread.join()

@@ -10,6 +10,7 @@ through a temporary buffer, for example after the number of ranks has changed.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property
 from operator import add
 from typing import Final, NamedTuple
@@ -111,10 +112,8 @@ class Reader:
     def _match(self, into: object, rank: int, *, is_same_size: bool) -> list[Target]:
         described = self.manifest.ranks[rank].described()
         if is_same_size:
-            try:
+            with suppress(StateMismatch):  # The same number of ranks may shard the tensors in another way.
                 return match(described, into)
-            except StateMismatch:
-                pass  # The same number of ranks may shard the tensors in another way.
         return match(described, into, boxes=True)
 
     def whole_tensor(self, rank: int, name: str) -> torch.Tensor:

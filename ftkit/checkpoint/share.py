@@ -106,8 +106,9 @@ class Share:
         self.tree, leaves = flatten(state)
         self.tensors = _describe(leaves)
         stored = sorted((e for i, e in enumerate(self.tensors) if e.block == i), key=lambda e: e.name)
-        prefixes = tuple(f"{path}/" for path in private)
-        undivided = {e.name for e in stored if _is_small_array(e) or f"{e.name}/".startswith(prefixes)}
+        self.private = tuple(f"{path}/" for path in private)
+        """The beginnings of the names of the tensors that may differ between the writers."""
+        undivided = {e.name for e in stored if _is_small_array(e) or f"{e.name}/".startswith(self.private)}
         divided = [entry for entry in stored if entry.name not in undivided]
         self.layout = checksum(msgspec.json.encode([(e.name, e.dtype, e.shape, e.dist) for e in divided]))
         """A hash of the names, dtypes, shapes and sharding of the tensors that several processes save."""
@@ -124,8 +125,6 @@ class Share:
             self.parts.append(Part(entry, [whole_box(entry)], tensor, _version(tensor), tensor.nbytes, end))
             end += tensor.nbytes
         self.nbytes = end
-        self.private = prefixes
-        """The beginnings of the names of the tensors that may differ between the writers."""
         memory = storages(learned)
         self.learned = {leaf.path for leaf in leaves if leaf.tensor.untyped_storage().data_ptr() in memory}
         """The names of the tensors that share their memory with a tensor in the argument `learned`."""

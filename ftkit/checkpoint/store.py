@@ -55,7 +55,7 @@ from ftkit.errors import (
 )
 from transport.errors import MalformedState, StateMismatch
 
-__all__ = ["Checkpoint", "CheckpointStore", "Receipt", "checkpoint_name"]
+__all__ = ["Checkpoint", "CheckpointStore", "Receipt", "checkpoint_name", "mismatch"]
 
 logger = logging.getLogger(__name__)
 
@@ -143,8 +143,7 @@ class CheckpointStore:
 
     def lost(self) -> list[Checkpoint]:
         """Return the checkpoints that were once complete but have lost their manifest."""
-        names = Catalog(self._storage, self._only).lost()
-        return [Checkpoint(name, None, CheckpointDamaged(f"{name}/{MANIFEST} is missing")) for name in names]
+        return Catalog(self._storage, self._only).lost()
 
     def refuse_renamed(self) -> None:
         """Raise `ConfigError` if this directory is itself the folder of a checkpoint, under another name."""
@@ -176,11 +175,11 @@ class CheckpointStore:
 
     # -- writing -----------------------------------------------------------------------------------------
 
-    def write(self, name: str, share: Share, *, stage: bool = True, verify_all: bool = False) -> Receipt:
+    def write(self, name: str, share: Share, *, verify_all: bool = False) -> Receipt:
         """Durably save this process's part of the checkpoint `name`.
 
-        The tensors are first copied to a buffer in CPU memory, which is released afterwards. With
-        `stage=False`, CPU tensors are written without that copy, so they must not change during the call.
+        CPU tensors that `Share.stage` has not copied are written in place, so they must not change during the
+        call. The share's buffer is released afterwards.
 
         Unchanged data of an earlier checkpoint is read back before it is reused, and written again if it is
         damaged. Unless `verify_all` is set, the call stops reading after about `VERIFY_BYTES` or `VERIFY_S`.
@@ -200,8 +199,6 @@ class CheckpointStore:
             return result
 
         try:
-            if stage:  # Training may be waiting for the copy, so it comes before any request to the store.
-                share.stage()
             base = Catalog(self._storage).latest_intact()
             index = write_share(self._storage, name, share, base, is_intact)
         finally:
@@ -424,9 +421,9 @@ class CheckpointStore:
         catalog = Catalog(self._storage, self._only)
         catalog.refuse_newer_format()
         problems = []
-        for name in catalog.lost():
-            problems.append(f"{name}: {MANIFEST} is missing")
-            logger.warning("the checkpoint %s in %s is damaged: %s is missing", name, self.url, MANIFEST)
+        for lost in catalog.lost():
+            problems.append(f"{lost.name}: {MANIFEST} is missing")
+            logger.warning("the checkpoint %s in %s is damaged: %s is missing", lost.name, self.url, MANIFEST)
         complete = [one for one in catalog.checkpoints if one.time <= until]
         candidates = sorted(complete, key=lambda one: bool(one.non_finite))
         for checkpoint in candidates:
@@ -437,10 +434,7 @@ class CheckpointStore:
             except CheckpointDamaged as error:
                 problem = str(error)
             except StateMismatch as error:
-                raise CheckpointMismatch(
-                    f"the checkpoint {checkpoint.name} in {self.url} belongs to another model or script: "
-                    f"{error}. Use another checkpoint_dir for a new training"
-                ) from error
+                raise mismatch(checkpoint, self.url, error) from error
             failed = agree(bool(problem))
             if not self._is_read_only:
                 with suppress(StorageError):
@@ -527,6 +521,14 @@ class CheckpointStore:
     def write_owner(self, owner: Mapping[str, Any]) -> None:
         """Store a description of the job that uses the directory."""
         write_owner(self._storage, owner)
+
+
+def mismatch(checkpoint: Checkpoint, url: str, difference: object) -> CheckpointMismatch:
+    """Return the error for a checkpoint that does not fit this script."""
+    return CheckpointMismatch(
+        f"the checkpoint {checkpoint.name} in {url} belongs to another model or script: {difference}. Use "
+        "another checkpoint_dir for a new training"
+    )
 
 
 def _merge(

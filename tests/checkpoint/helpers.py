@@ -13,9 +13,10 @@ _attempts = itertools.count()
 def write(store, state, step, writers=1, **options):
     """Write all shares of a state without a commit, and return the name and the receipts."""
     name = checkpoint_name(step, f"a{next(_attempts)}")
-    return name, [
-        store.write(name, Share(state, writer=i, writers=writers, **options)) for i in range(writers)
-    ]
+    shares = [Share(state, writer=i, writers=writers, **options) for i in range(writers)]
+    for share in shares:
+        share.stage()
+    return name, [store.write(name, share) for share in shares]
 
 
 def save(store, state, step, writers=1, **options):

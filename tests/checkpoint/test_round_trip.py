@@ -41,7 +41,10 @@ def varied(seed):
 def test_every_kind_of_value_is_restored_in_place_or_into_new_tensors(store, writers, stage):
     name = checkpoint_name(5, "a")
     for writer in range(writers):
-        store.write(name, Share(varied(1), writer=writer, writers=writers), stage=stage)
+        share = Share(varied(1), writer=writer, writers=writers)
+        if stage:
+            share.stage()
+        store.write(name, share)
     store.commit(name, store.receipts(name), info={"job": "a"})
     (checkpoint,) = store.checkpoints()
     assert (checkpoint.step, checkpoint.info, checkpoint.problem) == (5, {"job": "a"}, "")

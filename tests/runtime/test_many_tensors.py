@@ -61,7 +61,13 @@ def step(count, _):
 def checkpoint(count, folder):
     registry, store = registered(count), CheckpointStore(folder / str(count))
     name = checkpoint_name(1, "a")
-    return calls(lambda: store.commit(name, [store.write(name, Share(registry.save()))]))
+
+    def save():
+        share = Share(registry.save())
+        share.stage()
+        store.commit(name, [store.write(name, share)])
+
+    return calls(save)
 
 
 def heal(count, _):

@@ -120,7 +120,7 @@ class Attempt:
         """Write this rank's part of the checkpoint to storage, and return whether that succeeded."""
         began, is_final = time.monotonic(), self.assignment.info["reason"] == Reason.FINAL.value
         with self._catching():
-            self._store.write(self.assignment.name, self.share, stage=False, verify_all=is_final)
+            self._store.write(self.assignment.name, self.share, verify_all=is_final)
         self.write_s = time.monotonic() - began
         return self.error is None
 

@@ -199,11 +199,15 @@ class Checkpointer(Feature):
         self.contents.shardings = {name: record.sharding for name, record in records.items()}
         if self.contents.layout is None:
             self.contents.record_setup(is_trained=self._rank.version.step > 0)
-        self._looks = has_no_state(plan.version, self._claim.token) or may_be_outdated(quorum, plan.version)
         self._reloads = 0 < discarded_at == plan.version.step
-        self._looks = self._looks or self._reloads
-        self._saves = bool(unsaved) and len(quorum.members) < self._settings.min_replicas
-        self._saves = self._saves and quorum.finished_at is None
+        self._looks = (
+            self._reloads
+            or has_no_state(plan.version, self._claim.token)
+            or may_be_outdated(quorum, plan.version)
+        )
+        self._saves = (
+            bool(unsaved) and len(quorum.members) < self._settings.min_replicas and quorum.finished_at is None
+        )
         self._keep_claim()
 
     @property

@@ -19,7 +19,7 @@ from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.config import Settings
 from ftkit.core.layout import first_difference
 from ftkit.core.model import BROKEN, Version
-from ftkit.errors import CheckpointDirInUse, CheckpointMismatch
+from ftkit.errors import CheckpointDirInUse
 from ftkit.runtime.checkpoints.edits import Edits, comparable, destination, report_overrides
 from ftkit.runtime.checkpoints.loop import LoopWatch
 from ftkit.runtime.checkpoints.switch import INNER, Switch, is_local
@@ -247,11 +247,3 @@ def _shapes(layout: tuple[str, ...]) -> list[str]:
 def version_of(checkpoint: Checkpoint) -> Version:
     """Return the version of the state in a checkpoint."""
     return BROKEN if checkpoint.manifest is None else Version(checkpoint.manifest.number, checkpoint.step)
-
-
-def mismatch(checkpoint: Checkpoint, url: str, difference: object) -> CheckpointMismatch:
-    """Return the error for a checkpoint that does not fit this script."""
-    return CheckpointMismatch(
-        f"the checkpoint {checkpoint.name} in {url} belongs to another model or script: {difference}. Use "
-        "another checkpoint_dir for a new training"
-    )

@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import partial
 
 from ftkit.checkpoint.storage import redact
-from ftkit.checkpoint.store import Checkpoint, CheckpointStore
+from ftkit.checkpoint.store import Checkpoint, CheckpointStore, mismatch
 from ftkit.config import is_set
 from ftkit.core.checkpoints import has_no_state, is_newer
 from ftkit.core.model import BROKEN, Version
@@ -30,7 +30,7 @@ from ftkit.errors import (
     StorageError,
 )
 from ftkit.runtime.checkpoints.attempt import Directory
-from ftkit.runtime.checkpoints.contents import Contents, Reason, mismatch, version_of
+from ftkit.runtime.checkpoints.contents import Contents, Reason, version_of
 from ftkit.runtime.checkpoints.probe import probe
 from ftkit.runtime.checkpoints.saver import Saver
 from ftkit.runtime.checkpoints.snapshots import Snapshots

@@ -146,7 +146,7 @@ class Snapshots(Feature):
             copies = 2 if self._addresses else 1
             self._parts.require_room(2 * copies * hosts.count(hosts[rank]) * share.nbytes)  # old and new
             store, name = CheckpointStore(self._parts.path(version, rank)), checkpoint_name(version.step, "0")
-            receipt = store.write(name, share, stage=False)
+            receipt = store.write(name, share)
         finally:
             share.release()
         lineage = self._directory.lineage()
