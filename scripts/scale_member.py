@@ -149,8 +149,8 @@ class Simulated:
     def start(self) -> None:
         """Start up like a keeper whose ranks have all connected."""
         if self.crowd.postponed is not None:
-            self.crowd.postponed.append(self._core._watcher.start)
-            self._core._watcher.start = lambda: None  # type: ignore[method-assign]
+            self.crowd.postponed.append(self._core.watcher.start)
+            self._core.watcher.start = lambda: None  # type: ignore[method-assign]
         self._core.start()
         admission = Admission(self._etcd, self.crowd.keys, self.name, self.crowd.config())
         self._core.join(ev.Ready(record=self._record()), admission)

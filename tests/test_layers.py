@@ -298,7 +298,7 @@ def test_etcd_and_the_keeper_import_no_tensor_code():
         found
         for found in all_imports("ftkit/etcd", "ftkit/keeper")
         if top(found.module) in {"torch", "transport", "numpy"}
-        and found.module not in {"transport.closing", "transport.net"}
+        and found.module not in {"transport.closing", "transport.net", "transport.threads"}
     ]
     assert not wrong, listed(wrong)
 

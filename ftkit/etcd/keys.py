@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -14,6 +14,9 @@ from ftkit.core.goodput import Totals
 from ftkit.core.model import Abort, Control, Departed, Finished, JobConfig, Quorum, Record, Ticket
 from ftkit.core.snapshots import NewestSnapshot
 from ftkit.core.stragglers import Straggler
+
+if TYPE_CHECKING:
+    from ftkit.etcd.client import Etcd
 
 logger = logging.getLogger(__name__)
 
@@ -126,7 +129,6 @@ For example, the job's key `stats/<replica_id>` holds a `Stats`.
 _DECODERS: dict[str, msgspec.json.Decoder[Any]] = {
     section: msgspec.json.Decoder(kind) for section, kind in {**KINDS, "delta": Delta}.items()
 }
-_ENCODER = msgspec.json.Encoder()
 
 
 ROOT = "/ftkit/"
@@ -230,7 +232,13 @@ def timeline_kept(quorum_bytes: int) -> int:
 
 def encode(value: object) -> bytes:
     """Encode a value for storage in etcd."""
-    return _ENCODER.encode(value)
+    return msgspec.json.encode(value)
+
+
+def read(etcd: Etcd, section: str, key: str) -> Any:
+    """Return the decoded value of a key, or None if the key is missing or its value is invalid."""
+    found = etcd.get(key)
+    return None if found is None else decode(section, key, found.value)
 
 
 def decode(section: str, key: str, value: bytes) -> Any:

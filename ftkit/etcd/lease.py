@@ -13,12 +13,16 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from typing import TypeVar
 
 from ftkit.errors import EtcdError
 from ftkit.etcd.client import Etcd
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
+_RETRY_S = 0.2
 _RECENT_PERIOD_S = 10.0
 """The seconds between two renewals of the lease `recent_id`."""
 _LONGEST_TTL_S = 9e9
@@ -77,6 +81,16 @@ class LeaseKeeper:
         """Renew the lease immediately, for example because etcd has reported that it does not exist."""
         self._recent_at = -math.inf
         self._wake.set()
+
+    def retry(self, what: str, work: Callable[[int], T]) -> T:
+        """Call `work` with the lease's id until there is a lease and etcd answers. `what` is for the log."""
+        while True:
+            try:
+                if lease := self.id:
+                    return work(lease)
+            except EtcdError as error:
+                logger.debug("could not %s: %s", what, error)
+            time.sleep(_RETRY_S)
 
     def close(self) -> None:
         """Stop renewing the lease and revoke it, which deletes its keys."""

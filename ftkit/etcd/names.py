@@ -12,6 +12,8 @@ import socket
 import threading
 from collections.abc import Iterable
 
+from transport.threads import start_daemon
+
 _WAIT_S = 0.2
 """How long DNS may take before a remembered address is used."""
 
@@ -49,9 +51,7 @@ class KnownAddresses:
         with self._lock:
             if host not in self._lookups or not self._lookups[host][0].is_alive():
                 answered = threading.Event()
-                thread = threading.Thread(target=self._resolve, args=(host, answered), daemon=True)
-                self._lookups[host] = thread, answered
-                thread.start()
+                self._lookups[host] = start_daemon("etcd lookup", self._resolve, host, answered), answered
             return self._lookups[host]
 
     def _resolve(self, host: str, answered: threading.Event) -> None:

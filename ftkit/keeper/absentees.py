@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 
 from ftkit.core import events as ev
 from ftkit.core.quorum import quorum_id
 from ftkit.groups.reach import MOST, refusing
 from ftkit.keeper.core_driver import CoreDriver
+from transport.threads import start_daemon
 
 logger = logging.getLogger(__name__)
 
@@ -34,13 +34,11 @@ class Absentees:
     def look(self) -> None:
         """Start a probe on a background thread, if this keeper waits for members."""
         # An address with a token belongs to a store of ftkit, which listens as long as its group lives.
-        addresses = {r.replica_id: r.rendezvous for r in self._core.awaited() if "#" in r.rendezvous}
+        addresses = {r.replica_id: r.rendezvous for r in self._core.member.awaited() if "#" in r.rendezvous}
         # A refusal changes nothing until most members have asked, so a large job is not probed before that.
         if 0 < len(addresses) <= MOST and not self._is_running:
             self._is_running, number = True, quorum_id(self._core.seen)
-            threading.Thread(
-                target=self._probe, args=(number, addresses), name="keeper probe", daemon=True
-            ).start()
+            start_daemon("keeper probe", self._probe, number, addresses)
 
     def _probe(self, number: int, addresses: dict[str, str]) -> None:
         self._loop.call_soon_threadsafe(self._report, ev.Refusing(number, frozenset(refusing(addresses))))

@@ -17,7 +17,7 @@ from ftkit.core.layout import first_difference
 from ftkit.core.model import SCHEMA, JobConfig, Policy, Record
 from ftkit.errors import JobMismatch, KeeperError, Overtaken
 from ftkit.etcd.client import Etcd, Put, Unchanged
-from ftkit.etcd.keys import JobKeys, decode, encode
+from ftkit.etcd.keys import JobKeys, decode, encode, read
 
 _AGREED = (
     "min_replicas",
@@ -202,8 +202,7 @@ class Admission:
         A keeper makes this check when it replaces a keeper that has died. The
         group may have been declared dead in the meantime.
         """
-        kv = self._etcd.get(self._keys.departed_of(self._replica_id))
-        departed = None if kv is None else decode("departed", kv.key, kv.value)
+        departed = read(self._etcd, "departed", self._keys.departed_of(self._replica_id))
         if departed is not None and departed.incarnation == self._takeover:
             raise KeeperError(
                 f"{self._replica_id} was declared dead ({departed.how}) while it had no keeper; "

@@ -309,16 +309,16 @@ class KeeperClient:
 
     def _dial(self, deadline: float) -> Connection:
         assert self._address is not None, "the address comes from start() or from rank 0"
-        host, port, secret = self._address.host, self._address.port, self._address.secret.encode()
+        at = self._address
         # Before the first connection the keeper is known to listen, so a failure points to its address.
         warns = self._reader is None and not self._settings.is_on_one_host
         while True:
             now = time.monotonic()
             until = max(now + 0.1, min(deadline, now + 5.0))
             try:
-                return connect(host, port, secret, deadline=until, lost_s=10)
+                return connect(at.host, at.port, at.secret.encode(), deadline=until, lost_s=10)
             except OSError as error:
-                problem = f"the keeper at {host}:{port} cannot be reached: {error}"
+                problem = f"the keeper at {at.host}:{at.port} cannot be reached: {error}"
                 if now >= deadline or self._closed.is_set():
                     raise KeeperError(problem) from None
                 if warns:
@@ -346,12 +346,12 @@ class KeeperClient:
         If the connection fails, training continues without it.
         """
         assert self._address is not None, "connected"
-        host, port, secret = self._address.host, self._address.port, self._address.secret.encode()
+        at = self._address
         try:
             self._stacks = StackResponder(
                 self._rank,
                 lambda hello: connect(
-                    host, port, secret, deadline=time.monotonic() + _SILENCE_S, hello=hello
+                    at.host, at.port, at.secret.encode(), deadline=time.monotonic() + _SILENCE_S, hello=hello
                 ),
             )
         except (OSError, AttributeError) as error:  # Only Linux has the signal.

@@ -22,9 +22,8 @@ from ftkit.core import events as ev
 from ftkit.core.checkpoints import can_tell, remaining
 from ftkit.core.machine import Member
 from ftkit.core.model import Policy, Record
-from ftkit.core.seen import Seen
 from ftkit.etcd.client import Etcd
-from ftkit.etcd.keys import JobKeys, NewestCheckpoint
+from ftkit.etcd.keys import JobKeys
 from ftkit.etcd.lease import LeaseKeeper
 from ftkit.keeper.admission import Admission, Admitted
 from ftkit.keeper.etcd_watcher import ConfigSeen, EtcdWatcher, StalenessDetector
@@ -81,7 +80,10 @@ class CoreDriver:
         self._on_handled = on_handled
         self._on_admitted = on_admitted
         self._on_error = on_error
-        self._core = Member(replica_id, incarnation, policy)
+        self.member = Member(replica_id, incarnation, policy)
+        """The state machine. Others may query it, but pass their events through `post` or `feed_now`."""
+        self.seen = self.member.seen
+        """The state machine's cached copy of the job's etcd keys. Callers must not modify it."""
         self._inbox: deque[Item] = deque()
         self._tick: asyncio.TimerHandle | None = None
         self._staleness = StalenessDetector(lease_ttl_s)
@@ -100,7 +102,7 @@ class CoreDriver:
             recent_s=policy.takeover_after,
         )
         self.writer = EtcdWriter(etcd, keys, replica_id, incarnation, self.lease, self.post)
-        self._watcher = EtcdWatcher(etcd, keys, replica_id, self.post)
+        self.watcher = EtcdWatcher(etcd, keys, replica_id, self.post)
 
     def start(self) -> None:
         """Start the thread that writes to etcd, and ask etcd for a lease.
@@ -126,22 +128,17 @@ class CoreDriver:
 
     def _rewrite_outdated_record(self) -> None:
         """Register this replica group in etcd again if etcd still shows the group's previous addresses."""
-        own = self._core.record
-        if own is None or self._core.frozen:
+        own = self.member.record
+        if own is None or self.member.frozen:
             return
         stored = self.seen.members.get(own.replica_id)
         if stored is not None and stored.incarnation == own.incarnation and stored != own:
             self.feed_now(ev.Held(None, member=False))
 
-    @property
-    def seen(self) -> Seen:
-        """The state machine's cached copy of the job's etcd keys. Callers must not modify it."""
-        return self._core.seen
-
     def close(self) -> None:
         """Stop the writer and the watches, and revoke the lease, which deletes the member's keys."""
         self.writer.close()
-        self._watcher.close()
+        self.watcher.close()
         self.lease.close()
 
     def post(self, item: Item) -> None:
@@ -172,42 +169,12 @@ class CoreDriver:
         is_new, self._admitted = self._admitted is None, admitted
         if is_new and self._ready is not None:
             self._work(self._ready)
-            self._watcher.start()
+            self.watcher.start()
         self._on_admitted(admitted)
 
     def _ask_admission(self) -> None:
         if self._admission is not None:
             self.writer.submit(self._admission)
-
-    @property
-    def leaves(self) -> bool:
-        """Whether this group has been asked to leave."""
-        return self._core.was_asked
-
-    @property
-    def num_members(self) -> int:
-        """The number of live replica groups in the job, including those outside the quorum."""
-        return len(self._core.seen.members)
-
-    def complaint(self, *, has_copies: bool) -> int:
-        """Return the id of the newest quorum in which this group kept its peers waiting, or 0."""
-        return self._core.complaint(has_copies=has_copies)
-
-    def awaited(self) -> list[Record]:
-        """Return the members for whose tickets this group waits as a proposer."""
-        return self._core.awaited()
-
-    def repeats(self, end: ev.Died | ev.Goodbye) -> int:
-        """Return how many restarts in a row have ended like `end`, without getting further."""
-        return self._core.repeats(end)
-
-    def is_missed(self) -> bool:
-        """Return whether this group's quorum has ended, and its ranks have not requested another one."""
-        return self._core.is_missed()
-
-    def is_last_holder(self) -> bool:
-        """Return whether this group has stalled, and no other group is known to hold its state."""
-        return self._core.is_last_holder()
 
     def who_remains(self, question: WhoRemains) -> Remaining | None:
         """Answer a rank's question about which members of its quorum are still in the job.
@@ -216,15 +183,10 @@ class CoreDriver:
         """
         self._check_staleness()
         age_s = self.etcd_age()
-        if age_s is None or not can_tell(self._core.seen, question.quorum_id):
+        if age_s is None or not can_tell(self.seen, question.quorum_id):
             return None
-        names = remaining(self._core.seen, question.quorum_id, question.members)
+        names = remaining(self.seen, question.quorum_id, question.members)
         return Remaining(question.number, tuple(names), age_s)
-
-    @property
-    def checkpoint(self) -> NewestCheckpoint | None:
-        """The job's newest checkpoint according to etcd."""
-        return self._watcher.checkpoint
 
     def feed_now(self, *events: ev.Event) -> None:
         """Pass events to the state machine immediately, and perform the actions that it returns."""
@@ -235,15 +197,15 @@ class CoreDriver:
         self._handle(*events)
         if self._tick is not None:
             self._tick.cancel()
-        wake = self._core.wake_at()
+        wake = self.member.wake_at()
         self._tick = None if wake is None else self._loop.call_at(wake, self.feed_now, ev.Tick())
 
     def _handle(self, *events: ev.Event) -> None:
-        for effect in self._core.handle(*events, now=time.monotonic()):
+        for effect in self.member.handle(*events, now=time.monotonic()):
             if isinstance(effect, ev.RankEffect):
                 self._on_effect(effect)
             elif isinstance(effect, ev.WatchTickets):
-                self._watcher.watch_tickets(effect.on)
+                self.watcher.watch_tickets(effect.on)
             else:
                 self.writer.submit(effect)
         for event in events:
@@ -281,17 +243,18 @@ class CoreDriver:
         This check runs before other events are handled, so that the state machine does not act on old data.
         Old data could let two sets of replicas train separately (invariant I3).
         """
-        heard, broken, now = self.lease.heard, self._watcher.broken_since, time.monotonic()
-        if self._core.record is None or heard == 0.0:
+        heard, broken, now = self.lease.heard, self.watcher.broken_since, time.monotonic()
+        if self.member.record is None or heard == 0.0:
             return
         # A broken watch can hide a new quorum even while the lease is being renewed (I3).
         if broken is not None:
             heard = max(self._began, min(heard, broken))
-        watcher = self._watcher
-        found = self._staleness.check(now - heard, now, refresh=watcher.refresh, is_fresh=watcher.is_fresh)
+        found = self._staleness.check(
+            now - heard, now, refresh=self.watcher.refresh, is_fresh=self.watcher.is_fresh
+        )
         if found == ev.Silence(False):
             self.post(found)  # Queue this event behind everything that the watches have posted.
         elif found is not None:
             self._handle(found)
-        elif self._core.seen.is_complete() and not self._core.silent:
+        elif self.seen.is_complete() and not self.member.silent:
             self._known_at = heard

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-import threading
 
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.space import SpaceGauge
+from transport.threads import start_daemon
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ class SpaceWarner:
     def check(self) -> None:
         """Start a check in a background thread if one is due."""
         if self._gauge.is_due:
-            threading.Thread(target=self._check, name="keeper etcd space", daemon=True).start()
+            start_daemon("keeper etcd space", self._check)
 
     def _check(self) -> None:
         space = self._gauge.read()

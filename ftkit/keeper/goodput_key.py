@@ -19,6 +19,7 @@ from ftkit.core.goodput import Totals
 from ftkit.errors import EtcdError
 from ftkit.etcd.client import Etcd, Put, Unchanged
 from ftkit.etcd.keys import JobKeys, decode, encode
+from transport.threads import start_daemon
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +54,7 @@ class GoodputKey:
                 time.sleep(_RETRY_S)
 
         if self._reader is None or not self._reader.is_alive():
-            self._reader = _start(run)
+            self._reader = start_daemon("keeper goodput", run)
 
     def write(self, totals: Totals) -> None:
         """Write the counters to etcd on a background thread.
@@ -61,7 +62,7 @@ class GoodputKey:
         The write is skipped if the counters have not changed, or if an earlier write is still running.
         """
         if totals != self._submitted and (self._writer is None or not self._writer.is_alive()):
-            self._submitted, self._writer = totals, _start(lambda: self._put(totals))
+            self._submitted, self._writer = totals, start_daemon("keeper goodput", self._put, totals)
 
     def close(self, last: Totals | None) -> None:
         """Stop reading from etcd. If `last` is given, write it to etcd as the job's final counters."""
@@ -69,7 +70,7 @@ class GoodputKey:
         if last is not None:
             if self._writer is not None:
                 self._writer.join(_LAST_WRITE_S)
-            _start(lambda: self._put(last)).join(_LAST_WRITE_S)
+            start_daemon("keeper goodput", self._put, last).join(_LAST_WRITE_S)
 
     def _get(self) -> tuple[Totals, int]:
         found = self._etcd.get(self._key)
@@ -92,9 +93,3 @@ class GoodputKey:
         except EtcdError as error:
             self._submitted = None
             logger.debug("the job's goodput was not stored: %s", error)
-
-
-def _start(run: Callable[[], None]) -> threading.Thread:
-    thread = threading.Thread(target=run, name="keeper goodput", daemon=True)
-    thread.start()
-    return thread

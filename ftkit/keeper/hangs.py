@@ -6,12 +6,12 @@ The keeper does this, because a hung trainer may hold the GIL. `core/hang.py` ma
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
-from typing import Protocol
+from collections.abc import Callable, Mapping
 
 from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.hang import PATIENCE, SECTION_TIMEOUTS, Activity, HangDetector, Verdict
+from ftkit.core.machine import Member
 from ftkit.keeper.progress import RankProgress, StepPhase
 
 logger = logging.getLogger(__name__)
@@ -28,22 +28,6 @@ def patience_s(settings: Settings) -> float:
     return PATIENCE * min(settings.timeout, settings.collective_timeout)
 
 
-class Membership(Protocol):
-    """The part of `CoreDriver` that this module uses."""
-
-    def complaint(self, *, has_copies: bool) -> int:
-        """Return the id of the newest quorum in which this group kept its peers waiting, or 0."""
-
-    def is_missed(self) -> bool:
-        """Return whether this group's quorum has ended, and its ranks have not requested another one."""
-
-    def is_last_holder(self) -> bool:
-        """Return whether this group has stalled, and no other group is known to hold its state."""
-
-    def feed_now(self, *events: ev.Event) -> None:
-        """Pass events to the state machine."""
-
-
 class HangMonitor:
     """A monitor that finds out whether a replica group hangs.
 
@@ -51,9 +35,11 @@ class HangMonitor:
     decision, and the monitor passes it on to the state machine.
     """
 
-    def __init__(self, settings: Settings, membership: Membership) -> None:
+    def __init__(self, settings: Settings, member: Member, feed: Callable[[ev.Event], None]) -> None:
+        """Monitor the group of the state machine `member`, to which `feed` passes an event."""
         self._settings = settings
-        self._membership = membership
+        self._member = member
+        self._feed = feed
         self._slow_s = SECTION_TIMEOUTS * settings.timeout
         self._detector = HangDetector(patience_s(settings), settings.hang_grace, self._slow_s)
         self._ranks: Mapping[int, RankProgress] = {}
@@ -77,23 +63,23 @@ class HangMonitor:
         self._ranks = ranks
         if not ranks:
             return None
-        detector, membership, name = self._detector, self._membership, self._settings.replica_id
+        detector, name = self._detector, self._settings.replica_id
         # A complaint counts one check later, so that a rank on another machine can first report that it has
         # been waiting too. The ranks here have then only waited for that rank.
-        complaint = membership.complaint(has_copies=self.has_copies)
+        complaint = self._member.complaint(has_copies=self.has_copies)
         confirmed, self._complaint = min(complaint, self._complaint), complaint
-        was_awaited, is_last_holder = detector.is_awaited, membership.is_last_holder()
+        was_awaited, is_last_holder = detector.is_awaited, self._member.is_last_holder()
         verdict = detector.observe(self._activity(), confirmed, passed_s, is_last_holder=is_last_holder)
-        awaited_s = detector.section_left_s(passed_s, is_missed=membership.is_missed())
+        awaited_s = detector.section_left_s(passed_s, is_missed=self._member.is_missed())
         if detector.is_awaited and not was_awaited:
             awaited_s = detector.longest_s
         if awaited_s:
-            membership.feed_now(ev.Stalled(min(p.version for p in ranks.values()), awaited_s))
+            self._feed(ev.Stalled(min(p.version for p in ranks.values()), awaited_s))
         if verdict is Verdict.HANGS:
             self._exclude()
         elif verdict is Verdict.IS_BACK:
             logger.warning("%s has resumed, and joins the job again", name)
-            membership.feed_now(ev.Frozen(False))
+            self._feed(ev.Frozen(False))
         elif detector.is_spared and not self._has_warned:
             self._has_warned = True
             logger.warning(
@@ -126,7 +112,7 @@ class HangMonitor:
             how,
             self._detector.grace_s,
         )
-        self._membership.feed_now(ev.Frozen(True, how))
+        self._feed(ev.Frozen(True, how))
 
     def describe(self) -> str:
         """Return a message that says how long the group has hung, and at which step and `Manager.section`."""

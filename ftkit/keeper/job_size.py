@@ -10,19 +10,14 @@ that starts later adopts the oldest stored count.
 
 from __future__ import annotations
 
-import logging
 import threading
-import time
 from collections.abc import Callable
+from functools import partial
 
-from ftkit.errors import EtcdError
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.keys import JobKeys
 from ftkit.etcd.lease import LeaseKeeper
-
-logger = logging.getLogger(__name__)
-
-_RETRY_S = 0.2
+from transport.threads import start_daemon
 
 
 class JobSize:
@@ -49,7 +44,7 @@ class JobSize:
 
         That number is `own` if no other live group has stored a number.
         """
-        threading.Thread(target=lambda: answer(self._store(own)), name="keeper size", daemon=True).start()
+        start_daemon("keeper size", lambda: answer(self._store(own)))
 
     def keep(self, size: int) -> None:
         """Remember the replica count that a previous keeper process of this group agreed on."""
@@ -62,13 +57,7 @@ class JobSize:
 
     def _store(self, own: int) -> int:
         with self._lock:
-            while True:
-                try:
-                    if lease := self._lease.id:
-                        return self._try_to_store(own, lease)
-                except EtcdError as error:
-                    logger.debug("could not store the planned size of the job: %s", error)
-                time.sleep(_RETRY_S)
+            return self._lease.retry("store the planned size of the job", partial(self._try_to_store, own))
 
     def _try_to_store(self, own: int, lease: int) -> int:
         size = self._agreed or self._oldest()
@@ -76,7 +65,7 @@ class JobSize:
             self._etcd.put(self._key, str(own).encode(), lease)
             size = self._oldest() or own
             if size == own:  # A second write would make this key newer than the other groups' keys.
-                self._agreed, self._stored_with = size, lease
+                self._stored_with = lease
         if self._stored_with != lease:
             self._etcd.put(self._key, str(size).encode(), lease)
         self._agreed, self._stored_with = size, lease
@@ -85,6 +74,5 @@ class JobSize:
     def _oldest(self) -> int:
         """Return the replica count that was stored in etcd first, or 0 if no group has stored one."""
         found, _ = self._etcd.list(self._prefix)
-        return min(((kv.mod_revision, int(kv.value)) for kv in found if kv.value.isdigit()), default=(0, 0))[
-            1
-        ]
+        sizes = [(kv.mod_revision, int(kv.value)) for kv in found if kv.value.isdigit()]
+        return min(sizes)[1] if sizes else 0

@@ -98,10 +98,9 @@ class Keeper:
         """Open the port to which the group's ranks connect. All other activity starts in `run`."""
         settings = self._settings = request.settings
         self._name = settings.replica_id
+        self._request = request
         self._incarnation = request.incarnation
-        self._takeover = request.takeover
         self._etcd = etcd
-        self._secret = request.secret
         self._keys = JobKeys(settings.job, settings.token or etcd.channel.embedded_token)
         self._loop = asyncio.new_event_loop()
         self._loop.set_exception_handler(self._on_crash)
@@ -138,12 +137,11 @@ class Keeper:
         regular interval. It also checks how full etcd is.
         """
         self._progress: ProgressReader | None = None
-        self._progress_file = request.progress_file
         try:
-            self._progress = ProgressReader(self._progress_file)
+            self._progress = ProgressReader(request.progress_file)
         except KeeperError as error:
             # The process that owned the shared memory has exited.
-            has_ended = not Path(self._progress_file).parent.exists()
+            has_ended = not Path(request.progress_file).parent.exists()
             level = logging.INFO if has_ended else logging.WARNING
             logger.log(level, "this replica's metrics and progress_timeout are disabled: %s", error)
         self._core = CoreDriver(
@@ -160,7 +158,7 @@ class Keeper:
             on_error=self._on_error,
         )
         self._recorder = Recorder(settings, self._incarnation, self._core.seen, EtcdFolder(etcd, self._keys))
-        self._hangs = HangMonitor(settings, self._core)
+        self._hangs = HangMonitor(settings, self._core.member, self._core.feed_now)
         self._absentees = Absentees(self._loop, self._core)
         self._reach = Reachability(
             settings,
@@ -197,14 +195,13 @@ class Keeper:
             for_stacks=self._stacks.collector.add,
         )
         self.port = self._server.port
-        self._parent = request.parent
-        self._liveness.add(0, self._parent)  # Rank 0 may exit before it connects.
+        self._liveness.add(0, request.parent)  # Rank 0 may exit before it connects.
 
     def run(self) -> None:
         """Run until the group has ended. On an exception the keeper exits, and rank 0 starts a new one."""
         self._core.start()
         self._heartbeat()
-        if self._takeover:  # A rank that died together with the previous keeper never reconnects.
+        if self._request.takeover:  # A rank that died together with the previous keeper never reconnects.
             self._loop.call_later(self._settings.timeout, self._give_up_missing)
             self._recorder.take_over()
         self._loop.run_forever()
@@ -336,7 +333,7 @@ class Keeper:
             self._name,
             config,
             training=first.run.training if first.may_skip_training else None,
-            takeover=self._incarnation if self._takeover else None,
+            takeover=self._incarnation if self._request.takeover else None,
         )
 
     def _on_admitted(self, admitted: Admitted) -> None:
@@ -358,10 +355,10 @@ class Keeper:
 
     def _welcome(self) -> None:
         assert self._admitted is not None, "its key was written"
-        token = seal(self._secret, self._admitted.token.encode(), msg.JOB_TOKEN)
+        token = seal(self._request.secret, self._admitted.token.encode(), msg.JOB_TOKEN)
         for rank, peer in self._ranks.items():
             shared = self._progress is not None and self._is_local(self._group.hellos[rank])
-            file = self._progress_file if shared else ""
+            file = self._request.progress_file if shared else ""
             tell(peer, msg.Welcome(job_token=token, progress_file=file))
 
     # -- messages from ranks -----------------------------------------------------------------------
@@ -384,7 +381,7 @@ class Keeper:
             self._times.hear(message)
         elif isinstance(message, msg.WhoRemains):
             if (answer := self._core.who_remains(message)) is not None:
-                unfinished = self._checkpoints.unfinished(self._core.checkpoint)
+                unfinished = self._checkpoints.unfinished(self._core.watcher.checkpoint)
                 tell(peer, msgspec.structs.replace(answer, checkpoint=unfinished))
         elif isinstance(message, NewestSnapshot):
             self._checkpoints.snapshot = message
@@ -475,7 +472,7 @@ class Keeper:
     def _heartbeat(self) -> None:
         self._loop.call_later(HEARTBEAT_S, self._heartbeat)
         # This is a fallback for old kernels. Normally `liveness.py` notices the exit sooner.
-        if os.getppid() != self._parent:
+        if os.getppid() != self._request.parent:
             self._on_end(0, "ended")
         self._recorder.look(self.position()[1], self._last_error[0])
         self._core.look()
@@ -503,10 +500,9 @@ class Keeper:
         lease = self._core.lease.id
         urgent = (first.version.epoch if self._is_first else 0, bool(self._stopped), lease)
         stalled_s, hang = self._stall.read(first, now), self._hangs.describe() if self._hangs.hangs else ""
-        section = (
-            first.section_name if now - first.since >= HEARTBEAT_S else ""
-        )  # Short ones are not worth a write.
-        self._stats.resize(self._core.num_members, is_first=self._is_first)
+        # A short section is not worth a write.
+        section = first.section_name if now - first.since >= HEARTBEAT_S else ""
+        self._stats.resize(len(self._core.seen.members), is_first=self._is_first)
         is_straggler = self._times.latest is not None and self._times.latest.straggler is not None
         totals = self._totals() if self._is_first else None
         # While the group waits for a quorum, the stored totals must include its last step.
@@ -547,13 +543,12 @@ class Keeper:
             return msgspec.structs.replace(totals, end="finished")
         if totals is None or not self._is_first:
             return None
-        return msgspec.structs.replace(totals, end="left") if self._core.leaves else totals
+        return msgspec.structs.replace(totals, end="left") if self._core.member.was_asked else totals
 
     def _tell_stored(self, totals: Totals) -> None:
         run = self._group.hellos[0].run
-        if (
-            totals.end != "finished"
-        ):  # Replicas that lost their hosts have left no other trace of their steps.
+        # Replicas that lost their hosts have left no other record of their steps.
+        if totals.end != "finished":
             self._checkpoints.trained_before(totals.highest)
         self._tell_all(msg.Stored(totals, run.id or str(run.launched or "")))
 
@@ -605,7 +600,7 @@ class Keeper:
         if self._settings.is_on_one_host or not progress.committed or self._group.all_ask:
             return False
         is_in_step = progress.phase in (StepPhase.COMPUTE, StepPhase.VOTING)
-        return self._core.num_members == 1 and (is_in_step or progress.phase is StepPhase.WAITING)
+        return len(self._core.seen.members) == 1 and (is_in_step or progress.phase is StepPhase.WAITING)
 
     def _on_end(self, rank: int, how: str) -> None:
         self._stopped.discard(rank)
@@ -647,19 +642,19 @@ class Keeper:
     def _end(self, event: ev.Died | ev.Goodbye, failed_rank: int | None = None) -> None:
         """Record the group's exit in etcd, or just stop the keeper if the group never joined the job."""
         self._is_ending = True
-        if self._admitted is None and not self._takeover:
+        if self._admitted is None and not self._request.takeover:
             self._loop.stop()
             return
         finished = isinstance(event, ev.Goodbye) and event.finished
         # The ranks answer `finished` like a request, and they do not answer a request between two quorums.
-        asked = self._told_to_leave != "finished" if self._told_to_leave else self._core.leaves
+        asked = self._told_to_leave != "finished" if self._told_to_leave else self._core.member.was_asked
         self._recorder.exiting(event, finished=finished, asked=asked)
         self._launcher.exiting(
             event.version.step,
             finished=finished,
             asked=asked,
             totals=self._totals(),
-            repeats=self._core.repeats(event),
+            repeats=self._core.member.repeats(event),
             directory=self._settings.checkpoint_dir if finished else None,
             failed_rank=next(
                 (r for r, said in self._group.goodbyes.items() if said.how != "left"), failed_rank
@@ -703,7 +698,7 @@ class Keeper:
         """
         # Only an operator can fix a full etcd or denied access. A joining group therefore fails immediately,
         # whereas an existing member keeps running until the problem is fixed.
-        is_new = self._group.complete and not (self._is_member or self._takeover)
+        is_new = self._group.complete and not (self._is_member or self._request.takeover)
         if not isinstance(error, EtcdError) or (is_new and isinstance(error, EtcdAuthError | EtcdNoSpace)):
             self._refuse(error)
             return

@@ -23,9 +23,10 @@ import msgspec
 from ftkit.core.hang import SECTION_TIMEOUTS
 from ftkit.keeper.hangs import SILENT_S
 from ftkit.keeper.linux import open_pidfd, send_signal
-from ftkit.keeper.processes import exit_status, is_ending, process_state
+from ftkit.keeper.processes import exit_status, is_ending, is_suspended
 from ftkit.keeper.progress import RankProgress, StepPhase
 from ftkit.keeper.robust_mutex import RobustMutex
+from transport.threads import start_daemon
 
 logger = logging.getLogger(__name__)
 
@@ -115,10 +116,7 @@ class LivenessMonitor:
         self._loop.add_reader(descriptor, self._end, rank, process)
         mutex = self._mutex(rank)
         if mutex is not None:
-            waiter = (rank, process, mutex)
-            threading.Thread(
-                target=self._wait_released, args=waiter, name=f"end of {rank}", daemon=True
-            ).start()
+            start_daemon(f"end of {rank}", self._wait_released, rank, process, mutex)
         return True
 
     def reports(self, rank: int) -> bool:
@@ -173,7 +171,7 @@ class LivenessMonitor:
 
     def _check(self, rank: int, process: _Process, passed: float) -> RankProgress | None:
         """Check whether one rank is suspended or hangs. Return its progress, or None if it is suspended."""
-        stops = process_state(process.pid) in ("T", "t")
+        stops = is_suspended(process.pid)
         process.stopped_s = process.stopped_s + passed if stops else 0.0
         if process.is_stopped != (stops and process.stopped_s >= self._freeze_grace):
             process.is_stopped = not process.is_stopped
@@ -218,10 +216,8 @@ class LivenessMonitor:
         process.busy_s += passed
         limit_s, name = self._progress_timeout or math.inf, "progress_timeout"
         if progress.section_name:
-            limit_s, name = (
-                progress.section_s or SECTION_TIMEOUTS * limit_s,
-                f"section {progress.section_name!r}",
-            )
+            limit_s = progress.section_s or SECTION_TIMEOUTS * limit_s
+            name = f"section {progress.section_name!r}"
         if process.busy_s >= limit_s:
             process.busy_s = -math.inf
             self.print_stacks()

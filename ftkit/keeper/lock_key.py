@@ -16,6 +16,7 @@ from ftkit.errors import EtcdError
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.keys import JobKeys, encode
 from ftkit.keeper.messages import Renewal
+from transport.threads import start_daemon
 
 
 class LockKey:
@@ -28,23 +29,17 @@ class LockKey:
     def write(self, renewal: Renewal, lease: int) -> None:
         """Store a renewal, unless the group has no lease or an earlier write is still running."""
         if lease and (self._writer is None or not self._writer.is_alive()):
-            self._writer = _start(lambda: self._etcd.put(self._key, encode(renewal), lease=lease))
+            self._writer = start_daemon("keeper lock", self._put, renewal, lease)
 
     def read(self, answer: Callable[[Renewal], None]) -> None:
         """Pass the last renewal to `answer`. It has the token 0 if no job holds a lock."""
+        start_daemon("keeper lock", self._get, answer)
 
-        def run() -> None:
+    def _put(self, renewal: Renewal, lease: int) -> None:
+        with suppress(EtcdError):
+            self._etcd.put(self._key, encode(renewal), lease=lease)
+
+    def _get(self, answer: Callable[[Renewal], None]) -> None:
+        with suppress(EtcdError, msgspec.MsgspecError):
             found = self._etcd.get(self._key)
             answer(Renewal() if found is None else msgspec.json.decode(found.value, type=Renewal))
-
-        _start(run)
-
-
-def _start(run: Callable[[], object]) -> threading.Thread:
-    def call() -> None:
-        with suppress(EtcdError, msgspec.MsgspecError):
-            run()
-
-    thread = threading.Thread(target=call, name="keeper lock", daemon=True)
-    thread.start()
-    return thread

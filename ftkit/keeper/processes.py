@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import socket
@@ -46,6 +45,11 @@ def process_state(pid: int) -> str:
     return "".join(_stat(f"/proc/{pid}")[:1])
 
 
+def is_suspended(pid: int) -> bool:
+    """Return True if SIGSTOP or a debugger has stopped the process."""
+    return process_state(pid) in ("T", "t")
+
+
 def handles_signal(number: int) -> bool:
     """Return True if this process has a handler for a signal, even one that a C library has installed."""
     fields = _stat("/proc/self")
@@ -64,8 +68,14 @@ def exit_status(pid: int) -> str:
     if len(fields) <= 49 or not (fields[0] in ("Z", "X") or int(fields[6]) & _PF_EXITING):
         return "ended"
     status = int(fields[49])
-    if not os.WTERMSIG(status):
-        return f"exit {os.WEXITSTATUS(status)}"
-    with contextlib.suppress(ValueError):
-        return signal.Signals(os.WTERMSIG(status)).name
-    return f"signal {os.WTERMSIG(status)}"
+    return describe_code(-os.WTERMSIG(status) or os.WEXITSTATUS(status))
+
+
+def describe_code(code: int) -> str:
+    """Format an exit code, which is negative after a signal, for example as `exit 1` or `SIGKILL`."""
+    if code >= 0:
+        return f"exit {code}"
+    try:
+        return signal.Signals(-code).name
+    except ValueError:
+        return f"signal {-code}"

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import logging
 import random
-import threading
 import time
 from collections.abc import Callable, Mapping
 
@@ -27,6 +26,7 @@ from ftkit.core.model import Record
 from ftkit.core.quorum import View
 from ftkit.groups.reach import Finding, Outcome, check_with, is_surely_wrong
 from ftkit.groups.store import host_of
+from transport.threads import start_daemon
 
 logger = logging.getLogger(__name__)
 
@@ -129,7 +129,7 @@ class Reachability:
         peers = self._choose(own)
         if peers:
             self._is_running = True
-            threading.Thread(target=self._check, args=(own, peers), name="keeper reach", daemon=True).start()
+            start_daemon("keeper reach", self._check, own, peers)
         else:
             self._conclude(own, {}, {})
 

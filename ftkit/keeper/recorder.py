@@ -11,7 +11,6 @@ the two has its own thread, so neither delays the other or the keeper.
 from __future__ import annotations
 
 import socket
-import threading
 import time
 from contextlib import suppress
 from functools import cached_property
@@ -28,6 +27,7 @@ from ftkit.errors import FtkitError, StorageError
 from ftkit.etcd.folder import EtcdFolder
 from ftkit.keeper import messages as msg
 from ftkit.telemetry.event_log import DIRECTORY_BYTES, ETCD_BYTES, ID_LENGTH, Event, LogWriter, read
+from transport.threads import start_daemon
 
 if TYPE_CHECKING:
     from ftkit.checkpoint.storage import Storage
@@ -239,7 +239,7 @@ class Recorder:
                 self._etcd.add(*read(self._storage, ETCD_BYTES // 8)[0])
 
         if self._settings.checkpoint_dir is not None:
-            threading.Thread(target=copy, name="keeper log", daemon=True).start()
+            start_daemon("keeper log", copy)
 
     def close(self) -> None:
         """Write the last events, but give up on a store or an etcd that does not answer."""

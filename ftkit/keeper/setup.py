@@ -8,26 +8,22 @@ dead group. Each group keeps a copy of each broadcast value, so that a replica t
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from msgspec.structs import replace
 
 from ftkit.config import Settings
 from ftkit.core.model import Run
-from ftkit.errors import EtcdError
 from ftkit.etcd.client import Etcd, Put, Unchanged
-from ftkit.etcd.keys import JobKeys, decode
+from ftkit.etcd.keys import JobKeys, decode, read
 from ftkit.etcd.lease import LeaseKeeper
 from ftkit.keeper.messages import AskSetup, SetupStatus
 from ftkit.keeper.sealing import seal, unseal
-
-logger = logging.getLogger(__name__)
-
-_RETRY_S = 0.2
+from transport.threads import start_daemon
 
 
 class Setup:
@@ -46,20 +42,16 @@ class Setup:
 
     def ask(self, question: AskSetup, answer: Callable[[SetupStatus], None]) -> None:
         """Call `answer` once etcd has answered. The rank asks again for as long as it has to wait."""
-        threading.Thread(target=lambda: answer(self._retry(question)), name="setup", daemon=True).start()
+        start_daemon("setup", lambda: answer(self._retry(question)))
 
     def _retry(self, question: AskSetup) -> SetupStatus:
         with self._lock:
             self._barriers[question.rank] = question.barriers
-            while True:
-                try:
-                    if lease := self._lease.id:
-                        status = self._look(question, lease)
-                        is_due = question.broadcast and not status.waits_for
-                        return self._share(question, status, lease) if is_due else status
-                except EtcdError as error:
-                    logger.debug("could not read which replicas are setting up: %s", error)
-                time.sleep(_RETRY_S)
+            return self._lease.retry("read which replicas are setting up", partial(self._answer, question))
+
+    def _answer(self, question: AskSetup, lease: int) -> SetupStatus:
+        status = self._look(question, lease)
+        return self._share(question, status, lease) if question.broadcast and not status.waits_for else status
 
     def _look(self, question: AskSetup, lease: int) -> SetupStatus:
         name, reached = self._settings.replica_id, min(self._barriers)
@@ -115,6 +107,5 @@ class Setup:
         return {one.replica_id for one in records if one is not None and one.training >= run.training}
 
     def _has_finished(self, run: Run) -> bool:
-        kv = self._etcd.get(self._keys.finished)
-        finished = None if kv is None else decode("finished", kv.key, kv.value)
+        finished = read(self._etcd, "finished", self._keys.finished)
         return finished is not None and run.has_ended(finished)

@@ -31,8 +31,9 @@ from typing import ClassVar
 import msgspec
 
 from ftkit.keeper.linux import make_memory, signal_thread
-from ftkit.keeper.processes import handles_signal, pid_space, process_state
+from ftkit.keeper.processes import handles_signal, is_suspended, pid_space
 from transport.net import Connection, shut_down
+from transport.threads import start_daemon
 
 PATIENCE_S = 1.0
 """How many seconds to wait for a rank to send its stack traces.
@@ -117,8 +118,7 @@ class StackResponder:
         """
         self._sock: socket.socket | None = None
         self._connected = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="ftkit-stacks", daemon=True)
-        self._thread.start()
+        self._thread = start_daemon("ftkit-stacks", self._run)
         thread = self._thread.native_id or 0
         try:
             with self._lock:
@@ -188,7 +188,7 @@ class _Answer:
         node gets no signal, and is reported as suspended.
         """
         is_local = self._rank.pids == pid_space()
-        if is_local and process_state(self._rank.pid) in ("T", "t"):
+        if is_local and is_suspended(self._rank.pid):
             self._note, self.is_over = "The process is suspended (SIGSTOP or a debugger).", True
             return
         self._note = "A thread is holding the GIL."
@@ -246,9 +246,7 @@ class StackCollector:
 
     def start(self, deliver: Callable[[list[str]], None]) -> threading.Thread:
         """Collect the stacks on a new thread, which passes one text per rank to `deliver`."""
-        thread = threading.Thread(target=lambda: deliver(self._collect()), name="keeper stacks", daemon=True)
-        thread.start()
-        return thread
+        return start_daemon("keeper stacks", lambda: deliver(self._collect()))
 
     def _collect(self) -> list[str]:
         with self._lock:

@@ -15,7 +15,7 @@ from functools import partial
 
 from ftkit.config import Settings
 from ftkit.errors import LEFT_EXIT
-from ftkit.keeper.processes import process_state
+from ftkit.keeper.processes import is_suspended
 from ftkit.launcher.blame import Evidence, evidence_of
 from ftkit.launcher.group import Phase
 from ftkit.launcher.links import Beat, Message
@@ -32,6 +32,7 @@ from ftkit.launcher.spec import LaunchSpec
 from ftkit.launcher.standby import Standbys
 from ftkit.launcher.supervisor import LAST_OUTPUT_S
 from ftkit.launcher.tracebacks import LastTraceback
+from transport.threads import start_daemon
 
 CRASH_GRACE_S = 1.0
 """The seconds that the remaining ranks have to exit after a failure. The whole group waits for them."""
@@ -118,8 +119,7 @@ class RestartingRunner(Runner):
         if self._signals:
             return Exit(*outcome.verdict(), is_replaced=True)
         if self._beat.incarnation:  # This node's ranks are reaped, so that start cannot commit any more (I3).
-            arguments = self._settings, self._beat.incarnation
-            threading.Thread(target=prove_death, args=arguments, daemon=True).start()
+            start_daemon("ftkit-proof", prove_death, self._settings, self._beat.incarnation)
         return decision._replace(why=f"{self._machine.name}: {decision.why}")
 
     def _has_moved(self) -> bool:
@@ -180,7 +180,7 @@ class RestartingRunner(Runner):
     def _tick(self, now: float) -> None:
         machine, name = self._machine, self._machine.name
         if machine.me.node == 0 and self._started_at:
-            self._beat = Beat(self._status.incarnation(name), self._status.trains(name))
+            self._beat = Beat(self._status.groups[name].incarnation, self._status.groups[name].trains)
             machine.note(Outcome(trained=self._beat.trains))
             if machine.outcome.code:  # Until then, the message may come from the previous start's keeper.
                 machine.note(Outcome(evidence=Evidence(first=self._status.failed_rank(name))))
@@ -200,7 +200,7 @@ class RestartingRunner(Runner):
         """Apply `progress_timeout` to suspended ranks, for which the keeper would wait without a limit."""
         if (limit_s := self._settings.progress_timeout) is None:
             return
-        suspended = [pid for pid in self._ranks if process_state(pid) in ("T", "t")]
+        suspended = [pid for pid in self._ranks if is_suspended(pid)]
         self._suspended_at = {pid: self._suspended_at.get(pid, now) for pid in suspended}
         for pid in (pid for pid in suspended if now >= self._suspended_at[pid] + limit_s):
             _, rank, process = self._ranks[pid]

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from ftkit.config.values import DEFAULT_PORT
 from ftkit.errors import EtcdUnavailable
 from ftkit.etcd.ports import is_free
+from transport.threads import start_daemon
 
 if TYPE_CHECKING:
     from ftkit.etcd.embedded import EtcdServer
@@ -44,8 +45,7 @@ def embedded_etcd(folder: str, say: Callable[[str], None]) -> Iterator[str]:
         server = EtcdServer(data_dir=Path(folder, "data"), is_private=True)
     over = threading.Event()
     with server:
-        thread = threading.Thread(target=_restart_on_exit, args=(server, over, say), daemon=True)
-        thread.start()
+        thread = start_daemon("ftkit-etcd", _restart_on_exit, server, over, say)
         try:
             yield server.url
         finally:

@@ -16,6 +16,7 @@ from typing import TypeAlias
 
 from ftkit.core.failures import MOST_REPEATS
 from ftkit.errors import LEFT_EXIT, SICK_EXIT
+from ftkit.keeper.processes import describe_code
 from ftkit.launcher.outcome import NO_RESTART, describe_repeats
 from ftkit.launcher.spec import LaunchSpec
 
@@ -55,16 +56,6 @@ class Action(Enum):
 
 Effect: TypeAlias = "Action | str"
 """An action for the supervisor, or a message for the user."""
-
-
-def describe(code: int) -> str:
-    """Format an exit status, for example as `exit 1` or `SIGKILL`."""
-    if code >= 0:
-        return f"exit {code}"
-    try:
-        return signal.Signals(-code).name
-    except ValueError:
-        return f"signal {-code}"
 
 
 def shell_code(code: int) -> int:
@@ -146,7 +137,7 @@ class GroupMachine:
             self._failure = rank, code
             if self._alive and self.phase is Phase.RUNNING:
                 self.phase, self.due = Phase.ENDING, now + min(RANKS_GRACE_S, self._spec.grace_s)
-                text = f"{self.name}: rank {rank} failed ({describe(code)}), stopping the other ranks"
+                text = f"{self.name}: rank {rank} failed ({describe_code(code)}), stopping the other ranks"
                 effects = [text, Action.TERMINATE]
         return effects if self._alive else effects + self._all_gone(now)
 
@@ -164,14 +155,14 @@ class GroupMachine:
         if code == 0 or (
             code == LEFT_EXIT and (self._stopping or (self.has_failed_to_save and not spec.is_scheduled))
         ):
-            how = "ended well" if self.joined else describe(code)
+            how = "ended well" if self.joined else describe_code(code)
             how = "left gracefully" if self._stopping or self.was_asked else how
             how = "ended without a checkpoint of its last step" if self.has_failed_to_save else how
             return self._over(0, f"{how} {after}")
         if self._stopping and code in (-signal.SIGTERM, 128 + signal.SIGTERM):
             # A rank that has no manager yet (it is still importing) dies from SIGTERM and loses nothing.
             return self._over(0, f"stopped by SIGTERM as requested {after}")
-        ended = f"{describe(code)} {after}"
+        ended = f"{describe_code(code)} {after}"
         restarts = 1 if ran_s >= spec.healthy_after_s else self._restarts + 1
         if self._stopping:
             return self._over(code, f"{ended}; not restarted, because the launcher is stopping")

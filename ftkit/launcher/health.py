@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from ftkit.errors import FINAL_EXIT, SICK_EXIT
-from ftkit.launcher.group import describe
+from ftkit.keeper.processes import describe_code
 from ftkit.launcher.processes import NOT_STARTED, POLL_S, has_exited, kill
 from ftkit.launcher.restarts import Exit
 
@@ -53,5 +53,9 @@ class HealthCheck:
                 say(f"health check: {line}")
         if code in (_NOT_EXECUTABLE, NOT_STARTED):  # A misspelled command would take out every node.
             return Exit(FINAL_EXIT, f"the shell cannot run the command of --health-check (exit {code})", True)
-        how = f"no result within {self.limit_s:g} s, the setting timeout" if code is None else describe(code)
+        how = (
+            f"no result within {self.limit_s:g} s, the setting timeout"
+            if code is None
+            else describe_code(code)
+        )
         return Exit(SICK_EXIT, f"this node has failed its health check ({how}) and must be replaced", True)

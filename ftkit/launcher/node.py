@@ -16,8 +16,9 @@ import signal
 from typing import TypeAlias
 
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT
+from ftkit.keeper.processes import describe_code
 from ftkit.launcher.blame import NOBODY, Evidence
-from ftkit.launcher.group import RANKS_GRACE_S, Action, Phase, describe, shell_code
+from ftkit.launcher.group import RANKS_GRACE_S, Action, Phase, shell_code
 from ftkit.launcher.links import Hello, Lost, Report, Start
 from ftkit.launcher.outcome import Outcome
 
@@ -118,7 +119,7 @@ class NodeMachine:
         self._alive.discard(rank)
         if code == 0:
             return []
-        cause = f"rank {rank} failed ({describe(code)})"
+        cause = f"rank {rank} failed ({describe_code(code)})"
         return self._propagate(Outcome(code=shell_code(code), cause=cause), now)
 
     def receive(self, node: int, message: Hello | Start | Report | Lost, now: float) -> list[Effect]:

@@ -23,6 +23,7 @@ from ftkit.etcd.settings import etcd_settings
 from ftkit.keeper.sealing import seal, unseal
 from ftkit.launcher.restarts import Exit
 from transport.closing import Closing
+from transport.threads import start_daemon
 
 _POLL_S = 0.5
 _END_TTL_S = 600
@@ -73,8 +74,7 @@ class Places(Closing):
         self.why = ""
         """What this host waits for, if it has no place."""
         self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="ftkit-places", daemon=True)
-        self._thread.start()
+        self._thread = start_daemon("ftkit-places", self._run)
 
     def end(self, end: Exit) -> None:
         """Tell the spares that the group has ended."""

@@ -13,7 +13,7 @@ from ftkit.core.failures import missing_proof
 from ftkit.core.model import Departed
 from ftkit.core.quorum import View
 from ftkit.errors import FtkitError
-from ftkit.etcd.keys import JobKeys, decode, encode
+from ftkit.etcd.keys import JobKeys, decode, encode, read
 from ftkit.etcd.settings import etcd_settings
 from ftkit.launcher.status import LateFailure
 from ftkit.telemetry.event_log import ID_LENGTH, Event, write
@@ -82,7 +82,7 @@ def record_late_failure(settings: Settings, failure: LateFailure, say: Callable[
 
     def in_etcd() -> None:
         with Etcd(etcd_settings(settings, timeout_s=3.0)) as etcd:
-            if (entry := etcd.get(keys.finished)) and (last := decode("finished", entry.key, entry.value)):
+            if last := read(etcd, "finished", keys.finished):
                 gone = Departed(
                     replica_id=end.group, incarnation=incarnation, how=how, host=host, version=last.version
                 )

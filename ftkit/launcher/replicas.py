@@ -9,7 +9,8 @@ from __future__ import annotations
 import signal
 from collections.abc import Mapping
 
-from ftkit.launcher.group import Phase, describe, shell_code
+from ftkit.keeper.processes import describe_code
+from ftkit.launcher.group import Phase, shell_code
 from ftkit.launcher.health import HealthCheck
 from ftkit.launcher.loop import LaunchContext
 from ftkit.launcher.outcome import Outcome, combine
@@ -56,7 +57,7 @@ class NodeSupervisor(Supervisor):
         verdicts = {}
         for group in self._groups:
             code = group.last_code
-            cause = f"its last start failed ({describe(code)})" if code else ""
+            cause = f"its last start failed ({describe_code(code)})" if code else ""
             known = Outcome(code=shell_code(code), cause=cause, asked=bool(self._signals), finished=finished)
             verdicts[group.name] = known.merge(self._status.outcome(group.name)).verdict()
         if self._failed_after and not self._trained_well:

@@ -40,7 +40,7 @@ The reason changes often while a group joins the job.
 
 
 @dataclass(slots=True)
-class _Group:
+class GroupStatus:
     """The status of one replica group across all of its restarts."""
 
     out_since: float
@@ -56,6 +56,7 @@ class _Group:
     Any status message from the group's helper process (keeper) counts as contact.
     """
     trains: bool = False
+    """Whether the group has committed a step since it last started or had to wait, and still runs."""
     missed: bool = False
     """Whether to notify the user when the group starts or resumes training."""
     step: int | None = None
@@ -70,7 +71,7 @@ class _Group:
     was_in_quorum: bool = False
     """Whether the group has been in a quorum since its last start."""
     incarnation: str = ""
-    """The id under which the group has been in that quorum."""
+    """The id under which the group has been in that quorum, or an empty string."""
     is_writer: bool = False
     """Whether the group is the first member of its latest quorum, whose script saves the result."""
     overdue_at: float = math.inf
@@ -105,7 +106,8 @@ class StatusTracker:
 
     def __init__(self, job: str, names: Iterable[str], now: float) -> None:
         self._job = job
-        self._groups = {name: _Group(now) for name in names}
+        self.groups = {name: GroupStatus(now) for name in names}
+        """The status of each group by name. Callers must not modify it."""
         self._first_quorum = 0
         self._totals: Totals | None = None
         """The job's productive and lost time, as most recently reported by an exiting replica group."""
@@ -115,7 +117,7 @@ class StatusTracker:
 
     def started(self, name: str, now: float) -> None:
         """Record that the group's processes were started."""
-        group = self._groups[name]
+        group = self.groups[name]
         if not group.missed:  # A spare host may have waited for days before its first start.
             group.out_since = now
         group.runs, group.joined, group.why, group.why_since = True, False, "", now
@@ -124,42 +126,27 @@ class StatusTracker:
 
     def ended(self, name: str, now: float) -> None:
         """Record that a process of the group has exited, which means that the whole group will exit."""
-        group = self._groups[name]
+        group = self.groups[name]
         if group.trains:
             group.out_since = now
         group.runs = group.trains = False
         group.missed = True
 
-    def was_in_quorum(self, name: str) -> bool:
-        """Return True if the group has been in a quorum since its last start."""
-        return self._groups[name].was_in_quorum
-
-    def incarnation(self, name: str) -> str:
-        """Return the id under which the group has entered a quorum since its last start, or ""."""
-        return self._groups[name].incarnation
-
     def failed_rank(self, name: str) -> int | None:
         """Return the rank that has failed first, `NOBODY`, or None if the keeper has not reported an exit."""
-        end = self._groups[name].end
+        end = self.groups[name].end
         return None if end is None else NOBODY if end.failed_rank is None else end.failed_rank
-
-    def is_writer(self, name: str) -> bool:
-        """Return True if the group is the first member of its latest quorum."""
-        return self._groups[name].is_writer
 
     def late_failure(self, name: str, code: int, error: str = "") -> LateFailure | None:
         """Describe an exit with `code` if it is a failure after the group has finished the training."""
-        end = self._groups[name].end
-        is_failure = code not in (0, LEFT_EXIT) and end is not None and end.finished
-        return LateFailure(end, self.incarnation(name), code, error) if end and is_failure else None
-
-    def trains(self, name: str) -> bool:
-        """Return True if the group has committed a step since its last start, and still runs."""
-        return self._groups[name].trains
+        group = self.groups[name]
+        if code in (0, LEFT_EXIT) or group.end is None or not group.end.finished:
+            return None
+        return LateFailure(group.end, group.incarnation, code, error)
 
     def outcome(self, name: str) -> Outcome:
         """Return what the group has reported about its exit since its last start."""
-        joined, end = self._groups[name].joined, self._groups[name].end
+        joined, end = self.groups[name].joined, self.groups[name].end
         if end is None:
             return Outcome(joined=joined)
         unsaved = self.has_failed_to_save(name)
@@ -174,7 +161,7 @@ class StatusTracker:
             if message.error == before:
                 return []
             return [f"waiting for etcd: {message.error}" if message.error else "etcd answers now"]
-        group = self._groups.get(message.group)
+        group = self.groups.get(message.group)
         if group is None:
             return []
         group.joined = True
@@ -201,7 +188,7 @@ class StatusTracker:
         group.why = message.why
         return []
 
-    def _formed(self, group: _Group, message: QuorumFormed) -> list[str]:
+    def _formed(self, group: GroupStatus, message: QuorumFormed) -> list[str]:
         first = not self._first_quorum
         self._first_quorum = self._first_quorum or message.epoch
         if message.epoch > self._first_quorum and group.step is None:
@@ -212,11 +199,11 @@ class StatusTracker:
         names = ", ".join(message.members) + (f" and {more} more" if more else "")
         return [f"quorum {message.epoch} has formed, training begins: {names}"]
 
-    def _trains(self, name: str, group: _Group, step: int, now: float) -> list[str]:
+    def _trains(self, name: str, group: GroupStatus, step: int, now: float) -> list[str]:
         again = "" if group.step is None else " again"
         tell = group.missed or bool(group.reported and group.step is not None)
-        known = max(other.step or 0 for other in self._groups.values())
-        lost = group.missed and step < known and not any(g.trains for g in self._groups.values())
+        known = max(other.step or 0 for other in self.groups.values())
+        lost = group.missed and step < known and not any(g.trains for g in self.groups.values())
         group.trains, group.missed, group.step, group.why = True, False, step, ""
         group.reported.clear()
         lines = [f"{name}: training{again} at {group.unit} {step}, after {_duration(now - group.out_since)}"]
@@ -234,7 +221,7 @@ class StatusTracker:
         """
         waiting: dict[str, list[str]] = {}
         lines = []
-        for name, group in self._groups.items():
+        for name, group in self.groups.items():
             if group.runs and now >= group.overdue_at:
                 group.overdue_at = math.inf
                 lines.append(
@@ -251,7 +238,7 @@ class StatusTracker:
                 f"waiting for the script to join job {self._job} (it may still be importing or building "
                 "its model)"
             )
-            is_silent = not any(other.joined for other in self._groups.values())
+            is_silent = not any(other.joined for other in self.groups.values())
             if is_silent and group.reported and now >= group.out_since + UNPORTED_S:
                 why = _UNPORTED
             if _kind(why) not in group.reported:
@@ -261,19 +248,19 @@ class StatusTracker:
 
     def have_all_left(self) -> bool:
         """Return True if every replica group has left on request without completing training."""
-        return all(outcome.asked and not outcome.finished for outcome in map(self.outcome, self._groups))
+        return all(outcome.asked and not outcome.finished for outcome in map(self.outcome, self.groups))
 
     def has_failed_to_save(self, name: str) -> bool:
         """Return True if the group exited at the job's latest step, and saving that step has failed.
 
         The result is False if no group has tried to save that step.
         """
-        end, last = self._groups[name].end, max(group.step or 0 for group in self._groups.values())
+        end, last = self.groups[name].end, max(group.step or 0 for group in self.groups.values())
         return end is not None and end.step == last and self._saving.has_failed(last)
 
     def saved(self, *, is_complete: bool) -> list[str]:
         """Return the final messages that tell the user whether the last step was saved to a checkpoint."""
-        last = max(self._groups.values(), key=lambda group: group.step or 0)
+        last = max(self.groups.values(), key=lambda group: group.step or 0)
         return self._saving.at_end(last.step or 0, last.unit, is_complete=is_complete)
 
     def goodput(self) -> list[str]:
@@ -282,11 +269,11 @@ class StatusTracker:
 
     def at_end(self) -> str:
         """Describe how far training had progressed, for the launcher's final message."""
-        trained = [group for group in self._groups.values() if group.step is not None]
+        trained = [group for group in self.groups.values() if group.step is not None]
         if trained:
             last = max(trained, key=lambda group: (group.step, group.end is not None))
             return f"at {last.unit} {last.step}" + ("" if last.end is not None else " or later")
-        joined = any(group.joined for group in self._groups.values())
+        joined = any(group.joined for group in self.groups.values())
         return "before any step was trained" if joined else f"before any group had joined job {self._job}"
 
 

@@ -17,6 +17,7 @@ from ftkit.errors import FtkitError
 from ftkit.etcd.settings import etcd_settings
 from ftkit.keeper.status_pipe import EtcdProbe, StatusMessage, StatusWriter
 from transport.closing import Closing
+from transport.threads import start_daemon
 
 _PROBE_TIMEOUT_S = 0.5
 _RETRY_S = 1.0
@@ -65,8 +66,7 @@ class StatusReader(Closing):
         The training scripts contact etcd only after their imports, which are slow. This check reports a
         problem much sooner.
         """
-        self._prober = threading.Thread(target=self._probe, args=(settings,), daemon=True)
-        self._prober.start()
+        self._prober = start_daemon("ftkit-probe", self._probe, settings)
 
     def _probe(self, settings: Settings) -> None:
         """Query etcd until it answers, and report each new error."""

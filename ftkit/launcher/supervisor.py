@@ -45,13 +45,12 @@ class Supervisor(ProcessLoop[GroupMachine]):
         self, context: LaunchContext, spec: LaunchSpec, env: Mapping[str, str], console: Console
     ) -> None:
         now = time.monotonic()
-        groups = [GroupMachine(spec, i, uniform=random.random, now=now) for i in range(spec.num_groups)]
         super().__init__(context, spec.argv[0], spec.replica_ids())
-        self._groups = groups
+        self._groups = [GroupMachine(spec, i, uniform=random.random, now=now) for i in range(spec.num_groups)]
         self._spec = spec
         self._env = env
         self._console = console
-        self._standbys = {group: Standbys(spec) for group in groups}
+        self._standbys = {group: Standbys(spec) for group in self._groups}
         self._failed: list[GroupMachine] = []
         self._failed_after: LateFailure | None = None
         self._trained_well = False
@@ -124,7 +123,7 @@ class Supervisor(ProcessLoop[GroupMachine]):
         messages = standbys.check()
         if group.phase is Phase.OVER:
             standbys.stop()
-        elif standbys.are_due and group.phase is Phase.RUNNING and self._status.trains(group.name):
+        elif standbys.are_due and group.phase is Phase.RUNNING and self._status.groups[group.name].trains:
             messages += standbys.start(self._environments(group))
         self._say(*(f"{group.name}: {text}" for text in messages))
 
@@ -132,9 +131,9 @@ class Supervisor(ProcessLoop[GroupMachine]):
         if output := self._outputs.get((group.name, rank)):
             output.join(LAST_OUTPUT_S)
         self._read_status()
-        reported, was_in_quorum = self._status.outcome(group.name), self._status.was_in_quorum(group.name)
+        reported, status = self._status.outcome(group.name), self._status.groups[group.name]
         group.joined |= reported.joined
-        group.was_asked = reported.asked and (was_in_quorum or self._spec.is_scheduled)
+        group.was_asked = reported.asked and (status.was_in_quorum or self._spec.is_scheduled)
         group.has_failed_to_save = reported.unsaved
         if code and not group.last_code:
             self._note_failure(group, rank, code)
@@ -143,9 +142,9 @@ class Supervisor(ProcessLoop[GroupMachine]):
         error = "".join(self._raised.get(group, ())[-1:])
         if late := self._status.late_failure(group.name, shell_code(code), error):
             self._failed_after = late
-            if code > 0 and self._status.is_writer(group.name):
+            if code > 0 and status.is_writer:
                 self._unsaved_by, self._trained_well = group.name, False
-        if group.exit_code == 0 and was_in_quorum and not reported.asked:
+        if group.exit_code == 0 and status.was_in_quorum and not reported.asked:
             self._trained_well |= self._unsaved_by in ("", group.name)
         if group.exit_code == 0 and not self._signals and not reported.joined:
             self._say(f"{group.name}: its script exited without joining job {self._context.settings.job}")
@@ -160,13 +159,12 @@ class Supervisor(ProcessLoop[GroupMachine]):
             self._tracebacks.get((group.name, rank), LastTraceback()).lines if 0 < code != SICK_EXIT else ()
         )
         is_same = bool(lines) and lines[:-1] == self._raised.get(group, ())[:-1]  # A message may vary.
-        is_idle = not any(self._status.trains(other.name) for other in self._groups)
+        is_idle = not any(other.trains for other in self._status.groups.values())
         exception = lines[-1].removeprefix("ftkit.errors.") if lines else ""
-        is_early_bug = (
-            is_script_failure(f"raised {exception}") and not self._status.outcome(group.name).joined
-        )
+        status = self._status.groups[group.name]
+        is_early_bug = is_script_failure(f"raised {exception}") and not status.joined
         is_hopeless = is_early_bug or any(other.is_stuck for other in self._failed)
-        group.is_stuck = is_same and is_idle and is_hopeless and not self._status.was_in_quorum(group.name)
+        group.is_stuck = is_same and is_idle and is_hopeless and not status.was_in_quorum
         if code != FINAL_EXIT:  # That code may only report an earlier failure.
             self._raised[group] = lines
 
