@@ -147,58 +147,59 @@ class Member:
     def _absorb(self, event: ev.Event, now: float) -> None:
         if now >= self._yields:
             self._yields = 0.0
-        if isinstance(event, ev.Listed | ev.Changed):
-            self.seen.absorb(event, now)
-            self._notice_own_keys(event)
-            if self.seen.abort is None or self.seen.abort.waited:
-                self._long_wait = self.seen.abort
-            self._previous_exit = self.seen.departed.get(self.replica_id, self._previous_exit)
-        elif isinstance(event, ev.Ready):
-            self.record, self._run_of = event.record, event.run
-            if 0 < event.num_started < self.policy.expected_replicas:  # I12: nobody is awaited twice
-                policy = msgspec.structs.replace(self.policy, expected_replicas=event.num_started)
-                self._proposing = Proposing(self.replica_id, policy)
-            if event.running is not None:
-                self._run(event.running)
-                self._yields = now + self.policy.takeover_after  # the group may have had no keeper for long
-        elif isinstance(event, ev.Want):
-            self._on_want(event)
-        elif isinstance(event, ev.Entered):
-            self._on_entered(event)
-        elif isinstance(event, ev.Failed):
-            self._failed = event
-            if event.waited:
-                self._waited_in = max(self._waited_in, event.quorum_id)
-        elif isinstance(event, ev.Leaving):
-            self.leaving, self.was_asked = True, event.asked
-            self._renew_ticket()
-        elif isinstance(event, ev.Died | ev.Goodbye):
-            self._on_end(event)
-        elif isinstance(event, ev.Frozen):
-            self._yields = math.inf if event.on else now + self.policy.takeover_after
-            self.frozen, self._frozen_how = event.on, f"{self.replica_id} {event.how}"
-            if event.on:
-                self._end_quorum(self._frozen_how)
-            self._mark_keys_outdated()
-        elif isinstance(event, ev.Stalled):
-            promised = 0.0 if self._stalled_at is None else self._awaited_until
-            self._stalled_at, self._awaited_until = event.version, max(promised, now + event.awaited_s)
-        elif isinstance(event, ev.Held):
-            if event.member:
+        match event:
+            case ev.Listed() | ev.Changed():
+                self.seen.absorb(event, now)
+                self._notice_own_keys(event)
+                if self.seen.abort is None or self.seen.abort.waited:
+                    self._long_wait = self.seen.abort
+                self._previous_exit = self.seen.departed.get(self.replica_id, self._previous_exit)
+            case ev.Ready():
+                self.record, self._run_of = event.record, event.run
+                if 0 < event.num_started < self.policy.expected_replicas:  # I12: nobody is awaited twice
+                    policy = msgspec.structs.replace(self.policy, expected_replicas=event.num_started)
+                    self._proposing = Proposing(self.replica_id, policy)
+                if event.running is not None:
+                    self._run(event.running)
+                    # The group may have had no keeper for long.
+                    self._yields = now + self.policy.takeover_after
+            case ev.Want():
+                self._on_want(event)
+            case ev.Entered():
+                self._on_entered(event)
+            case ev.Failed():
+                self._failed = event
+                if event.waited:
+                    self._waited_in = max(self._waited_in, event.quorum_id)
+            case ev.Leaving():
+                self.leaving, self.was_asked = True, event.asked
+                self._renew_ticket()
+            case ev.Died() | ev.Goodbye():
+                self._on_end(event)
+            case ev.Frozen():
+                self._yields = math.inf if event.on else now + self.policy.takeover_after
+                self.frozen, self._frozen_how = event.on, f"{self.replica_id} {event.how}"
+                if event.on:
+                    self._end_quorum(self._frozen_how)
+                self._mark_keys_outdated()
+            case ev.Stalled():
+                promised = 0.0 if self._stalled_at is None else self._awaited_until
+                self._stalled_at, self._awaited_until = event.version, max(promised, now + event.awaited_s)
+            case ev.Held(member=True):
                 self._held = (True, event.ticket)
-            else:
+            case ev.Held():
                 self._mark_keys_outdated(lost=True)
-        elif isinstance(event, ev.Vanished):
-            self.gone = True
-        elif isinstance(event, ev.ProposalFailed):
-            self._repeat.clear("propose")
-        elif isinstance(event, ev.Refusing) and event.quorum_id == quorum_id(self.seen):
-            self.seen.refusing = event.replica_ids
-        elif isinstance(event, ev.Silence):
-            self.silent = event.on
-            if event.stood_still:
-                self._yields = now + self.policy.takeover_after
-            self.seen.restart_clocks(now)
+            case ev.Vanished():
+                self.gone = True
+            case ev.ProposalFailed():
+                self._repeat.clear("propose")
+            case ev.Refusing() if event.quorum_id == quorum_id(self.seen):
+                self.seen.refusing = event.replica_ids
+            case ev.Silence():
+                self.silent = event.on
+                if event.stood_still:
+                    self._yields = now + self.policy.takeover_after
+                self.seen.restart_clocks(now)
 
     def wake_at(self) -> float | None:
         """Return the time of the next deadline. The caller must send a `Tick` event at that time."""

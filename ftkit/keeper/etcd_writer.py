@@ -164,22 +164,23 @@ class EtcdWriter:
 
     def _carry_out(self, write: Write) -> bool:
         """Attempt a write once. Return False if etcd held unexpected values and a retry is needed."""
-        if isinstance(write, ev.Hold):
-            return self._hold(write)
-        if isinstance(write, ev.Depart):
-            return self._depart(write)
-        if isinstance(write, ev.PutAbort):
-            return self._put_abort(write.abort)
-        if isinstance(write, ev.PutQuorum):
-            self._put_quorum(write)
-        elif isinstance(write, ev.AckControl):
-            self._acknowledge(self._keys.control_of(write.what, self._replica_id))
-        elif isinstance(write, Admission):
-            self._admit(write)
-        elif isinstance(write, NewestCheckpoint):
-            self._etcd.put(self._keys.checkpoint, encode(write))
-        else:
-            self._publish(write)
+        match write:
+            case ev.Hold():
+                return self._hold(write)
+            case ev.Depart():
+                return self._depart(write)
+            case ev.PutAbort():
+                return self._put_abort(write.abort)
+            case ev.PutQuorum():
+                self._put_quorum(write)
+            case ev.AckControl():
+                self._acknowledge(self._keys.control_of(write.what, self._replica_id))
+            case Admission():
+                self._admit(write)
+            case NewestCheckpoint():
+                self._etcd.put(self._keys.checkpoint, encode(write))
+            case _:
+                self._publish(write)
         return True
 
     # -- our own keys ------------------------------------------------------------------------------

@@ -250,18 +250,19 @@ class Keeper:
         self._stacks.note(event)
         self._checkpoints.look()
         self._recorder.handled(event)
-        if isinstance(event, ev.Held) and event.member and not self._is_member:
-            self._is_member = True
-            self._welcome()
-        elif isinstance(event, ev.Entered) and event.version is not None:
-            self._launcher.training(event.version.step)
-            self._reach.trains()
-        elif isinstance(event, ev.Listed) and event.section == "members":
-            self._loop.call_soon(self._check_reach)
-        elif isinstance(event, ev.Want):
-            self._loop.call_later(FIRST_S, self._absentees.look)
-        elif isinstance(event, ev.Vanished):
-            self._loop.stop()
+        match event:
+            case ev.Held(member=True) if not self._is_member:
+                self._is_member = True
+                self._welcome()
+            case ev.Entered() if event.version is not None:
+                self._launcher.training(event.version.step)
+                self._reach.trains()
+            case ev.Listed(section="members"):
+                self._loop.call_soon(self._check_reach)
+            case ev.Want():
+                self._loop.call_later(FIRST_S, self._absentees.look)
+            case ev.Vanished():
+                self._loop.stop()
 
     def _on_effect(self, effect: ev.RankEffect) -> None:
         if isinstance(effect, ev.Offer):
@@ -365,45 +366,46 @@ class Keeper:
 
     def _on_message(self, peer: Peer, message: msg.ToKeeper) -> None:
         rank = self._rank_of(peer)
-        if isinstance(message, msg.Hello):
-            self._on_hello(peer, message)
-        elif isinstance(message, msg.Size):
-            self._size.agree(message.replicas, lambda size: self._soon(tell, peer, msg.Size(size)))
-        elif isinstance(message, msg.AskSetup):
-            self._setup.ask(message, lambda status: self._soon(tell, peer, status))
-        elif rank is None:
-            return  # This connection was refused.
-        elif isinstance(message, msg.Moved):
-            self._group.moved(rank, message)
-            if self._group.complete:
-                self._core.announce(self._group.ready().record)
-        elif isinstance(message, msg.Timings):
-            self._times.hear(message)
-        elif isinstance(message, msg.WhoRemains):
-            if (answer := self._core.who_remains(message)) is not None:
-                unfinished = self._checkpoints.unfinished(self._core.watcher.checkpoint)
-                tell(peer, msgspec.structs.replace(answer, checkpoint=unfinished))
-        elif isinstance(message, NewestSnapshot):
-            self._checkpoints.snapshot = message
-        elif isinstance(message, msg.CheckpointReport):
-            self._checkpoints.hear(message)
-            self._recorder.saved(message)
-        elif isinstance(message, msg.Note):
-            self._recorder.hear(message)
-        elif isinstance(message, msg.Renewal):
-            self._lock_key.write(message, self._core.lease.id)
-        elif isinstance(message, msg.AskRenewal):
-            self._lock_key.read(lambda renewal: self._soon(tell, peer, renewal))
-        elif isinstance(message, msg.AskSources):
-            self._tell_sources(peer, rank)
-        elif isinstance(message, ev.Goodbye):
-            self._group.goodbyes[rank] = message
-            if not message.planned:
-                self._loop.call_later(_FOLLOW_S, self._follow)
-            self._feed_goodbye()
-        else:
-            self._group.hear(rank, message)
-            self._feed_group()
+        match message:
+            case msg.Hello():
+                self._on_hello(peer, message)
+            case msg.Size():
+                self._size.agree(message.replicas, lambda size: self._soon(tell, peer, msg.Size(size)))
+            case msg.AskSetup():
+                self._setup.ask(message, lambda status: self._soon(tell, peer, status))
+            case _ if rank is None:
+                return  # This connection was refused.
+            case msg.Moved():
+                self._group.moved(rank, message)
+                if self._group.complete:
+                    self._core.announce(self._group.ready().record)
+            case msg.Timings():
+                self._times.hear(message)
+            case msg.WhoRemains():
+                if (answer := self._core.who_remains(message)) is not None:
+                    unfinished = self._checkpoints.unfinished(self._core.watcher.checkpoint)
+                    tell(peer, msgspec.structs.replace(answer, checkpoint=unfinished))
+            case NewestSnapshot():
+                self._checkpoints.snapshot = message
+            case msg.CheckpointReport():
+                self._checkpoints.hear(message)
+                self._recorder.saved(message)
+            case msg.Note():
+                self._recorder.hear(message)
+            case msg.Renewal():
+                self._lock_key.write(message, self._core.lease.id)
+            case msg.AskRenewal():
+                self._lock_key.read(lambda renewal: self._soon(tell, peer, renewal))
+            case msg.AskSources():
+                self._tell_sources(peer, rank)
+            case ev.Goodbye():
+                self._group.goodbyes[rank] = message
+                if not message.planned:
+                    self._loop.call_later(_FOLLOW_S, self._follow)
+                self._feed_goodbye()
+            case _:
+                self._group.hear(rank, message)
+                self._feed_group()
 
     def _tell_sources(self, peer: Peer, rank: int) -> None:
         if self._core.seen.is_complete():
