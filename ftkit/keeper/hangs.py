@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
 
 from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.hang import PATIENCE, SECTION_TIMEOUTS, Activity, HangDetector, Verdict
-from ftkit.core.machine import Member
 from ftkit.keeper.progress import RankProgress, StepPhase
+
+if TYPE_CHECKING:  # The trainers import this module too, and do not need the state machine.
+    from ftkit.core.machine import Member
 
 logger = logging.getLogger(__name__)
 
