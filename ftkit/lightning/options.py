@@ -20,6 +20,7 @@ logger = logging.getLogger(__name__)
 _REFUSED = {
     "cluster_environment": "ftkit sets the ranks and the world size from the live replicas",
     "model_averaging_period": "use ftkit.LocalSGD for post-local SGD",
+    "ddp_comm_wrapper": "pass fp16_compress_hook or bf16_compress_hook as ddp_comm_hook",
 }
 
 _PARALLEL = ("parallelize_fn", "data_parallel_size", "tensor_parallel_size", "save_distributed_checkpoint")
@@ -58,11 +59,6 @@ class Options:
             rest["timeout"] = rest["timeout"].total_seconds()
         self._hook_state = rest.pop("ddp_comm_state", None)
         self._hook = rest.pop("ddp_comm_hook", None)
-        if rest.pop("ddp_comm_wrapper", None) is not None:
-            raise ConfigError(
-                "FtkitStrategy does not support ddp_comm_wrapper: pass fp16_compress_hook or "
-                "bf16_compress_hook as ddp_comm_hook"
-            )
         if self._hook is None and self._hook_state is not None:
             raise ConfigError("ddp_comm_state has no effect without ddp_comm_hook")
         names = {*inspect.signature(torch.nn.parallel.DistributedDataParallel).parameters} - {"module"}

@@ -46,9 +46,6 @@ def one_at_a_time(trainer: Any, job: str, prepare_data: Callable[[], None]) -> N
 def host_lock(job: str) -> Iterator[None]:
     """Let the job's processes on this host run the block one after another."""
     path = Path(tempfile.gettempdir(), f"ftkit-prepare-{os.getuid()}-{zlib.crc32(job.encode()):08x}.lock")
-    descriptor = os.open(path, os.O_CREAT | os.O_RDWR | os.O_NOFOLLOW, 0o600)
-    try:
-        fcntl.lockf(descriptor, fcntl.LOCK_EX)  # unlike flock, a child process does not inherit this lock
+    with os.fdopen(os.open(path, os.O_CREAT | os.O_RDWR | os.O_NOFOLLOW, 0o600), "r+b") as file:
+        fcntl.lockf(file, fcntl.LOCK_EX)  # unlike flock, a child process does not inherit this lock
         yield
-    finally:
-        os.close(descriptor)

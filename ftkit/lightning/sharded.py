@@ -47,10 +47,9 @@ class GroupStrategy(RanksOfGroup, ReplicaStrategy):
             self._until_teardown.enter_context(patched(self.precision_plugin, clip_grad_by_norm=self._clip))
 
     def _clip(self, optimizer: Any, clip_val: float) -> None:
-        assert self.manager is not None, "a fit is running"
         parameters = [*self.precision_plugin.main_params(optimizer)]
         norm = nn.utils.get_total_norm([p.grad for p in parameters if p.grad is not None])
-        clip_alike(self.manager, parameters, clip_val, norm)
+        clip_alike(self._fit_manager, parameters, clip_val, norm)
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run a validation step, after averaging BatchNorm's running statistics across the replicas.

@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import cache
 from typing import Any
 
 import torch
@@ -20,6 +21,7 @@ from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
 
 logger = logging.getLogger(__name__)
+_warn_once = cache(logger.warning)
 
 _KNOWN = ("callbacks", "loops", "lr_schedulers", "optimizer_states")
 """The standard keys of a Lightning checkpoint, as opposed to the keys that checkpoint hooks add.
@@ -280,13 +282,10 @@ def _fixed_structure(trainer: Any) -> Iterator[None]:
     """
     optimizers = list(trainer.optimizers)
     restore = remember_members(trainer.lightning_module)
-    for optimizer in optimizers:
-        optimizer.add_param_group = lambda param_group: None
-    try:
-        yield
-    finally:
+    with ExitStack() as stack:
         for optimizer in optimizers:
-            del optimizer.add_param_group
+            stack.enter_context(patched(optimizer, add_param_group=lambda param_group: None))
+        yield
     if optimizers == trainer.optimizers:
         restore()
 
@@ -299,9 +298,6 @@ def _is_alias(initial: torch.Tensor, live: torch.Tensor) -> bool:
     return initial.data_ptr() == live.data_ptr()
 
 
-_reported: set[str] = set()
-
-
 def _sendable(parts: Mapping[str, Any], what: str) -> dict[str, Any]:
     """Return the entries of `parts` that can be sent to another replica.
 
@@ -309,9 +305,8 @@ def _sendable(parts: Mapping[str, Any], what: str) -> dict[str, Any]:
     causes one warning.
     """
     found = {name: part for name, part in parts.items() if can_be_sent(part)}
-    for name in parts.keys() - found.keys() - _reported:
-        _reported.add(name)
-        logger.warning(
+    for name in parts.keys() - found.keys():
+        _warn_once(
             "a joining replica will not receive %s %r, which holds objects other than tensors, numbers, "
             "strings and containers of them",
             what,

@@ -83,16 +83,21 @@ class Steps(CommonStrategy):
         """
 
     @property
+    def _fit_manager(self) -> Manager:
+        """The manager, for the methods that Lightning calls only during a fit."""
+        assert self.manager is not None, "a fit is running"
+        return self.manager
+
+    @property
     def states(self) -> list[Optimizer]:
         """ftkit's wrapper for each optimizer, used to save and load the optimizer's state.
 
         A hook may replace an optimizer during a fit, so the list is checked on every access.
         """
-        assert self.manager is not None, "a fit is running"
         known = {id(wrapper.optimizer): wrapper for wrapper in self._wrappers}
         if [*known] != [id(optimizer) for optimizer in self.optimizers]:
             self._wrappers = [
-                known.get(id(optimizer)) or Optimizer(self.manager, optimizer, name=f"optimizer{number}")
+                known.get(id(optimizer)) or Optimizer(self._fit_manager, optimizer, name=f"optimizer{number}")
                 for number, optimizer in enumerate(self.optimizers)
             ]
         return self._wrappers
@@ -208,8 +213,7 @@ class Steps(CommonStrategy):
                 self._failed.append(_save_schedule(config.scheduler))
 
     def _vote_and_update(self, optimizer: Any, closure: Callable[[], Any], update: Callable[..., Any]) -> Any:
-        manager = self.manager
-        assert manager is not None, "a fit is running"
+        manager = self._fit_manager
         updates = passes_of(manager).updates
         wrapper = next((w for w in self.states if w.optimizer is optimizer), None)
         if wrapper is not None and (needs_closure(optimizer) or nested_optimizers(optimizer)):  # LBFGS, SAM
@@ -254,8 +258,7 @@ class Steps(CommonStrategy):
         self._metrics_before.restore()
         for optimizer in self.optimizers:
             optimizer.zero_grad()
-        assert self.manager is not None, "a fit is running"
-        adapter_interface(self.manager).restart_turns()
+        adapter_interface(self._fit_manager).restart_turns()
         self._num_batches = 0
         return advance(fetcher)
 
@@ -266,13 +269,12 @@ class Steps(CommonStrategy):
 
         Lightning's counters and the metrics are first reset to their values from before the step.
         """
-        assert self.manager is not None, "a step was voted on"
         trainer = self.lightning_module.trainer
         count_batches(trainer, begun=-self._num_batches, ended=1 - self._num_batches)
         count_updates(trainer, begun=-1)
         self._num_batches, self._substitute = 0, None
         self._metrics_before.restore()
-        self.manager.start_step()
+        self._fit_manager.start_step()
         if not inside.skips_backward(trainer):
             for optimizer in self.optimizers:
                 optimizer.zero_grad()
@@ -311,8 +313,7 @@ class Steps(CommonStrategy):
         undone, and the method runs again.
         """
         module = self.lightning_module
-        assert self.manager is not None, "a fit is running"
-        runtime, trainer, owed = adapter_interface(self.manager), module.trainer, 0
+        runtime, trainer, owed = adapter_interface(self._fit_manager), module.trainer, 0
         while True:
             self._stepped = []
             if self._num_batches == 1:
@@ -322,13 +323,13 @@ class Steps(CommonStrategy):
             except _NotCommitted:
                 trainer.profiler.stop("optimizer_step")
                 inside.untoggle(module)
-                if not self.manager.iteration_counts():
+                if not self._fit_manager.iteration_counts():
                     raise _Uncounted from None
                 self._undo_updates()
                 owed += self._num_batches
                 self._begin_again()
             else:
-                if not (self.manager.iteration_counts() or runtime.in_step):
+                if not (self._fit_manager.iteration_counts() or runtime.in_step):
                     raise _Uncounted
                 while self._failed:
                     self._failed.pop().restore()
@@ -348,8 +349,7 @@ class Steps(CommonStrategy):
 
     def _undo_updates(self) -> None:
         """Undo the optimizer updates that the current `training_step` has made, so that it can run again."""
-        assert self.manager is not None, "a step was voted on"
-        adapter_interface(self.manager).restart_turns()
+        adapter_interface(self._fit_manager).restart_turns()
         if self._stepped:
             assert self.backup.before is not None, "otherwise the batch is not repeated"
             self.backup.before.restore()

@@ -39,6 +39,8 @@ class ReplicaStrategy(Steps, Collectives):
     """Lightning's function that repeats the script's `seed_everything`."""
     _shared: SharedState
     model: Any
+    is_distributed = True
+    """This makes Lightning honour `sync_dist=True`."""
 
     def __init__(self, *, precision_plugin: Any = None, **settings: Any) -> None:
         """Check the options; the manager is created when a fit begins."""
@@ -58,11 +60,6 @@ class ReplicaStrategy(Steps, Collectives):
         self._on_sigterm: Any = None
         self._until_teardown = ExitStack()
         self._reset_steps()
-
-    @property
-    def is_distributed(self) -> bool:
-        """Always True, so that Lightning honours `sync_dist=True`."""
-        return True
 
     @property
     def is_global_zero(self) -> bool:
@@ -160,18 +157,16 @@ class ReplicaStrategy(Steps, Collectives):
         The folder depends on the logger's version. Processes that resume from `ckpt_path` receive no state
         from each other, and may have chosen different versions.
         """
-        assert self.manager is not None, "a fit is running"
         savers = {c.state_key: c for c in self._trainer.checkpoint_callbacks if hasattr(c, "dirpath")}
-        folders = broadcast(self.manager, {key: saver.dirpath for key, saver in savers.items()}, 0)
+        folders = broadcast(self._fit_manager, {key: saver.dirpath for key, saver in savers.items()}, 0)
         for key in savers.keys() & folders.keys():
             savers[key].dirpath = folders[key]
 
     def _prepare_data(self, prepare_data: Callable[[], None]) -> None:
-        assert self.manager is not None, "a fit is running"
         if self.shards:
             prepare_data()
         else:
-            one_at_a_time(self._trainer, self.manager.settings.job, prepare_data)
+            one_at_a_time(self._trainer, self._fit_manager.settings.job, prepare_data)
 
     def _step_metrics(self) -> dict[str, float]:
         """Return the number of replicas and the goodput, which are logged with each training step."""
@@ -182,9 +177,8 @@ class ReplicaStrategy(Steps, Collectives):
         return {REPLICAS: self.manager.num_participants(), **known}
 
     def _update_rank(self) -> None:
-        assert self.manager is not None, "a fit is running"
         wrote = self.is_global_zero
-        self._take_place(self.manager)
+        self._take_place(self._fit_manager)
         if self._is_outdated:
             self.global_rank = max(1, self.global_rank)  # it would write results of a past epoch
         tell_rank(self.global_rank)
@@ -232,25 +226,22 @@ class ReplicaStrategy(Steps, Collectives):
         super().on_train_start()
         if callable(self._on_sigterm):  # Lightning's handler would stop training without telling the peers
             signal.signal(signal.SIGTERM, self._on_sigterm)
-        if self.manager is not None:
-            self._shared.attributes.observe()
-            runtime = adapter_interface(self.manager)
-            runtime.join()
-            if not self.manager.iteration_counts():
-                self._update_rank()
-                if self._trainer.fit_loop.done:  # The rest of the script needs the job's own result.
-                    self.manager.join()
-                loop = self._trainer.fit_loop.epoch_loop
-                self._until_teardown.enter_context(
-                    patched(loop, advance=partial(self._advance, loop.advance))
-                )
-            self._unreadable.settle(recovered=self._shared.was_healed and self._trainer.global_step > 0)
-            if self._shared.owes_validation:  # it needs the collectives, and a replica that writes
-                self.joined = True
-                self._update_rank()
-            self._shared.enter_epoch()
-            if self._trainer.fit_loop.done:  # the checkpoint is the final one, so no step will set the rank
-                self._update_rank()
+        self._shared.attributes.observe()
+        runtime = adapter_interface(self._fit_manager)
+        runtime.join()
+        if not self._fit_manager.iteration_counts():
+            self._update_rank()
+            if self._trainer.fit_loop.done:  # The rest of the script needs the job's own result.
+                self._fit_manager.join()
+            loop = self._trainer.fit_loop.epoch_loop
+            self._until_teardown.enter_context(patched(loop, advance=partial(self._advance, loop.advance)))
+        self._unreadable.settle(recovered=self._shared.was_healed and self._trainer.global_step > 0)
+        if self._shared.owes_validation:  # it needs the collectives, and a replica that writes
+            self.joined = True
+            self._update_rank()
+        self._shared.enter_epoch()
+        if self._trainer.fit_loop.done:  # the checkpoint is the final one, so no step will set the rank
+            self._update_rank()
 
     def _follow(self) -> None:
         """Bring this replica up to date before a training batch.
@@ -322,10 +313,9 @@ class ReplicaStrategy(Steps, Collectives):
 
     def _resume(self, checkpoint: dict[str, Any]) -> None:
         """Continue from the step and the data position of the checkpoint that Lightning has loaded."""
-        assert self.manager is not None, "a fit is running"
         if "ftkit" in checkpoint:
-            self.manager.load_state_dict(checkpoint["ftkit"]["manager"])
+            self._fit_manager.load_state_dict(checkpoint["ftkit"]["manager"])
             self.loaders.resumed = checkpoint["ftkit"]["data"]
-        elif checkpoint.get("global_step", 0) > self.manager.current_step():
+        elif checkpoint.get("global_step", 0) > self._fit_manager.current_step():
             # A checkpoint written without ftkit must still outrank a replica that has loaded nothing.
-            self.manager.load_state_dict({"step": checkpoint["global_step"]})
+            self._fit_manager.load_state_dict({"step": checkpoint["global_step"]})
