@@ -74,6 +74,14 @@ class Batches(LoaderProxy):
         registers: whether to make the position a part of the state. Otherwise the caller replicates it.
     """
 
+    index = 0
+    """The job's index of the latest batch in the script's loop."""
+    stands_in = False
+    """Whether this rank's latest batch is only a filler.
+
+    At the end of an epoch, there may be fewer batches than ranks. A rank without a batch then gets a
+    duplicate of another rank's batch.
+    """
     due = 0.0
     """How many draws the planned ranks would need to get as far, or 0 unless they share the batches."""
 
@@ -113,8 +121,6 @@ class Batches(LoaderProxy):
         self._loader = self._epochs.loader
         if self._epochs.lanes and manager.settings.planned_epochs:
             logger.warning(_UNPLANNED, name)
-        self._index = 0
-        self._stands_in = False
         self._loop: int | None = None
         """The number of the epoch that the script's current `for` loop is reading.
 
@@ -133,15 +139,12 @@ class Batches(LoaderProxy):
         manager.on_commit(self._commit)
         manager.on_abort(self._abort)
         self._runtime.on_quorum(self._agree)
-        self._runtime.declare_data(lambda: False, self._close)
+        self._runtime.declare_data(lambda: False, self._epochs.close)
 
     def replace(self, loader: Any) -> None:
         """Replace the wrapped loader with one that the framework has built for a new epoch."""
         self._epochs.replace(loader)
         self._loader = self._epochs.loader
-
-    def _close(self) -> None:
-        self._epochs.close()
 
     # -- properties ------------------------------------------------------------------------------------
 
@@ -155,11 +158,6 @@ class Batches(LoaderProxy):
     @property
     def _place(self) -> Place:
         return self._ledger.place
-
-    @property
-    def index(self) -> int:
-        """The job's index of the latest batch in the script's loop."""
-        return self._index
 
     @property
     def num_skipped(self) -> int:
@@ -180,15 +178,6 @@ class Batches(LoaderProxy):
     def has_committed_end(self) -> bool:
         """Whether the script's current `for` loop has read its last batch, and that step has succeeded."""
         return self._loop is not None and self._place.loop > self._loop
-
-    @property
-    def stands_in(self) -> bool:
-        """Whether this rank's latest batch is only a filler.
-
-        At the end of an epoch, there may be fewer batches than ranks. A rank without a batch then gets a
-        duplicate of another rank's batch.
-        """
-        return self._stands_in
 
     # -- iteration -------------------------------------------------------------------------------------
 
@@ -308,11 +297,11 @@ class Batches(LoaderProxy):
             self._feed.deal(start, after, owners[: len(positions)], positions, count, label=label)
         else:
             self._ledger.draw(after, Deal(start.epoch, takers, lambda _: spans, Data.FIXED, label))
-        self._index = start.index
+        self.index = start.index
         self.due = is_shared * within.position / (self._manager.planned_replicas() * self._feed.num_ranks)
         slot = owners.index((me, self._feed.rank))
-        self._stands_in = slot >= len(positions)
-        self._passes.begin_batch(is_last=True, stands_in=self._stands_in)
+        self.stands_in = slot >= len(positions)
+        self._passes.begin_batch(is_last=True, stands_in=self.stands_in)
         with self._runtime.spend(Use.DATA):  # The loader need not be torch's.
             batch = epoch.get(positions[slot % len(positions)], count)
         is_stream = isinstance(epoch, StreamedEpoch)
@@ -349,10 +338,10 @@ class Batches(LoaderProxy):
             mobility=Data.LENDABLE,
             skipped_in_lane=draw.num_skipped,
         )
-        self._index = start.index
-        self._stands_in = (self._manager.replica_id, self._feed.rank) not in draw.served
+        self.index = start.index
+        self.stands_in = (self._manager.replica_id, self._feed.rank) not in draw.served
         # A rank may stand in for many steps, and a weight cannot single out a rank of a sharded group.
-        self._passes.begin_batch(is_last=True, stands_in=self._stands_in, mutes=True)
+        self._passes.begin_batch(is_last=True, stands_in=self.stands_in, mutes=True)
         self._follow(0 if draw.is_last else None)
         return copy.copy(draw.batch)  # A repeated step needs the keys that the script pops.
 

@@ -100,7 +100,6 @@ class Cursor(Feed):
         )
         check_group_rank(group_rank, group_world_size)
         self.stream = stream
-        self.name = name
         self.batch_size = batch_size
         self._loop: int | None = None
         """The epoch of `manager.epochs` in which the latest draw was made, if any."""
@@ -281,7 +280,7 @@ class Cursor(Feed):
             total=self.stream.total,
         )
         self.draws.append(drawn)
-        self._read_ahead.note_draw(self._name, ends=self._loop is not None or self.stream.total is not None)
+        self._read_ahead.note_draw(self.name, ends=self._loop is not None or self.stream.total is not None)
         key = self._passes.step, len(self.draws)
         share, indices = drawn.of_replica, self.stream.indices
         deal = Deal(0, takers, share, label=lambda i: f"dataset indices {indices(share(i))}")
@@ -365,7 +364,7 @@ class Cursor(Feed):
             draws = {part.draw: None for part in parts} or self.draws[-1:]
             spans = [span for draw in draws for span in draw.of_replica(draw.slot // draw.ranks)]
         self.ledger.propose((0, span) for span in spans)
-        text = f"the script has skipped dataset indices {self.stream.indices(spans)} of {self._name!r}"
+        text = f"the script has skipped dataset indices {self.stream.indices(spans)} of {self.name!r}"
         self._runtime.log_event("skipped", text)
         self._lose("this replica has skipped a batch")
 
@@ -433,7 +432,7 @@ class Cursor(Feed):
         """
         self._num_failed += 1
         indices = [i for draw in self.draws for i in self.stream.indices(draw.mine)]
-        what = f"samples {str(indices[:8])[1:-1]}{' …' if len(indices) > 8 else ''} of {self._name!r}"
+        what = f"samples {str(indices[:8])[1:-1]}{' …' if len(indices) > 8 else ''} of {self.name!r}"
         if self._num_failed < TRIES:
             logger.warning(
                 "%s were drawn, but optimizer.step() did not follow, so they will be drawn again. To train "
@@ -505,10 +504,10 @@ class Cursor(Feed):
                 "the %d ranks over which FSDP shards the model all train on the same samples of %r; to "
                 "give each rank its own samples, pass their mesh to the loader (`mesh=`)",
                 shards,
-                self._name,
+                self.name,
             )
         elif self._ranks == 1 and self._runtime.ranks_look_alike:
-            logger.warning(_SAME_SAMPLES, self._name)
+            logger.warning(_SAME_SAMPLES, self.name)
 
     # -- the replicated state --------------------------------------------------------------------------
 
@@ -530,7 +529,7 @@ class Cursor(Feed):
 
     def load_state_dict(self, state: Any) -> None:
         """Load a saved data position. Raise `JobMismatch` if a peer's dataset or shuffling differs."""
-        within = self.stream.place_of(state, self._name, state_of(self._manager).edits)
+        within = self.stream.place_of(state, self.name, state_of(self._manager).edits)
         if isinstance(state.get("batch_size"), tuple | list):
             state = state | dict(zip(("batch_size", "loop", "index"), state["batch_size"], strict=True))
         # Older releases did not count the draws.
@@ -544,7 +543,7 @@ class Cursor(Feed):
                 "the data loader %r has batch_size %s on this replica, but %s in the state that it loaded. "
                 "That is fine after a restart from a checkpoint, but all replicas of a running job need "
                 "the same batch size",
-                self._name,
+                self.name,
                 self.batch_size,
                 state.get("batch_size"),
             )

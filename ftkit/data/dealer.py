@@ -95,7 +95,7 @@ class Dealer(Feed):
         # The fillers of lanes add nothing to a gradient, so a partly idle replica keeps its weight.
         weight = self.num_ranks if mobility is Data.LENDABLE and own else own
         is_uneven = bool(self._ranks) or any(len(deal.takers) < count for deal in self.ledger.deals)
-        self._passes.note_share(self._name, weight, is_uneven=is_uneven)
+        self._passes.note_share(self.name, weight, is_uneven=is_uneven)
         if self.is_new("deal", start) and (after.epoch > start.epoch or self._is_weighted()):
             self._bind()
 
@@ -155,7 +155,7 @@ class Dealer(Feed):
             is_equal = self._runtime.highest(_FAR - own) == _FAR - own and not is_lower
             self.is_reproducible = is_equal and len(self._manager.members()) > 1
             if is_lower:
-                logger.warning(_OTHER_ORDER, self._name)
+                logger.warning(_OTHER_ORDER, self.name)
 
     def on_commit(self) -> None:
         """Advance past the batches of the committed step."""
@@ -198,7 +198,7 @@ class Dealer(Feed):
             skipped = (*place.within.holes, (place.within.position, near))
             shares = [(deal, i) for deal in self._failed_deals for i in range(len(deal.takers))]
             labels = "; ".join(deal.label(i) for deal, i in shares if max(deal.share(i))[0] < near)
-            text = _DISPUTED % (num_positions(skipped), self._name, TRIES, labels)
+            text = _DISPUTED % (num_positions(skipped), self.name, TRIES, labels)
             logger.warning("%s", text)
             self._runtime.log_event("skipped", text)
             self._num_failed = 0

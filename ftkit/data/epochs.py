@@ -207,8 +207,7 @@ class Epochs:
         first = self._ledger.place.first_needed if is_committed else 0
         if number in self._open and self._open[number].seek(first):
             return self._open[number]
-        for other in self._open.values():
-            other.close()
+        self.stop_workers()
         if self._received is not None and self._received[0] is not self.source:
             self.source.load_state_dict(self._received[1])  # the peers use the loader that was built since
         self._received = None

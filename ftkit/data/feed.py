@@ -29,7 +29,7 @@ class Feed(Feature):
         self._manager = manager
         self._runtime = loader_interface(manager)
         self._passes = passes_of(manager)
-        self._name = name
+        self.name = name
         self._unit = unit
         self._left = left
         self._owes_summary = manager.settings.planned_epochs
@@ -56,7 +56,7 @@ class Feed(Feature):
         """Name the samples that these replicas have drawn in the running step."""
         deals = self.ledger.deals
         labels = [deal.label(i) for deal in deals for i, taker in enumerate(deal.takers) if taker in replicas]
-        return f"the loader {self._name!r}: {'; '.join(labels)}" if labels else ""
+        return f"the loader {self.name!r}: {'; '.join(labels)}" if labels else ""
 
     def skip_batches_of(self, replicas: Collection[str]) -> None:
         """Skip for good what these replicas have drawn in the running step, which the caller makes fail."""
@@ -102,4 +102,4 @@ class Feed(Feature):
             self._owes_summary = False
             left = self._left()
             message = "the planned epochs have ended with %s left in the queue of the loader %r"
-            logger.log(logging.WARNING if left else logging.INFO, message, left or "0 samples", self._name)
+            logger.log(logging.WARNING if left else logging.INFO, message, left or "0 samples", self.name)

@@ -26,6 +26,7 @@ from ftkit.data.randomness import Randomness
 from ftkit.runtime.state.tree import map_leaves
 
 logger = logging.getLogger(__name__)
+_warn_once = cache(logger.warning)
 
 PENDING_STATE = "next_iter_state"
 """The attribute in which torchdata's loader keeps a loaded state. `stateful.py` handles that loader."""
@@ -154,13 +155,8 @@ class OwnPositions:
         for at, state in states.items():
             part = self._parts[at]
             if at in self.found or (not self._is_known and _moves(part)):
-                _warn_once(type(part).__name__, self._name)
+                _warn_once(_NOT_LOADED, type(part).__name__, self._name)
             else:
                 part.load_state_dict(state)
                 if len(_text_of(part)) > _SMALL and _state_of(part) in self._saved:
                     logger.warning(_MAY_BE_POSITION, type(part).__name__, _EARLY, self._name)
-
-
-@cache
-def _warn_once(kind: str, name: str) -> None:
-    logger.warning(_NOT_LOADED, kind, name)

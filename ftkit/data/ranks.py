@@ -55,18 +55,15 @@ def strided(outer: Any, sharder: Any, world_size: int) -> tuple[int, Callable[[i
     return total, indices
 
 
-class _Recorded:
+class _Recorded(list[Any]):
     """Some batches of a batch sampler, stored so that they can be read repeatedly."""
 
     def __init__(self, batches: Iterable[Any], batch_size: int | None) -> None:
-        self._batches = [*batches]
+        super().__init__(batches)
         self.batch_size = batch_size
 
-    def __len__(self) -> int:
-        return len(self._batches)
-
     def __iter__(self) -> Iterator[Any]:
-        return map(copy.copy, self._batches)  # Accelerate pads batches in place
+        return map(copy.copy, super().__iter__())  # Accelerate pads batches in place
 
 
 def _in_turn(ranks: Iterable[Iterable[Any]]) -> Iterator[Any]:

@@ -412,7 +412,7 @@ def test_workers_see_a_change_to_the_dataset_in_the_next_epoch_unless_they_are_p
     assert len(set(multiprocessing.active_children()) - before) == persistent
     data.offset = 100
     assert samples(job.epoch()) == [x + 100 * (not persistent) for x in DATA]
-    job.batches._close()
+    job.batches._epochs.close()
     assert set(multiprocessing.active_children()) <= before
 
 
