@@ -210,7 +210,6 @@ class Processes:
 
         The result has `num_processes` entries, one from each process.
         """
-        manager = self._manager
         if self.is_alone:
             return [payload]
         if self.is_distributed and self._runtime.in_step and not self._runtime.closed:
@@ -218,7 +217,7 @@ class Processes:
         # An excluded replica has no peers until its next step.
         if not self.is_distributed or self._runtime.closed or any_in_group(self._runtime.is_left_out()):
             return gather_in_group(payload)
-        parts = numbers.exchange(manager, payload)
+        parts = numbers.exchange(self._manager, payload)
         self.refresh()  # replicas may have been lost
         return parts
 
@@ -232,7 +231,7 @@ class Processes:
         size = len(self._runtime.step_members()) * manager.settings.group_world_size
         if size == 1:
             return [payload]
-        parts = numbers.try_exchange(manager, payload, binds=True)
+        parts = numbers.try_exchange(manager, payload)
         if parts is not None and len(parts) == size:
             return parts
         if not manager.errored():

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from ftkit.accelerate.processes import Processes
-from ftkit.manager import Manager, adapter_interface
+from ftkit.manager import adapter_interface
 
 logger = logging.getLogger(__name__)
 
@@ -35,8 +35,7 @@ class Trackers:
 
     def __init__(self, accelerator: Any, processes: Processes, create: Callable[..., None]) -> None:
         self._accelerator, self._processes, self._create = accelerator, processes, create
-        manager: Manager = accelerator.manager
-        self._runtime = adapter_interface(manager)
+        self._runtime = adapter_interface(accelerator.manager)
         self.opened: list[Any] = []
         self._wanted: dict[str, Any] = {}
         """The arguments of `init_trackers`, from this process or from a peer."""

@@ -453,7 +453,6 @@ class Optimizer(torch.optim.Optimizer):
         Without this, each replica would update those parameters from its own gradients, and the replicas
         would diverge. Nothing is averaged if the script has already averaged these gradients.
         """
-        manager = self._manager
         left = self._unwrapped() if self._passes.computes else []
         if not left:
             return
@@ -469,7 +468,7 @@ class Optimizer(torch.optim.Optimizer):
                 self._warn_of_averaging(len(left))
             by_script = self._passes.by_script
             unused = {p: number for number, p in enumerate(left) if p.grad is None}
-            average_gradients(manager, left)
+            average_gradients(self._manager, left)
             for parameter in left:
                 self._passes.note_used(parameter)
             for parameter, number in unused.items():

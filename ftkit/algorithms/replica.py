@@ -357,8 +357,7 @@ class Replica:
         return self._planned[key]
 
     def _before_forward(self, *, accumulates: bool) -> None:
-        if not self._checked:
-            self._check_hooks()
+        self._check_once()
         if self._model.is_outdated():
             self.refresh()
         self.buffers.before_forward(accumulates=accumulates or self._passes.more_follow)
@@ -381,9 +380,10 @@ class Replica:
                 p for p, name in self._model.averaged.items() if name in names and p not in before
             )
 
-    def _check_hooks(self) -> None:
-        self._checked = True
-        self._model.refuse_replaced()
+    def _check_once(self) -> None:
+        if not self._checked:
+            self._checked = True
+            self._model.refuse_replaced()
 
     # -- votes and heals -----------------------------------------------------------------------------
 
@@ -441,8 +441,7 @@ class Replica:
             accumulates = not (self.syncs_gradients and step.is_last)
             self._passes.begin_forward(accumulates=accumulates)
             self._passes.begin_backward(accumulates=accumulates)
-            if not self._checked:
-                self._check_hooks()
+            self._check_once()
             if step.scales and (self._passes.more_follow or not self.syncs_gradients) and not self._has_told:
                 self._has_told = True
                 logger.warning(

@@ -75,14 +75,14 @@ def exchange(manager: Manager, payload: bytes) -> list[bytes]:
 
     Replicas that do not answer are left out. As after `Channel.totals`, a later death repeats the step.
     """
-    return try_exchange(manager, payload, binds=True) or _alone(manager, [payload])
+    return try_exchange(manager, payload) or _alone(manager, [payload])
 
 
-def try_exchange(manager: Manager, payload: bytes, *, binds: bool = False) -> list[bytes] | None:
+def try_exchange(manager: Manager, payload: bytes) -> list[bytes] | None:
     """Run `Channel.all_gather` over all ranks of all replicas, also within a step of a sharded model."""
     runtime = adapter_interface(manager)
     with runtime.channel() as channel:
-        parts = channel.all_gather(payload, binds=binds)
+        parts = channel.all_gather(payload, binds=True)
     if (
         not holds_shards(manager)
         or runtime.shardings_differ()

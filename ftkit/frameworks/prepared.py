@@ -8,6 +8,7 @@ works with both frameworks, and `preparation.py` uses it for scripts without a f
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import count, islice, takewhile
@@ -147,8 +148,8 @@ class Prepared:
             passes_of(self.manager).note_framework()
             passes_of(self.manager).note_loop()
         self._replicas: dict[nn.Module, Replica] = {}
-        self._num_optimizers = self._num_schedules = 0
-        self._loader_numbers = count()
+        self._numbers: defaultdict[str, Iterator[int]] = defaultdict(count)
+        """For each kind of object, the numbers that distinguish their names in the state."""
         self._loaders: list[PreparedLoader] = []
         self._places: list[Any] = []
         """The data positions from a loaded checkpoint, one for each loader.
@@ -217,8 +218,7 @@ class Prepared:
 
         The optimizer's state is also sent to replicas that join later.
         """
-        name = f"optimizer{self._num_optimizers}"
-        self._num_optimizers += 1
+        name = f"optimizer{next(self._numbers['optimizer'])}"
         prepared = Optimizer(self.manager, optimizer, name=name)
         self.manager.register_state_dict_fn(name, *part_of(optimizer if is_zero(optimizer) else prepared))
         self.parts.append(optimizer)
@@ -229,8 +229,7 @@ class Prepared:
 
         If a training step fails, any `scheduler.step()` that follows the failed step is undone.
         """
-        name = f"schedule{self._num_schedules}"
-        self._num_schedules += 1
+        name = f"schedule{next(self._numbers['schedule'])}"
         self._loops.small.add(schedule)
         self.parts.append(schedule)
         self.manager.register_state_dict_fn(name, schedule.load_state_dict, schedule.state_dict)
@@ -240,7 +239,7 @@ class Prepared:
 
         A loader that is prepared within an epoch serves for training in that epoch only.
         """
-        number = next(self._loader_numbers)
+        number = next(self._numbers["data"])
         found = (kind or PreparedLoader)(self, loader, f"data{number}", **more)
         if not adapter_interface(self.manager).joined:
             self._loaders.append(found)

@@ -21,7 +21,6 @@ from torch import nn
 
 from ftkit.algorithms.gradients import local
 from ftkit.algorithms.optimizer import Scheduler, step_schedule
-from ftkit.algorithms.torch_inside import ModuleHook
 from ftkit.data.allocator import SampleAllocator
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Quantize, codec_of
@@ -34,6 +33,7 @@ from ftkit.local.rounds import FragmentRound, Place
 from ftkit.manager import Manager, train_locally, wrapper_interface
 from ftkit.runtime.activity.timer import Use
 from ftkit.runtime.checkpoints.switch import DATA_RESTARTS, LOCAL
+from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.features.restore_check import StateProbe
 from ftkit.runtime.state.registry import can_be_sent, reshard
 
@@ -211,7 +211,8 @@ class DiLoCo:
         self._peers.start_timer()
         self._hooks = [optimizer.register_step_pre_hook(self._before_step) for optimizer in self._inner]
         self._hooks.append(self._inner[-1].register_step_post_hook(self._after_step))
-        self._hooks += [m.register_forward_pre_hook(ModuleHook(self._before_forward)) for m in self._timed]
+        close_gap = UncopiedHook(lambda _: self._timer.close_gap())
+        self._hooks += [module.register_forward_pre_hook(close_gap) for module in self._timed]
         if self._runtime.copies > 1:
             self._hooks += InnerAverage(self._peers, self._trained(), self._inner).hooks
         return self
@@ -235,10 +236,6 @@ class DiLoCo:
 
     def _trained(self) -> list[torch.Tensor]:
         return [p for group in self._groups() for p in group["params"]]
-
-    def _before_forward(self, *_: object) -> None:
-        if not torch.compiler.is_compiling():
-            self._timer.close_gap()
 
     def _before_step(self, *_: object) -> None:
         if self._rounds.state is State.COPYING:

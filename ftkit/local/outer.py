@@ -537,12 +537,11 @@ class GivenOptimizer:
 
         Only that part's parameters get a gradient, so the optimizer skips all other parameters.
         """
-        offset = 0
-        for value in self._globals[fragment]:
-            value.grad = gradient[offset : offset + value.numel()].view(value.shape)
-            offset += value.numel()
+        values = self._globals[fragment]
+        for value, part in zip(values, torch.split(gradient, [v.numel() for v in values]), strict=True):
+            value.grad = part.view(value.shape)
         self._of[fragment].step()
-        for value in self._globals[fragment]:
+        for value in values:
             value.grad = None
 
     def state_dict(self) -> object:

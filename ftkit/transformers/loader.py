@@ -17,7 +17,7 @@ from packaging.version import Version
 
 from ftkit.accelerate.processes import Processes
 from ftkit.data.batches import Batches, planned_world_size
-from ftkit.data.proxy import LoaderProxy, inner_loader
+from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.sharding import sharder_of
 from ftkit.manager import Manager
 from ftkit.transformers.generations import PromptBatches, generates
@@ -47,10 +47,7 @@ class EpochLoader(LoaderProxy):
             is_sharded = inner_loader(loader) is loader and sharder_of(loader) is not None
             config = None if is_sharded else trainer.accelerator.dataloader_config
             self.batches = Batches(manager, loader, self._follow, name="data", splits=config)
-        try:
-            self._num_batches: int | None = len(self.batches)  # the same on all replicas
-        except TypeError:
-            self._num_batches = None
+        self._num_batches = length_of(self.batches)  # the same on all replicas
         self._num_drawn = 0
         """How many batches the running step has drawn."""
         self._is_at_end = False

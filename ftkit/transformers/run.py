@@ -94,10 +94,10 @@ class Run:
             folders = checkpoints.candidates(resume, args.output_dir)
         if self._loggers.callbacks and not is_main_process(self._manager, has_rank_zero=False):
             self._loggers.silence(self._loggers.callbacks)
-        args.ignore_data_skip = True  # the loader continues by itself
+        no_skipping = patched(args, ignore_data_skip=True)  # the loader continues by itself
         _TRAINER_LOG.addFilter(self._is_relevant)
         try:
-            with routed(self._trainer, self._processes), self._loggers:
+            with no_skipping, routed(self._trainer, self._processes), self._loggers:
                 for folder in first_rank_folders(folders):
                     try:
                         self._position = checkpoints.read_position(folder)
@@ -110,7 +110,6 @@ class Run:
                 self._position = None
                 return train(None)
         finally:
-            args.ignore_data_skip = not self._resumes_data
             _TRAINER_LOG.removeFilter(self._is_relevant)
 
     def _is_relevant(self, record: logging.LogRecord) -> bool:

@@ -101,6 +101,7 @@ class TrainerParts:
             JobMismatch: the peer holds a model or another object that this replica has not created.
         """
         trainer = self._trainer
+        device = trainer.args.device
         trainer.model.load_state_dict(state["model"])
         self._optimizer.load_state_dict(state["optimizer"])
         trainer.lr_scheduler.load_state_dict(state["scheduler"])
@@ -111,7 +112,7 @@ class TrainerParts:
         for name, callback in self._exportable():
             vars(callback).update(state["callbacks"].get(name, {}))
         for name, saved in state["tensors"].items():
-            self._assign(name, send_to_device(saved["value"], "cpu" if saved["on_host"] else self._device))
+            self._assign(name, send_to_device(saved["value"], "cpu" if saved["on_host"] else device))
         self._load_numbers(state["numbers"])
         objects, owners = self._objects(), self._owners()
         for name, saved in state["objects"].items():
@@ -122,7 +123,7 @@ class TrainerParts:
                     f"the other replicas have the attribute {name}, which does not exist on this replica; "
                     "create it in the constructor or in on_train_begin, so that its state can be loaded"
                 )
-        self._load_scores(send_to_device(state["adalora"], self._device))
+        self._load_scores(send_to_device(state["adalora"], device))
         self.unfinished = {"evaluation": state["evaluation"]} if "evaluation" in state else {}
         inside.restart_loss(trainer)  # this process has not computed the earlier steps
 
@@ -140,10 +141,6 @@ class TrainerParts:
             self._assign(name, number)
 
     # -- finding the state -------------------------------------------------------------------------------
-
-    @property
-    def _device(self) -> Any:
-        return self._trainer.args.device
 
     def _callbacks(self) -> Iterator[tuple[str, Any]]:
         """Yield each callback with a name such as `MyCallback[0]`, numbered separately for each class."""
