@@ -16,7 +16,7 @@ from torch.distributed.tensor import DTensor
 
 from ftkit.algorithms.buckets import BUCKET_BYTES, FIRST_BUCKET_BYTES, plan_buckets
 from ftkit.algorithms.sparse import restore_sparse
-from ftkit.algorithms.torch_inside import copy_all
+from ftkit.algorithms.torch_inside import copy_all, is_unused
 from ftkit.manager import Manager, passes_of, wrapper_interface
 from ftkit.runtime.state.host_copy import HostCopy
 from ftkit.runtime.step.collectives import Collective
@@ -69,8 +69,8 @@ def _not_recorded() -> AbstractContextManager[object]:
 class Bucket:
     """A set of gradients that are copied into one flat tensor and averaged with a single all-reduce.
 
-    The flat tensor is normally allocated again for each backward pass. Only a small first bucket reuses its
-    tensor.
+    The flat tensor is normally created again for each backward pass, and then becomes the memory of the
+    gradients. Only a small first bucket reuses its tensor.
     """
 
     def __init__(
@@ -122,6 +122,11 @@ class Bucket:
 
         This is False while an all-reduce may still be using the tensor.
         """
+        self._lent: torch.UntypedStorage | None = None
+        """The host memory that the last pass's gradients use, and that the next pass reuses if they are gone.
+
+        torch caches the memory of a GPU, but not of the host, where each new page costs a page fault.
+        """
         self.views: list[torch.Tensor] = []
         """For each parameter, the view of the flat tensor that holds its gradient.
 
@@ -134,7 +139,7 @@ class Bucket:
         Each gradient is divided by `divisor`. A missing gradient becomes zeros.
         """
         if not self._is_free:
-            self._flat = flat = torch.empty(self._size, dtype=self._dtype, device=self._device)
+            self._flat = flat = self._allocate()
             self.views = [flat.as_strided(size, stride, offset) for size, stride, offset in self._layout]
         self._is_free = False
         for parameter in self.parameters:
@@ -156,6 +161,12 @@ class Bucket:
                 parameter.grad = grad.resolve_conj().resolve_neg()
         self._copy(divisor)
         return self._flat
+
+    def _allocate(self) -> torch.Tensor:
+        lent, self._lent = self._lent, None
+        if lent is not None and is_unused(lent):
+            return torch.empty(0, dtype=self._dtype, device=self._device).set_(lent, 0, (self._size,), (1,))
+        return torch.empty(self._size, dtype=self._dtype, device=self._device)
 
     @property
     def gradients(self) -> torch.Tensor:
@@ -226,6 +237,8 @@ class Bucket:
                 else:
                     grad.set_(view)  # type: ignore[call-overload]
             copy_all(into, averages)
+        if self._flat.is_cpu and not into:
+            self._lent = self._flat.untyped_storage()
 
     def free(self, *, is_lost: bool) -> None:
         """Release the bucket's memory, or keep it for reuse if the bucket is small.

@@ -28,6 +28,13 @@ def at_end_of_backward(fn: Callable[[], None]) -> None:
     engine.queue_callback(fn)
 
 
+def is_unused(storage: torch.UntypedStorage) -> bool:
+    """Return whether no tensor refers to a storage."""
+    count: Any = torch._C._storage_Use_Count
+    fresh = torch.UntypedStorage(0)
+    return bool(count(storage._cdata) == count(fresh._cdata))
+
+
 def hook_gradients(parameters: Iterable[Any], arrived: Callable[[torch.Tensor], None]) -> list[Any]:
     """Call `arrived` with each parameter once its gradient is accumulated, and return the hook handles.
 

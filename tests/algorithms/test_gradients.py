@@ -158,6 +158,26 @@ def test_memory_that_a_failed_step_may_still_write_to_is_not_reused() -> None:
     assert bucket.fill() is not first
 
 
+@pytest.mark.parametrize("keep", [None, lambda g: g, torch.Tensor.detach, torch.Tensor.numpy, lambda g: g[1]])
+def test_host_memory_is_reused_only_if_the_script_has_kept_no_gradient(keep) -> None:
+    """A script may compare a step's gradients with those of the step before."""
+    weight = nn.Parameter(torch.zeros(600, 600))
+    [bucket] = make_buckets([weight])
+
+    def average(value):
+        weight.grad = torch.full_like(weight, value)
+        bucket.fill()
+        bucket.hand_out(copies=False)
+        bucket.free(is_lost=False)
+        return weight.grad.untyped_storage()
+
+    first = average(1.0)
+    kept = keep and keep(weight.grad)
+    assert (average(2.0).data_ptr() == first.data_ptr()) == (keep is None)
+    assert (weight.grad == 2).all()
+    assert keep is None or (kept == 1).all()
+
+
 def test_several_backward_passes_in_a_step_add_up() -> None:
     """The second pass starts from gradients that are already averaged and stored in the buckets."""
 
