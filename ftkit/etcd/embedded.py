@@ -20,6 +20,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import IO
 
 import msgspec
 
@@ -320,6 +321,7 @@ class Embedded:
     def __init__(self) -> None:
         self.data_dir = Path(tempfile.gettempdir()) / f"ftkit-etcd-{os.getuid()}"
         self._address = self.data_dir / "address.json"
+        self._users: IO[str] | None = None
         self.endpoints: tuple[str, ...] = ()
 
     def __enter__(self) -> Embedded:
@@ -339,9 +341,12 @@ class Embedded:
         return self
 
     def __exit__(self, *error: object) -> None:
-        with self._locked(), self._users:
+        users, self._users = self._users, None
+        if users is None:
+            return
+        with self._locked(), users:
             try:
-                fcntl.flock(self._users, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(users, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError:
                 return  # another process still uses the server
             self._stop()
