@@ -127,6 +127,12 @@ class Bucket:
 
         torch caches the memory of a GPU, but not of the host, where each new page costs a page fault.
         """
+        self._lends = False
+        """Whether `_lent` is used, which it is on the host from the second pass on.
+
+        Once glibc has seen a block of this size freed, it also keeps the memory of autograd's own gradients.
+        torch's DDP has the same effect when it rebuilds its buckets after the first pass.
+        """
         self.views: list[torch.Tensor] = []
         """For each parameter, the view of the flat tensor that holds its gradient.
 
@@ -237,8 +243,9 @@ class Bucket:
                 else:
                     grad.set_(view)  # type: ignore[call-overload]
             copy_all(into, averages)
-        if self._flat.is_cpu and not into:
+        if self._lends and not into:
             self._lent = self._flat.untyped_storage()
+        self._lends = self._flat.is_cpu
 
     def free(self, *, is_lost: bool) -> None:
         """Release the bucket's memory, or keep it for reuse if the bucket is small.

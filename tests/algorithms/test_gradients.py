@@ -171,6 +171,7 @@ def test_host_memory_is_reused_only_if_the_script_has_kept_no_gradient(keep) -> 
         bucket.free(is_lost=False)
         return weight.grad.untyped_storage()
 
+    average(0.0)
     first = average(1.0)
     kept = keep and keep(weight.grad)
     assert (average(2.0).data_ptr() == first.data_ptr()) == (keep is None)
