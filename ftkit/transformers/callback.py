@@ -128,17 +128,6 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         """End the epoch at the same step as the other replicas."""
         self._running().end_step(control)
 
-    def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Reset the tracked epoch number. It is recomputed from `global_step` after the next step."""
-        self._running().begin_epoch()
-
-    def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Skip the logging, evaluation and saving at the end of an outdated epoch.
-
-        An epoch is outdated if the other replicas are already in a later one.
-        """
-        self._running().end_epoch(control)
-
     def on_prediction_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Let a replica that has been asked to leave write a checkpoint between two evaluation batches."""
         if self._run is not None:

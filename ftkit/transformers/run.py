@@ -9,7 +9,8 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 from ftkit.accelerate.options import ddp_options
@@ -70,6 +71,8 @@ class Run:
         self._epoch: int | None = None
         """The epoch of the Trainer's loop, or None before the first step of that loop."""
         self._has_ended_epoch = False
+        self._is_outdated = False
+        """Whether the epoch that the Trainer has ended last was outdated; see `_end_epoch`."""
         self._before_evaluation: dict[str, Any] = {}
         """What a checkpoint needs to repeat the running evaluation; see `TrainerParts.unfinished`."""
         self._runtime.declare_validation()
@@ -95,9 +98,15 @@ class Run:
         if self._loggers.callbacks and not is_main_process(self._manager, has_rank_zero=False):
             self._loggers.silence(self._loggers.callbacks)
         no_skipping = patched(args, ignore_data_skip=True)  # the loader continues by itself
+        handler = self._trainer.callback_handler
+        epoch_events = patched(
+            handler,
+            on_epoch_begin=partial(self._begin_epoch, handler.on_epoch_begin),
+            on_epoch_end=partial(self._end_epoch, handler.on_epoch_end),
+        )
         _TRAINER_LOG.addFilter(self._is_relevant)
         try:
-            with no_skipping, routed(self._trainer, self._processes), self._loggers:
+            with no_skipping, epoch_events, routed(self._trainer, self._processes), self._loggers:
                 for folder in first_rank_folders(folders):
                     try:
                         self._position = checkpoints.read_position(folder)
@@ -276,20 +285,28 @@ class Run:
             replicas, planned = self._manager.num_participants(), self._manager.planned_replicas()
             self._has_warned = warn_of_passes(args.num_train_epochs, replicas, planned)
 
-    def begin_epoch(self) -> None:
-        """Reset the tracked epoch number. It is recomputed from `global_step` after the next step."""
+    def _begin_epoch(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+        """Call the callbacks' `on_epoch_begin`, unless this replica continues an epoch that has begun."""
         self._epoch, self._has_ended_epoch = None, False
+        with self._epoch_callbacks():
+            return method(*args, **kwargs)
 
-    def end_epoch(self, control: Any) -> None:
-        """Skip the logging, evaluation and saving at the end of an outdated epoch.
+    def _end_epoch(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+        """Call the callbacks' `on_epoch_end`, and let the Trainer evaluate and save, unless that is outdated.
 
-        An epoch is outdated if the other replicas are already in a later one, or if training was already
-        complete when this replica joined.
+        An epoch is outdated if this replica has received the state of a later one, or if training was already
+        complete when it joined. That state contains the effects of the epoch's end and of the next beginning.
         """
-        self._has_ended_epoch = True
-        is_outdated = self._epoch != self._loader.epoch_of_last_step and not control.should_training_stop
-        if is_outdated or self._was_complete:
+        control = self._trainer.control
+        is_left = self._epoch != self._loader.epoch_of_last_step and not control.should_training_stop
+        self._has_ended_epoch, self._is_outdated = True, is_left or bool(self._was_complete)
+        if self._is_outdated:
             control.should_log = control.should_evaluate = control.should_save = False
+        with self._epoch_callbacks():
+            return method(*args, **kwargs)
+
+    def _epoch_callbacks(self) -> AbstractContextManager[None]:
+        return patched(self._trainer.callback_handler, callbacks=[]) if self._is_outdated else nullcontext()
 
     # -- between steps -----------------------------------------------------------------------------------
 

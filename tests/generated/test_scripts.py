@@ -7,7 +7,7 @@ import pytest
 from tests.generated.checks import check, grade
 from tests.generated.judge import judge
 from tests.generated.mistakes import ports
-from tests.generated.spec import Fault, Spec, draw
+from tests.generated.spec import FRONTS, Fault, Spec, draw
 from tests.simulation.seeds import commit
 
 FRESH = 8
@@ -61,6 +61,17 @@ FOUND = {
             faults=(fault,),
         )
         for fault in (Fault("kill", 2, delay=11, victim=1), Fault("freeze", 2, delay=2, victim=1))
+    },
+    **{
+        f"a-heal-into-a-later-epoch-with-{front}": Spec(
+            front=front,
+            loader="shuffle",
+            epochs=5,
+            head=("anneal", "shrink", "history"),
+            tail=("anneal", "shrink", "validate", "history"),
+            faults=(Fault("freeze", 2, absence=3),),
+        )
+        for front in FRONTS
     },
     "sampler-of-one-rank": Spec(front="fabric", scheduler="step", planned_epochs=True),
 }

@@ -65,6 +65,7 @@ def test_a_suspended_replica_continues_in_a_later_epoch_and_becomes_the_writer(
     job.wait(lambda: not first.alive, "the first replica to die", [second], PATIENCE_S)
     (other,) = job.wait_end([second], PATIENCE_S)
     assert (other["step"], other["writes"]) == (30, True)
+    assert other["epoch_hooks"] == [3, 3]
     assert list(other["evaluated"]) == ["10", "20", "30"], "the replicas evaluate at the same steps"
     assert (tmp_path / "job" / "final" / "model.safetensors").exists()
 

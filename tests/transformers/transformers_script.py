@@ -36,6 +36,7 @@ class Die(TrainerCallback):
 
     def __init__(self, at: int, evaluating_at: int, freeze_at: int, ftkit: FtkitCallback) -> None:
         self.at, self.evaluating_at, self.freeze_at, self.ftkit = at, evaluating_at, freeze_at, ftkit
+        self.num_begun = self.num_ended = 0
 
     def on_evaluate(
         self, args: object, state: object, control: object, *, model: torch.nn.Module, **_: object
@@ -43,6 +44,12 @@ class Die(TrainerCallback):
         if state.global_step == self.evaluating_at:
             os.kill(os.getpid(), signal.SIGKILL)
         self.seen = tuple(model.seen.running_mean.tolist())
+
+    def on_epoch_begin(self, args: object, state: object, control: object, **_: object) -> None:
+        self.num_begun += 1
+
+    def on_epoch_end(self, args: object, state: object, control: object, **_: object) -> None:
+        self.num_ended += 1
 
     def on_step_begin(self, args: object, state: object, control: object, **_: object) -> None:
         if state.global_step == self.at:
@@ -118,6 +125,7 @@ def main() -> None:
         writes=trainer.is_world_process_zero(),
         prints=trainer.state.is_local_process_zero,
         seen=die.seen,
+        epoch_hooks=[die.num_begun, die.num_ended],
         weights=torch.cat([p.detach().flatten() for p in model.parameters()]).tolist(),
     )
 
