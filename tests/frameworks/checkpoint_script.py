@@ -237,10 +237,10 @@ def with_trainer(run: Run, args: argparse.Namespace) -> dict[str, Any]:
             return {"loss": run.loss(self.net, index)}
 
     class Counting(TrainerCallback, ExportableState):
-        steps = 0
+        steps = epochs = 0
 
         def state(self) -> dict[str, Any]:
-            return {"args": {}, "attributes": {"steps": self.steps}}
+            return {"args": {}, "attributes": {"steps": self.steps, "epochs": self.epochs}}
 
         def on_train_begin(self, *_: object, **__: object) -> None:
             run.watch(callback.manager)
@@ -249,6 +249,7 @@ def with_trainer(run: Run, args: argparse.Namespace) -> dict[str, Any]:
             self.steps += 1
 
         def on_epoch_end(self, _: object, state: Any, control: Any, **__: object) -> None:
+            self.epochs += 1
             control.should_training_stop |= state.epoch == args.stop_after
 
     callback = FtkitCallback()
@@ -277,8 +278,8 @@ def with_trainer(run: Run, args: argparse.Namespace) -> dict[str, Any]:
     trainer.train(resume_from_checkpoint=bool(args.own))
     run.optimizer = trainer.optimizer
     evaluated = [row["step"] for row in trainer.state.log_history if "eval_loss" in row]
-    count = trainer.pop_callback(Counting).steps
-    return {"count": count, "scale": trainer.accelerator.scaler.get_scale(), "more": evaluated}
+    counted, scale = trainer.pop_callback(Counting), trainer.accelerator.scaler.get_scale()
+    return {"count": counted.steps, "epochs": counted.epochs, "scale": scale, "more": evaluated}
 
 
 def main() -> None:

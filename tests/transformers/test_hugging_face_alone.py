@@ -171,24 +171,6 @@ def test_the_trainer_falls_back_from_a_damaged_checkpoint(name, tmp_path):
     torch.testing.assert_close(resumed.model.state_dict(), first.model.state_dict())
 
 
-def test_a_finished_training_does_not_end_its_last_epoch_again(tmp_path, monkeypatch):
-    """A callback may prune or decay the weights at the end of each epoch."""
-    from transformers import TrainerCallback
-
-    class Halves(TrainerCallback):
-        def on_epoch_end(self, args, state, control, model, **_):
-            model.weight.data /= 2
-
-    def train(**options):
-        trainer = make_trainer(tmp_path / "output", callbacks=[Halves()], save_strategy="no", **options)
-        trainer.train()
-        return trainer.model.state_dict()
-
-    monkeypatch.setenv("FTKIT_CHECKPOINT_DIR", str(tmp_path / "checkpoints"))
-    first, again = train(), train()
-    torch.testing.assert_close([first, again], [train(plain=True)] * 2)
-
-
 def test_the_trainer_does_not_start_over_if_no_checkpoint_can_be_read(tmp_path):
     make_trainer(tmp_path, max_steps=2).train()
     os.truncate(tmp_path / "checkpoint-2" / "optimizer.pt", 10)
