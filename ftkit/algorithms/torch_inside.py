@@ -29,10 +29,10 @@ def at_end_of_backward(fn: Callable[[], None]) -> None:
 
 
 def is_unused(storage: torch.UntypedStorage) -> bool:
-    """Return whether no tensor refers to a storage."""
+    """Return whether no tensor refers to a host storage, and no other process can have mapped it."""
     count: Any = torch._C._storage_Use_Count
-    fresh = torch.UntypedStorage(0)
-    return bool(count(storage._cdata) == count(fresh._cdata))
+    fresh = torch.empty(0).untyped_storage()
+    return count(storage._cdata) == count(fresh._cdata) and not storage.is_shared()
 
 
 def hook_gradients(parameters: Iterable[Any], arrived: Callable[[torch.Tensor], None]) -> list[Any]:

@@ -15,6 +15,7 @@ from torch import nn
 
 from ftkit.algorithms.gradients import Bucket, average_gradients, make_buckets
 from ftkit.algorithms.hsdp import _items_of_lists, replicate
+from ftkit.algorithms.torch_inside import is_unused
 from ftkit.errors import ConfigError
 from ftkit.manager import wrapper_interface
 from tests.conftest import wait_until
@@ -177,6 +178,13 @@ def test_host_memory_is_reused_only_if_the_script_has_kept_no_gradient(keep) -> 
     assert (average(2.0).data_ptr() == first.data_ptr()) == (keep is None)
     assert (weight.grad == 2).all()
     assert keep is None or (kept == 1).all()
+
+
+def test_memory_that_was_sent_to_another_process_is_in_use() -> None:
+    """A queue of `torch.multiprocessing` moves a gradient's storage into shared memory."""
+    own, sent = torch.ones(4).untyped_storage(), torch.ones(4).share_memory_().untyped_storage()
+    assert is_unused(own)
+    assert not is_unused(sent)
 
 
 def test_several_backward_passes_in_a_step_add_up() -> None:
