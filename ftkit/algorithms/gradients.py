@@ -171,7 +171,8 @@ class Bucket:
     def _allocate(self) -> torch.Tensor:
         lent, self._lent = self._lent, None
         if lent is not None and is_unused(lent):
-            return torch.empty(0, dtype=self._dtype, device=self._device).set_(lent, 0, (self._size,), (1,))
+            empty = torch.empty(0, dtype=self._dtype, device=self._device)
+            return empty.set_(lent, 0, (self._size,), (1,))
         return torch.empty(self._size, dtype=self._dtype, device=self._device)
 
     @property
