@@ -36,7 +36,7 @@ class Copies:
 
 @pytest.fixture
 def copies(monkeypatch: pytest.MonkeyPatch) -> Iterator[Copies]:
-    made = Copies()
+    made, counting = Copies(), threading.Lock()  # Each connection of a fetch has its own thread.
 
     class Watched(Ring):
         def __init__(self, nbytes: int) -> None:
@@ -44,13 +44,15 @@ def copies(monkeypatch: pytest.MonkeyPatch) -> Iterator[Copies]:
             made.rings.append(self)
 
         def leave(self, chunk: int, places: Sequence[tuple[torch.Tensor, int]]) -> None:
-            made.num_begun += 1
+            with counting:
+                made.num_begun += 1
             assert made.go.wait(20)
             if made.fail:
                 raise RuntimeError("the device is lost")
             super().leave(chunk, places)
-            made.num_bytes += sum(memory.numel() for memory, _ in places)
-            made.num_done += 1
+            with counting:
+                made.num_bytes += sum(memory.numel() for memory, _ in places)
+                made.num_done += 1
 
     monkeypatch.setattr("transport.state.destination.on_device", lambda memory: True)
     monkeypatch.setattr("transport.state.destination.Ring", Watched)
