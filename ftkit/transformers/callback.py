@@ -128,6 +128,12 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
         """End the epoch at the same step as the other replicas."""
         self._running().end_step(control)
 
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Accept the call of a subclass. `Run` handles this event, because it may have to withhold it."""
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Accept the call of a subclass. `Run` handles this event, because it may have to withhold it."""
+
     def on_prediction_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Let a replica that has been asked to leave write a checkpoint between two evaluation batches."""
         if self._run is not None:
