@@ -63,7 +63,7 @@ class Net(nn.Module):
 def syncs_per_step(place: Place, settings: dict[str, Any], options: list[str], depth: int) -> list[int]:
     """Train with one bucket per layer, and return the number of host synchronizations in each step."""
     net = Net(options, depth).cuda()
-    batches = torch.rand(9, 4, WIDTH).add(place.group).cuda()
+    batches = torch.rand(9, 4, WIDTH).add(place.group / 10).cuda()  # A larger offset would look sick.
     with manager(settings, digest_every=6, check_gradients="check_gradients" in options) as m:
         model: Any = net
         if place.ranks > 1:
