@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 import shutil
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,10 +20,9 @@ from ftkit.checkpoint.storage import mount_type
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.core.model import Version
 from ftkit.errors import CheckpointDamaged, StorageError
+from transport.free_memory import available_memory
 
 _PART = re.compile(r"([0-9]+)-([0-9]+)/([0-9]+)")
-_CGROUPS = Path("/sys/fs/cgroup")
-_OWN_CGROUP = Path("/proc/self/cgroup")
 _MOST_USED = 0.9
 """The fraction of the available space that snapshots may take. NCCL and data loaders need /dev/shm too."""
 
@@ -77,10 +76,9 @@ class Parts:
 
         Files in memory count against the limit of a container, which the kernel enforces by killing.
         """
-        free = [shutil.disk_usage(self.root).free]
+        room = shutil.disk_usage(self.root).free
         if mount_type(str(self.root.resolve())) == "tmpfs":
-            free += _free_memory()
-        room = min(free)
+            room = min(room, available_memory())
         for path in self.root.rglob("*.safetensors"):
             with suppress(OSError):  # Another rank is deleting it.
                 room += path.stat().st_size
@@ -89,17 +87,3 @@ class Parts:
                 f"snapshots need {nbytes / _MOST_USED / 1e6:.0f} MB in {self.root.parent}, but its size or "
                 f"the memory allows only {room / 1e6:.0f} MB"
             )
-
-
-def _free_memory() -> Iterator[int]:
-    """Yield the bytes that the host, and each limited cgroup (version 2) of this process, can still give."""
-    yield 1024 * _numbers(Path("/proc/meminfo"))["MemAvailable:"]
-    for own in re.findall(r"(?m)^0::/(.*)$", _OWN_CGROUP.read_text()):
-        for group in (Path(own), *Path(own).parents):
-            with suppress(OSError, ValueError):  # Without a limit, the file is missing or says "max".
-                used = _numbers(_CGROUPS / group / "memory.stat")
-                yield int((_CGROUPS / group / "memory.max").read_text()) - used["anon"] - used["shmem"]
-
-
-def _numbers(file: Path) -> dict[str, int]:
-    return {name: int(number) for name, number, *_ in map(str.split, file.read_text().splitlines())}

@@ -5,10 +5,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import mmap
-import re
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from pathlib import Path
 from typing import Final
 
 import torch
@@ -146,14 +144,3 @@ def copy_of(
             at += len(view)
     whole = memory_view(copy)
     return Memory(lambda start, end: iter([whole[start:end]]), copy=copy)
-
-
-def available_memory() -> int:
-    """Return the available memory in bytes: the lower of the host's and the container's free amounts."""
-    found = re.search(r"^MemAvailable:\s+(\d+) kB", Path("/proc/meminfo").read_text(), re.MULTILINE)
-    free = int(found[1]) << 10 if found is not None else 0
-    group = Path("/sys/fs/cgroup")
-    with contextlib.suppress(OSError, ValueError):  # The container has no memory limit.
-        limit, used = (group / "memory.max").read_text(), (group / "memory.current").read_text()
-        free = min(free, int(limit) - int(used))
-    return free

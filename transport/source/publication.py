@@ -22,7 +22,8 @@ import msgspec
 import numpy as np
 import torch
 
-from transport.source.memory import Memory, Withdrawn, available_memory, copy_of
+from transport.free_memory import available_memory
+from transport.source.memory import Memory, Withdrawn, copy_of
 from transport.source.visits import Mask, Visits
 from transport.state.manifest import Manifest, checksum, dump
 from transport.state.pieces import Part, Piece, parse_choice, pieces_of

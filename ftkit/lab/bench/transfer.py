@@ -19,7 +19,7 @@ from ftkit.lab.bench.figures import Progress, Row
 from ftkit.lab.bench.transfer_bytes import measure_bytes
 from ftkit.lab.bench.transfer_side import Side, Spent
 from ftkit.lab.bench.transfer_ways import WAYS
-from transport.source.memory import available_memory
+from transport.free_memory import available_memory
 
 SNAPSHOTS = ("http_snapshot", "same_host_snapshot")
 THEIRS = tuple(name for name in WAYS if name.startswith("torchft"))

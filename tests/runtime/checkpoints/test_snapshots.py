@@ -163,13 +163,7 @@ def test_an_unusable_directory_does_not_stop_training(alone, fault, monkeypatch,
         usage = shutil.disk_usage("/")._replace(free=1000)
         monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
     else:
-        limits = alone.snapshots.with_name("cgroup")
-        limits.mkdir()
-        (limits / "memory.max").write_text("5000\n")
-        (limits / "memory.stat").write_text("anon 3000\nfile 9000\nshmem 1000\n")
-        (limits / "own").write_text("0::/job/step\n")
-        monkeypatch.setattr(parts, "_CGROUPS", limits)
-        monkeypatch.setattr(parts, "_OWN_CGROUP", limits / "own")
+        monkeypatch.setattr(parts, "available_memory", lambda: 1000)
         monkeypatch.setattr(parts, "mount_type", lambda path: "tmpfs")
     assert alone.resume() == 0
     assert "could not take the snapshot of step 2" in caplog.text

@@ -1,0 +1,24 @@
+"""Tests of the available memory, which decides whether a source or a snapshot may make a copy."""
+
+import pytest
+
+from transport import free_memory
+
+
+@pytest.mark.parametrize("limited", [".", "job", "job/step"])
+def test_each_limit_counts_and_the_page_cache_is_available(limited, tmp_path, monkeypatch):
+    """A container's limit is on the root, Slurm's is on a parent, and cached files fill either."""
+    (tmp_path / "job/step").mkdir(parents=True)
+    for group in (".", "job", "job/step"):
+        (tmp_path / group / "memory.max").write_text("9000\n" if group == limited else "max\n")
+        (tmp_path / group / "memory.current").write_text("9000\n")
+        (tmp_path / group / "memory.stat").write_text("anon 3000\nfile 6000\nshmem 1000\n")
+    (tmp_path / "own").write_text("0::/job/step\n")
+    monkeypatch.setattr(free_memory, "_CGROUPS", tmp_path)
+    monkeypatch.setattr(free_memory, "_OWN_CGROUP", tmp_path / "own")
+    assert free_memory.available_memory() == 5000
+
+
+def test_a_kernel_without_cgroups_has_the_memory_of_the_host(tmp_path, monkeypatch):
+    monkeypatch.setattr(free_memory, "_OWN_CGROUP", tmp_path / "missing")
+    assert free_memory.available_memory() > 1 << 20
