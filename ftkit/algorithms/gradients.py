@@ -252,7 +252,7 @@ class Bucket:
         """Release the bucket's memory, or keep it for reuse if the bucket is small.
 
         After a failed step (`is_lost`), the memory is never reused, because a collective may still write to
-        it.
+        it. Host memory that `hand_out` has given to the gradients stays allocated for the next pass.
         """
         self._is_free = self._keeps_memory and not is_lost
         if self._is_free:
