@@ -74,11 +74,12 @@ class Feed(Closing):
             if error is not None and not isinstance(error, EtcdError):
                 raise FtkitError("the dashboard failed; this is an error in ftkit") from error
             if now >= self._stale_at:
+                began = time.thread_time()
                 trouble = str(error) if now >= since + TROUBLE_S else ""
                 self._latest = self._board.snapshot(now, time.time(), trouble, self._space)
                 # Snapshots of a job with thousands of members are slow. Spend at most a tenth of a core on
-                # them.
-                self._stale_at = now + max(REST_S, 10 * (time.monotonic() - now))
+                # them. Only CPU time counts, or a suspended process would show an old snapshot for long.
+                self._stale_at = now + max(REST_S, 10 * (time.thread_time() - began))
             return self._latest
 
     def _measure_etcd(self) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ftkit.core.model import Abort, Policy
-from ftkit.dashboard.board import Snapshot
+from ftkit.dashboard.board import Board, Snapshot
 from ftkit.dashboard.feed import REST_S, Feed
 from ftkit.errors import FtkitError
 from ftkit.etcd.client import Etcd, EtcdSettings
@@ -32,6 +32,21 @@ def test_the_feed_shows_the_job_and_each_change(etcd: Etcd, job: str, put: Put) 
         eventually(lambda: now(feed).state != "training", "the abort is shown")
         etcd.delete(f"/ftkit/{job}/members/t1")
         eventually(lambda: {r.state for r in now(feed).rows} == {"in epoch", "suspect"}, "t1 is a suspect")
+
+
+@pytest.mark.usefixtures("training")
+def test_a_suspension_during_a_snapshot_does_not_freeze_the_view(etcd, job, monkeypatch):
+    """The dashboard would otherwise show a stopped job as training, for ten times the suspension."""
+    build = Board.snapshot
+
+    def suspended(*args):
+        time.sleep(0.5)
+        return build(*args)
+
+    with Feed(etcd, job, Policy()) as feed:
+        monkeypatch.setattr(Board, "snapshot", suspended)
+        first = now(feed)
+        assert now(feed) is not first
 
 
 @pytest.mark.usefixtures("training")

@@ -70,11 +70,17 @@ def test_an_alarm_is_reported_although_the_database_is_almost_empty(own_etcd, al
             request = rpc.AlarmRequest(action=action, memberID=member, alarm=getattr(rpc, alarm))
             etcd.channel.call(lambda client: client.maintenancestub.Alarm, request)
 
+        def wait_for(health):
+            try:
+                wait_until(lambda: feed.snapshot().health == health)
+            except AssertionError:
+                pytest.fail(f"the job did not become {health}: {feed.snapshot()}")
+
         for key, value in running("t0").items():
             etcd.put(f"/ftkit/j/{key}", encode(value))
-        wait_until(lambda: feed.snapshot().health == "healthy")
+        wait_for("healthy")
         switch(rpc.AlarmRequest.ACTIVATE)
-        wait_until(lambda: feed.snapshot().health == "at-risk")
+        wait_for("at-risk")
         assert "alarm disarm" in feed.snapshot().warnings[0]
         flags = ("--etcd", own_etcd.url, "--job", "j")
         assert main(["doctor", "--no-torch", *flags]) == 1
@@ -85,7 +91,7 @@ def test_an_alarm_is_reported_although_the_database_is_almost_empty(own_etcd, al
         assert "alarm disarm" in shown
         assert ("etcdctl compact" in shown) == ("etcdctl defrag" in shown) == (alarm == "NOSPACE")
         switch(rpc.AlarmRequest.DEACTIVATE)
-        wait_until(lambda: feed.snapshot().health == "healthy")
+        wait_for("healthy")
 
 
 @pytest.mark.slow
