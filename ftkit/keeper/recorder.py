@@ -178,7 +178,8 @@ class Recorder:
                     kind, gone.how, replica=name, incarnation=start, host=gone.host, step=gone.version.step
                 )
             case ev.Changed(section="members") | ev.Listed(section="members"):
-                was, self._is_registered = self._is_registered, self._settings.replica_id in seen.members
+                was, record = self._is_registered, seen.members.get(self._settings.replica_id)
+                self._is_registered = record is not None and record.incarnation == self._incarnation
                 if was and not self._is_registered:
                     self.trouble("lease", "its lease has expired or was revoked")
             case ev.Changed(section="epoch") | ev.Listed(section="epoch") if self._quorum is not None:

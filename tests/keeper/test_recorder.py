@@ -20,7 +20,7 @@ from ftkit.telemetry.event_log import read
 
 @pytest.mark.parametrize("exits", [False, True])
 def test_a_lease_that_ends_after_the_exit_is_no_fault(etcd_url, job, exits):
-    seen = SimpleNamespace(members={"a": None})
+    seen = SimpleNamespace(members={"a": SimpleNamespace(incarnation="1")})
     with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
         folder = EtcdFolder(etcd, JobKeys(job))
         log = recorder.Recorder(Settings.resolve(etcd=etcd_url, job=job, replica_id="a"), "1", seen, folder)
@@ -34,6 +34,23 @@ def test_a_lease_that_ends_after_the_exit_is_no_fault(etcd_url, job, exits):
         log.handled(ev.Listed("members"))
         log.close()
         assert [event.kind for event in read(folder)[0]] == ["exit" if exits else "lease"]
+
+
+@pytest.mark.parametrize(
+    ("holders", "kinds"), [("0-", []), ("0-1", []), ("0-1-", ["lease"]), ("12", ["lease"])]
+)
+def test_only_the_lease_of_this_start_can_be_lost(etcd_url, job, holders, kinds):
+    """After a lost host, a restart waits until its predecessor's lease expires, which is no further fault."""
+    seen = SimpleNamespace()
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
+        folder = EtcdFolder(etcd, JobKeys(job))
+        log = recorder.Recorder(Settings.resolve(etcd=etcd_url, job=job, replica_id="a"), "1", seen, folder)
+        for holder in holders:
+            seen.members = {} if holder == "-" else {"a": SimpleNamespace(incarnation=holder)}
+            log._looked_at = time.monotonic()
+            log.handled(ev.Listed("members"))
+        log.close()
+        assert [event.kind for event in read(folder)[0]] == kinds
 
 
 def test_a_joiner_that_hangs_in_its_first_step_writes_that_to_the_directory(etcd_url, job, tmp_path):
