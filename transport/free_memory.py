@@ -8,20 +8,29 @@ from pathlib import Path
 
 _CGROUPS = Path("/sys/fs/cgroup")
 _OWN_CGROUP = Path("/proc/self/cgroup")
+_MEMINFO = Path("/proc/meminfo")
+# For each version of cgroups: the controller's folder, its limit file, and the counters of memory in use.
+_CONTROLLERS = {
+    "": ("memory.max", ("anon", "shmem")),
+    "memory": ("memory.limit_in_bytes", ("total_rss", "total_shmem")),
+}
 
 
 def available_memory() -> int:
-    """Return the bytes that the host and every limited cgroup (version 2) of this process can still give.
+    """Return the bytes that the host and every limited cgroup of this process can still give.
 
     The page cache counts as available. It fills a container's limit once the job has read enough data.
     """
-    free = 1024 * _numbers(Path("/proc/meminfo"))["MemAvailable:"]
-    for own in re.findall(r"(?m)^0::/(.*)$", _OWN_CGROUP.read_text() if _OWN_CGROUP.exists() else ""):
+    host = _numbers(_MEMINFO)
+    free = 1024 * host.get("MemAvailable:", host["MemFree:"])
+    cgroups = _OWN_CGROUP.read_text() if _OWN_CGROUP.exists() else ""
+    for controller, own in re.findall(r"(?m)^\d+:(memory|):/(.*)$", cgroups):
+        limit, counters = _CONTROLLERS[controller]
         for group in (Path(own), *Path(own).parents):
+            folder = _CGROUPS / controller / group
             with suppress(OSError, ValueError):  # Without a limit, the file is missing or says "max".
-                used = _numbers(_CGROUPS / group / "memory.stat")
-                limit = int((_CGROUPS / group / "memory.max").read_text())
-                free = min(free, limit - used["anon"] - used["shmem"])
+                used = _numbers(folder / "memory.stat")
+                free = min(free, int((folder / limit).read_text()) - sum(used.get(c, 0) for c in counters))
     return free
 
 

@@ -19,6 +19,26 @@ def test_each_limit_counts_and_the_page_cache_is_available(limited, tmp_path, mo
     assert free_memory.available_memory() == 5000
 
 
+@pytest.mark.parametrize("limited", [".", "job", "job/step"])
+def test_a_limit_of_cgroup_version_1_counts(limited, tmp_path, monkeypatch):
+    """Such a host also lists an empty hierarchy of version 2, and writes no limit as a huge number."""
+    (tmp_path / "memory/job/step").mkdir(parents=True)
+    for group in (".", "job", "job/step"):
+        folder = tmp_path / "memory" / group
+        (folder / "memory.limit_in_bytes").write_text("9000\n" if group == limited else f"{2**63 - 4096}\n")
+        (folder / "memory.stat").write_text("rss 10\ntotal_cache 6000\ntotal_rss 3000\ntotal_shmem 1000\n")
+    (tmp_path / "own").write_text("5:devices:/other\n4:memory:/job/step\n0::/\n")
+    monkeypatch.setattr(free_memory, "_CGROUPS", tmp_path)
+    monkeypatch.setattr(free_memory, "_OWN_CGROUP", tmp_path / "own")
+    assert free_memory.available_memory() == 5000
+
+
+def test_a_kernel_that_does_not_estimate_available_memory_has_its_free_memory(tmp_path, monkeypatch):
+    (tmp_path / "meminfo").write_text("MemTotal:  9 kB\nMemFree:  2 kB\n")
+    monkeypatch.setattr(free_memory, "_MEMINFO", tmp_path / "meminfo")
+    assert free_memory.available_memory() == 2048
+
+
 def test_a_kernel_without_cgroups_has_the_memory_of_the_host(tmp_path, monkeypatch):
     monkeypatch.setattr(free_memory, "_OWN_CGROUP", tmp_path / "missing")
     assert free_memory.available_memory() > 1 << 20
