@@ -4,6 +4,7 @@ With `original`, it is the script for torchrun. With `steps`, it draws its batch
 """
 
 import copy
+import functools
 import os
 import random
 import sys
@@ -84,11 +85,18 @@ def train(batch, rate=None):
     (loss_of(batch) * (2 if has("loss-scale") else 1)).backward()
     optimizer.step()
     scheduler.step()
+    if has("lazy-log") and (manager.is_checkpoint_writer() or not optimizer.committed):
+        log_file()  # A survivor opens it only once, in the step in which it loses the writer.
     if has("original") or has("unguarded-ema") or optimizer.committed:
         for number, (average, weight) in enumerate(zip(ema.parameters(), model.parameters(), strict=True)):
             average.lerp_(weight.detach(), 0.01)
             if has("ema-in-a-list"):
                 shadow[number] = 0.99 * shadow[number] + 0.01 * weight.data
+
+
+@functools.cache
+def log_file():
+    return os.open("log.txt", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
 
 
 def draw(size):

@@ -47,6 +47,7 @@ def check(tmp_path, monkeypatch, capsys, fork_server):
         pytest.param((), "no-deterministic-kernel", marks=extended, id="no-deterministic-kernel"),
         pytest.param((), "steps", marks=extended, id="steps"),
         pytest.param((), "steps numpy", marks=extended, id="numpy"),
+        pytest.param((), "steps lazy-log", marks=slow, id="lazy-log"),
         pytest.param((), "whole-passes", marks=extended, id="whole-passes"),
         pytest.param(("--nproc-per-group", 2), "", marks=extended, id="two-ranks"),
         pytest.param(("--groups", 3), "", marks=extended, id="three-groups"),

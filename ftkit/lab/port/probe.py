@@ -143,7 +143,9 @@ class Probe(Recorder, Feature):
         step = loader_interface(self._manager).current_step()
         if 0 <= self.plan.fault_step <= step:
             self._is_after_fault = True
+            written = {} if self._is_restart else self.update.written
             self.begin(self.plan.updates_before.get(step, self.update.index))
+            self.update.written = written  # A survivor does not open its log a second time.
 
     def on_vote(self) -> None:
         """Kill the victim at the end of its step, so that the survivors see that step fail."""
