@@ -39,6 +39,8 @@ from ftkit.etcd.embedded import EtcdServer
 
 JOB = "scale"
 STATS_S = 10.0
+RECENT_S = 10.0
+"""The least number of seconds between two renewals of the second lease, which holds a member's recent key."""
 SETTLE_S = 3.0
 WAVE = 100
 """The number of members that start at a time. On a few CPUs, a thousand at once would starve etcd."""
@@ -251,10 +253,11 @@ def steady(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.
     keepers = workers.cpu() - cpu
     per_s = {name: value / seconds for name, value in more.items()}
     keep_alives, stats = per_s["requests LeaseKeepAlive"], per_s["requests Put"]
+    period_s = args.lease_ttl / 3
     return {
         "steady_requests_per_s": requests(per_s),
         "steady_bytes_per_s": per_s["bytes in"] + per_s["bytes out"],
-        "keep_alives_of_allowed": keep_alives / (num / (args.lease_ttl / 3)),
+        "keep_alives_of_allowed": keep_alives / (num / period_s + num / max(period_s, RECENT_S)),
         "stats_of_allowed": stats / (num / STATS_S),
         "other_requests_per_s": requests(per_s) - keep_alives - stats,
         "steady_etcd_cpu": per_s["cpu"],

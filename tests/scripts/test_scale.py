@@ -15,7 +15,7 @@ NUM = 10
 
 @pytest.mark.slow
 def test_a_small_job_is_measured() -> None:
-    words = ["--members", str(NUM), "--steady", "2", "--deaths", "1", "--joiners", "3", "--json"]
+    words = ["--members", str(NUM), "--steady", "15", "--deaths", "1", "--joiners", "3", "--json"]
     ran = subprocess.run([sys.executable, str(SCRIPT), *words], capture_output=True, text=True, check=False)
     assert ran.stdout, ran.stderr
     [row] = json.loads(ran.stdout)["rows"]
@@ -27,6 +27,7 @@ def test_a_small_job_is_measured() -> None:
     assert row["death_bytes"] > 60 * NUM * NUM, "every member is notified about every member"
     assert row["join_epochs"] >= 1
     assert row["other_requests_per_s"] == 0, "an idle job makes no other requests"
+    assert 0.5 < row["keep_alives_of_allowed"] < 1.5, "the allowance counts both leases of a member"
 
 
 @pytest.mark.timeout(600)
