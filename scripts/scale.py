@@ -253,13 +253,14 @@ def steady(workers: Workers, etcd: EtcdServer, names: list[str], args: argparse.
     keepers = workers.cpu() - cpu
     per_s = {name: value / seconds for name, value in more.items()}
     keep_alives, stats = per_s["requests LeaseKeepAlive"], per_s["requests Put"]
+    others = requests(more) - more["requests LeaseKeepAlive"] - more["requests Put"]
     period_s = args.lease_ttl / 3
     return {
         "steady_requests_per_s": requests(per_s),
         "steady_bytes_per_s": per_s["bytes in"] + per_s["bytes out"],
         "keep_alives_of_allowed": keep_alives / (num / period_s + num / max(period_s, RECENT_S)),
         "stats_of_allowed": stats / (num / STATS_S),
-        "other_requests_per_s": requests(per_s) - keep_alives - stats,
+        "other_requests_per_s": others / seconds,
         "steady_etcd_cpu": per_s["cpu"],
         "steady_keeper_cpu_per_member": keepers / seconds / num,
     }
