@@ -16,6 +16,8 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
+from ftkit.core.exits import Failure, failure_of
+
 T = TypeVar("T")
 
 SCHEMA = 5
@@ -259,6 +261,12 @@ class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How many restarts in a row have failed in this way without getting further; see `core/failures.py`."""
     reached_end: Finished | None = None
     """The end of this replica's loop. Unlike the key `finished`, it only prevents a start from step 0."""
+    failure: Failure | None = None
+
+    @property
+    def cause(self) -> Failure:
+        """How the replica has ended, even if an earlier release has written this notice."""
+        return failure_of(self.failure, self.how, self.host)
 
     def proves(self, incarnation: str) -> bool:
         """Return whether this notice shows that a particular start of the replica has ended.

@@ -12,6 +12,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from ftkit.core.exits import Failure
 from ftkit.core.goodput import Totals
 
 _MOST_NAMES = 8
@@ -71,6 +72,8 @@ class Exiting(msgspec.Struct, frozen=True, tag="ends"):
     """The rank that has failed first, if one has. A rank that hangs may only be waiting for another."""
     directory: str | None = None
     """The job's `checkpoint_dir`, in whose event log the launcher records a later failure."""
+    failure: Failure | None = None
+    """How the group has ended. After a graceful exit, its kind is `LEFT`."""
 
 
 class Saved(msgspec.Struct, frozen=True, tag="saved"):
@@ -130,10 +133,13 @@ class StatusWriter:
         repeats: int = 0,
         failed_rank: int | None = None,
         directory: str | None = None,
+        failure: Failure | None = None,
     ) -> None:
         """Report that the group is exiting, and its last step."""
         self.send(
-            Exiting(self._group, max(0, step), finished, asked, totals, repeats, failed_rank, directory)
+            Exiting(
+                self._group, max(0, step), finished, asked, totals, repeats, failed_rank, directory, failure
+            )
         )
 
     def saved(self, step: int | None, error: str, failed_step: int | None = None) -> None:

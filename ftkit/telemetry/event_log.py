@@ -21,6 +21,7 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from ftkit.core.exits import Failure
 from ftkit.core.goodput import Totals
 
 logger = logging.getLogger(__name__)
@@ -57,6 +58,12 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     * `wipe`: etcd has lost its data.
     * `trimmed`: the log has lost its oldest events.
 
+    The launchers write these:
+
+    * `verdict`: what a group's nodes have concluded about a failed start. It overrides the keeper's view.
+    * `health`: a host has failed its health check.
+    * `retired`: a host has left its group for good.
+
     The trainers add others through `Quorums.log_event`.
     """
 
@@ -81,6 +88,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     waited_s: float = 0.0
     """How long the members had waited for the quorum."""
     totals: Totals | None = None
+    failure: Failure | None = None
 
 
 _ENCODER, _DECODER = msgspec.json.Encoder(), msgspec.json.Decoder(Event)
