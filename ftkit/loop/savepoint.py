@@ -71,14 +71,18 @@ class Savepoint:
             if isinstance(value, _CONTAINERS):
                 self.copies[id(value)] = value, dict(value) if isinstance(value, dict) else list(value)
             elif _is_array(value):
-                size, is_tensor = math.prod(value.shape) * value.itemsize, isinstance(value, torch.Tensor)
-                if size < below or not is_tensor:
-                    content = value.detach().to(self._device, copy=True) if is_tensor else value.copy()
-                    self.copies[id(value)] = value, content
-                    self.nbytes += size
+                size = math.prod(value.shape) * value.itemsize
+                if size < below or not isinstance(value, torch.Tensor):
+                    self._copy(value, size)
             if not constants.issuperset(map(type, parts := _parts(value))):
                 waiting += parts
         return self
+
+    def _copy(self, value: Any, size: int) -> None:
+        """Remember the content of a tensor or an array of `size` bytes."""
+        content = value.detach().to(self._device, copy=True) if torch.is_tensor(value) else value.copy()
+        self.copies[id(value)] = value, content
+        self.nbytes += size
 
     def restore(self) -> None:
         """Give each object its content back, and then load the states in the order of their addition."""
