@@ -15,6 +15,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import FRESH, Abort, Departed, Finished, Quorum, Record, Run, Ticket, Version
 
 Section = Literal["members", "tickets", "epoch", "abort", "departed", "control", "finished"]
@@ -158,6 +159,7 @@ class Died(msgspec.Struct, frozen=True):
 
     how: str
     version: Version = FRESH
+    failure: Failure = Failure(Kind.CRASH)
 
 
 class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
@@ -170,6 +172,7 @@ class Goodbye(msgspec.Struct, frozen=True, kw_only=True, tag="goodbye"):
     """
 
     how: str = "left"
+    failure: Failure = Failure(Kind.LEFT)
     version: Version = FRESH
     planned: bool = False
     """Whether the other members agreed, at the end of this group's last step, to continue without it."""
@@ -386,6 +389,8 @@ class AbortWork(msgspec.Struct, frozen=True, tag="abort"):
     why: str
     left_out: bool = False
     """Whether the other members have continued without this group, which must then discard its step."""
+    graceful: bool = False
+    """Whether the quorum has ended only because members have left it as planned."""
 
 
 class Suspects(msgspec.Struct, frozen=True, tag="suspects"):

@@ -70,7 +70,9 @@ _HARDWARE_TEXT = re.compile(
     r"|NCCL communicator was aborted|\bECC error|Error \[CUDA\]|No CUDA GPUs are|no NVIDIA driver",
     re.IGNORECASE,
 )
-_PEER_TEXT = re.compile(r"gloo/transport/|Gloo connectFullMesh failed|Connection closed by peer")
+_PEER_TEXT = re.compile(
+    r"gloo/transport/|Gloo connectFullMesh failed|Connection closed by peer|a rank of this group has stopped"
+)
 
 
 def kind_of_exception(class_name: str, message: str) -> Kind:
@@ -108,4 +110,4 @@ def failure_of(stored: Failure | None, text: str, host: str = "") -> Failure:
     number, error, word = found.groups("")
     kind = kind_of_exception(error, "") if error else _OLD_KINDS.get(word, Kind.CRASH)
     rank = int(number) if number and kind is not Kind.HANG else None  # It may have waited for another rank.
-    return Failure(kind, host if not number or rank == 0 else "", rank, error=error)
+    return Failure(kind, host, rank, error=error)

@@ -5,6 +5,7 @@ A restart helps only after a fault. The records are in etcd, so the answers hold
 
 from __future__ import annotations
 
+from ftkit.core.exits import Failure, Kind, failure_of
 from ftkit.core.model import Departed, Finished
 from ftkit.core.quorum import View, exit_reason
 from ftkit.core.seen import Seen
@@ -12,23 +13,26 @@ from ftkit.core.seen import Seen
 MOST_REPEATS = 3
 """The number of restarts in a row that may fail in the same way, without progress, before they end."""
 
-_OUTSIDE = ("QuorumTimeout", "HealError", "KeeperError", "GroupError", "StorageError", "Etcd")
-"""The errors whose cause lies outside the script, and may pass."""
-
 
 def is_script_failure(how: str) -> bool:
     """Return whether `Departed.how` blames the script, rather than a signal, a peer, etcd or the storage."""
-    is_outside = how.removeprefix("raised ").startswith(_OUTSIDE)
-    return how.startswith(("raised ", "gave up: ")) and not is_outside
+    return failure_of(None, how).kind.blames_script
 
 
-def count_repeats(before: Departed | None, how: str, step: int) -> int:
+def may_spoil_result(failure: Failure) -> bool:
+    """Return whether a writer that has failed after training may have raised in the code that saves."""
+    is_from_torch = failure.error in ("RuntimeError", "DistNetworkError", "DistStoreError")
+    return failure.kind.blames_script or failure.kind is Kind.HARDWARE or is_from_torch
+
+
+def count_repeats(before: Departed | None, failure: Failure, step: int) -> int:
     """Return how many restarts in a row have failed like the start before them, and have got no further.
 
-    A member exits at `step` for the reason `how`. `before` is the record of its previous exit.
+    A member exits at `step` with `failure`. `before` is the record of its previous exit.
     """
-    # After the second colon, `how` quotes an error's message, which may vary.
-    if before is None or before.how.split(":")[:2] != how.split(":")[:2] or not is_script_failure(how):
+    if before is None or not failure.kind.blames_script:
+        return 0
+    if (before.cause.kind, before.cause.error) != (failure.kind, failure.error):
         return 0
     return before.repeats + 1 if 0 <= step <= before.version.step else 0
 
@@ -43,7 +47,12 @@ def missing_proof(view: View, replica_id: str, incarnation: str) -> Departed | N
     entry = None if view.quorum is None else view.quorum.entry(replica_id)
     if entry is None or entry.incarnation != incarnation or exit_reason(view, entry) is not None:
         return None
-    return Departed(replica_id=replica_id, incarnation=incarnation, how="lost the node of its keeper")
+    return Departed(
+        replica_id=replica_id,
+        incarnation=incarnation,
+        how="lost the node of its keeper",
+        failure=Failure(Kind.LOST),
+    )
 
 
 def exit_of_writer(seen: View) -> Departed | None:
@@ -58,7 +67,7 @@ def exit_of_writer(seen: View) -> Departed | None:
 def unconfirmed_end(seen: Seen) -> Finished | None:
     """Return the end of training that a member of the last quorum has reached, if the writer has failed."""
     writer = exit_of_writer(seen)
-    if seen.quorum is None or (writer is not None and writer.how == "left"):
+    if seen.quorum is None or (writer is not None and writer.cause.kind is Kind.LEFT):
         return None
     for gone in seen.departed.values():
         if gone.reached_end is not None and seen.quorum.names(gone.replica_id, gone.incarnation):
@@ -76,9 +85,9 @@ def _failure_of(writer: Departed, finished: Finished | None) -> str | None:
     # A peer that has recorded the end may have saved in place of a writer that was killed.
     is_recorded = finished is not None and finished.version >= writer.version
     is_late_bug = (
-        finished is not None and finished.version == writer.version and is_script_failure(writer.how)
+        finished is not None and finished.version == writer.version and may_spoil_result(writer.cause)
     )
-    if writer.how == "left" or (is_recorded and not is_late_bug):
+    if writer.cause.kind is Kind.LEFT or (is_recorded and not is_late_bug):
         return None
     return (
         f"training has ended at step {writer.version.step}, but the rest of the script has failed on "

@@ -6,6 +6,7 @@ The functions are pure. The state machine decides what follows from their answer
 from __future__ import annotations
 
 from ftkit.core import events as ev
+from ftkit.core.exits import Kind
 from ftkit.core.failures import unconfirmed_end
 from ftkit.core.model import FRESH, Abort, Finished, Quorum, Run, Ticket, Version
 from ftkit.core.quorum import exit_reason, is_live, pending_ticket
@@ -63,6 +64,20 @@ def end_of(
         if how is not None and (following is None or following.names(entry.replica_id, entry.incarnation)):
             return f"{entry.replica_id} is gone: {how}"
     return None
+
+
+def has_ended_gracefully(seen: Seen, quorum: Quorum, following: Quorum | None) -> bool:
+    """Return whether members have left `quorum` as planned, and none has failed; see `end_of`.
+
+    A member that leaves without a plan aborts the quorum itself.
+    """
+    kinds = {
+        name: gone.cause.kind
+        for name, gone in seen.departed.items()
+        if quorum.names(name, gone.incarnation) and (following or quorum).names(name, gone.incarnation)
+    }
+    is_unplanned = seen.abort is not None and seen.abort.epoch >= quorum.id and seen.abort.by in kinds
+    return set(kinds.values()) == {Kind.LEFT} and not is_unplanned
 
 
 def is_graceful_exit(why: str) -> bool:

@@ -17,9 +17,10 @@ import math
 import msgspec
 
 from ftkit.core import events as ev
-from ftkit.core.failures import count_repeats, exit_of_writer, is_script_failure
+from ftkit.core.failures import count_repeats, exit_of_writer, may_spoil_result
 from ftkit.core.judge import (
     end_of,
+    has_ended_gracefully,
     has_finished,
     has_job_restarted,
     is_held_elsewhere,
@@ -239,7 +240,9 @@ class Member:
     def repeats(self, end: ev.Died | ev.Goodbye) -> int:
         """Return how many restarts in a row have ended like `end`, each after joining a quorum."""
         return (
-            0 if self.last_quorum is None else count_repeats(self._previous_exit, end.how, end.version.step)
+            0
+            if self.last_quorum is None
+            else count_repeats(self._previous_exit, end.failure, end.version.step)
         )
 
     def is_missed(self) -> bool:
@@ -352,6 +355,7 @@ class Member:
             incarnation=self.incarnation,
             earlier=self.seen.earlier(self.replica_id, self.incarnation),
             how=event.how,
+            failure=event.failure,
             host="" if self.record is None else self.record.host,
             version=event.version,
             repeats=self.repeats(event),
@@ -386,7 +390,7 @@ class Member:
             return out
         if self.departed is not None:  # the proof of death also aborts the quorum, unless that is known
             writer = exit_of_writer(View(quorum=self.seen.quorum, departed={self.replica_id: self.departed}))
-            lasts = writer is not None and is_script_failure(writer.how)
+            lasts = writer is not None and may_spoil_result(writer.cause)
             self._emit("depart", ev.Depart(self.departed, self._missing_abort(), self._finished, lasts))
             return out
         if self.seen.is_complete():
@@ -588,7 +592,8 @@ class Member:
                 why = self._frozen_how
             if why is not None:
                 self._over[quorum.id] = left_out
-                self._out.append(ev.AbortWork(quorum.id, why, left_out))
+                is_graceful = has_ended_gracefully(self.seen, quorum, self.following)
+                self._out.append(ev.AbortWork(quorum.id, why, left_out, is_graceful))
             else:
                 self._doubt(quorum)
 

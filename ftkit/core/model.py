@@ -251,6 +251,7 @@ class Departed(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     how: str = ""
     """How the replica ended, for example `exit 1`, `SIGKILL`, `left` or `evicted`."""
     host: str = ""
+    """The host of rank 0. `cause` has the host that has failed."""
     version: Version = FRESH
     earlier: str = ""
     """The id of the replica's process from before a restart, if the current quorum still lists that id.

@@ -175,7 +175,7 @@ class _Story:
             self._open.pop((event.replica, event.incarnation), None)
         elif kind == "finished":
             self._finished, self.step = Finished(version=Version(0, event.step or 0)), event.step
-        elif kind not in ("ended", "trimmed"):
+        elif kind not in ("ended", "trimmed", "nodes"):
             note = Note(event.time, kind, event.step, event.text)
             self.notes.setdefault((kind, event.step, event.text), note)
             self._non_finite_at = event.step if kind == "non-finite" else self._non_finite_at

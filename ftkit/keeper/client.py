@@ -15,6 +15,7 @@ import logging
 import os
 import select
 import subprocess
+import sys
 import threading
 import time
 import uuid
@@ -378,6 +379,7 @@ class KeeperClient:
             parent=os.getpid(),
             launch=launch_pipe(),
             takeover=takeover,
+            fsspec_conf=_fsspec_conf(),
         )
         process = self._process = spawn()
         assert process.stdin is not None
@@ -430,6 +432,15 @@ _outliving: list[subprocess.Popen[bytes]] = []
 Python emits a ResourceWarning if the `Popen` object of a running process is freed. This list keeps those
 objects alive.
 """
+
+
+def _fsspec_conf() -> dict[str, object]:
+    """Return the script's `fsspec.config.conf`, without the protocols whose options JSON cannot hold."""
+    found = {}
+    for protocol, options in getattr(sys.modules.get("fsspec.config"), "conf", {}).items():
+        with contextlib.suppress(TypeError):  # The keeper warns if it then cannot write the event log.
+            found[protocol] = msgspec.json.decode(msgspec.json.encode(options, enc_hook=os.fspath))
+    return found
 
 
 def _absolute(settings: Settings) -> Settings:

@@ -19,6 +19,7 @@ import msgspec
 
 from ftkit import errors
 from ftkit.core import events as ev
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.failures import failure_after_training
 from ftkit.core.goodput import Totals
 from ftkit.core.hang import Verdict
@@ -157,7 +158,9 @@ class Keeper:
             on_admitted=self._on_admitted,
             on_error=self._on_error,
         )
-        self._recorder = Recorder(settings, self._incarnation, self._core.seen, EtcdFolder(etcd, self._keys))
+        self._recorder = Recorder(
+            settings, self._incarnation, self._core.seen, EtcdFolder(etcd, self._keys), request.fsspec_conf
+        )
         self._hangs = HangMonitor(settings, self._core.member, self._core.feed_now)
         self._absentees = Absentees(self._loop, self._core)
         self._reach = Reachability(
@@ -178,6 +181,7 @@ class Keeper:
             self._loop,
             self._on_end,
             self._on_stop,
+            self._on_hang,
             freeze_grace=settings.freeze_grace,
             progress_timeout=settings.progress_timeout,
             read=self._read_progress,
@@ -306,6 +310,7 @@ class Keeper:
         if self._is_local(hello) and not self._liveness.reports(hello.rank):
             self._liveness.add(hello.rank, hello.pid)
         if self._group.complete:
+            self._recorder.runs_on(self._group.hosts())
             self._tell_waiting(f"waiting for etcd at {self._etcd.channel.where}")
             ready = msgspec.structs.replace(self._group.ready(), num_started=self._setup.num_started)
             self._core.join(ready, self._admission())
@@ -391,7 +396,7 @@ class Keeper:
                 self._checkpoints.hear(message)
                 self._recorder.saved(message)
             case msg.Note():
-                self._recorder.hear(message)
+                self._recorder.hear(message, rank)
             case msg.Renewal():
                 self._lock_key.write(message, self._core.lease.id)
             case msg.AskRenewal():
@@ -399,7 +404,7 @@ class Keeper:
             case msg.AskSources():
                 self._tell_sources(peer, rank)
             case ev.Goodbye():
-                self._group.goodbyes[rank] = message
+                self._group.leave(rank, message)
                 if not message.planned:
                     self._loop.call_later(_FOLLOW_S, self._follow)
                 self._feed_goodbye()
@@ -440,7 +445,11 @@ class Keeper:
         if not self._is_ending:
             self._tell_all(msg.Refused(error=errors.ConfigError.__name__, message=message))
             address = host_of(self._group.hellos[0].rendezvous)
-            self._end(ev.Died(how=f"its peers could not reach {address}"))
+            self._end(
+                ev.Died(
+                    how=f"its peers could not reach {address}", failure=self._group.locate(Kind.CRASH, [0])
+                )
+            )
 
     def _feed_goodbye(self) -> None:
         goodbye = self._group.goodbye()
@@ -565,7 +574,7 @@ class Keeper:
         if rank not in self._group.goodbyes:
             logger.info("rank %d: %s", rank, why)
             wait_s = _EXIT_STATUS_S if self._liveness.reports(rank) else 0.0
-            self._loop.call_later(wait_s, self._die, "connection lost", rank)
+            self._loop.call_later(wait_s, self._on_end, rank, "connection lost")
 
     def _on_stop(self, rank: int, is_stopped: bool) -> None:
         before = bool(self._stopped)
@@ -575,6 +584,9 @@ class Keeper:
                 "%s: rank %d %s", self._name, rank, "is suspended" if is_stopped else "has resumed"
             )
             if not self._hangs.hangs:
+                if is_stopped:
+                    failure = self._group.locate(Kind.FROZEN, [rank])
+                    self._recorder.trouble("frozen", "a trainer's process was suspended", failure=failure)
                 self._core.feed_now(ev.Frozen(is_stopped))
 
     def _on_progress(self, ranks: dict[int, RankProgress], passed_s: float) -> None:
@@ -588,11 +600,28 @@ class Keeper:
             return
         verdict = self._hangs.check(ranks, passed_s)
         if verdict is Verdict.HANGS:
+            self._recorder.trouble("hang", f"hangs: {self._hangs.describe()}", failure=self._locate_hang())
             self._liveness.print_stacks()
             self._publish()
         elif verdict is Verdict.STAYS_HUNG:
-            self._die(f"hung: {self._hangs.describe()}")
+            self._on_hang(f"hung: {self._hangs.describe()}")
             self._liveness.kill()
+
+    def _on_hang(self, how: str) -> None:
+        self._die(how, self._locate_hang())
+
+    def _locate_hang(self) -> Failure:
+        """Blame a suspended rank, or else the ranks that are not known to wait for others.
+
+        A rank may also wait unseen, in the script's own collectives. If all ranks on this host wait, the
+        cause may be another host, the network or a local GPU, so nobody is blamed.
+        """
+        ranks = {rank: self._read_progress(rank) for rank in range(self._group.size)}
+        suspects = [
+            r for r, p in ranks.items() if p is None or not (p.blocked or p.phase is StepPhase.WAITING)
+        ]
+        is_visible = any(map(self._liveness.reports, suspects))
+        return self._group.locate(Kind.HANG, self._stopped or (suspects if is_visible else ()))
 
     def _awaits_own_rank(self, progress: RankProgress) -> bool:
         """Return whether a rank's wait can only be for a rank of this group on another host.
@@ -607,7 +636,7 @@ class Keeper:
     def _on_end(self, rank: int, how: str) -> None:
         self._stopped.discard(rank)
         if rank not in self._group.goodbyes:
-            self._die(how, rank)
+            self._die(how, self._group.locate(Kind.CRASH, [rank]))
 
     def _evict(self) -> None:
         """Kill the group's processes after a request to evict the group from the job.
@@ -616,37 +645,40 @@ class Keeper:
         already ending.
         """
         if not self._is_ending:
-            self._die("evicted")
+            self._die("evicted", self._group.locate(Kind.EVICTED))
             self._liveness.kill()
 
     def _give_up_missing(self) -> None:
         """Declare the group dead if a rank has not reconnected to this replacement keeper in time."""
         if not self._group.complete:
-            self._die("did not return to its new keeper", self._group.missing()[0])
+            self._on_end(self._group.missing()[0], "did not return to its new keeper")
 
-    def _die(self, how: str, rank: int | None = None) -> None:
+    def _die(self, how: str, failure: Failure) -> None:
         """Declare the whole replica group dead, and tell its ranks and etcd.
 
-        `how` describes the cause. `rank` is the rank that failed, if known. Nothing happens if the group is
-        already ending.
+        `how` describes the cause. Nothing happens if the group is already ending.
         """
         if self._is_ending:
             return
-        failed_rank = None if how.startswith("hung") else rank
+        origin = self._group.origin(ev.Died(how, failure=failure))
+        how, rank = origin.how, origin.failure.rank
         if rank is not None and self._group.size > 1:
             how = f"rank {rank}: {how}"
         logger.warning("%s is dead: %s", self._name, how)
         message = f"the replica group {self._name} has stopped: {how}"
         self._tell_all(msg.Refused(error=GroupOver.__name__, message=message))
-        progress = self._read_progress(rank or 0)
-        self._end(ev.Died(how=how, version=FRESH if progress is None else progress.version), failed_rank)
+        progress = self._read_progress(rank if rank is not None and self._liveness.reports(rank) else 0)
+        self._end(ev.Died(how, FRESH if progress is None else progress.version, origin.failure))
 
-    def _end(self, event: ev.Died | ev.Goodbye, failed_rank: int | None = None) -> None:
+    def _end(self, event: ev.Died | ev.Goodbye) -> None:
         """Record the group's exit in etcd, or just stop the keeper if the group never joined the job."""
         self._is_ending = True
         if self._admitted is None and not self._request.takeover:
             self._loop.stop()
             return
+        step = event.version.step if event.version >= FRESH else None
+        failure = msgspec.structs.replace(event.failure, step=step)
+        event = msgspec.structs.replace(event, failure=failure)
         finished = isinstance(event, ev.Goodbye) and event.finished
         # The ranks answer `finished` like a request, and they do not answer a request between two quorums.
         asked = self._told_to_leave != "finished" if self._told_to_leave else self._core.member.was_asked
@@ -658,9 +690,8 @@ class Keeper:
             totals=self._totals(),
             repeats=self._core.member.repeats(event),
             directory=self._settings.checkpoint_dir if finished else None,
-            failed_rank=next(
-                (r for r, said in self._group.goodbyes.items() if said.how != "left"), failed_rank
-            ),
+            failed_rank=None if failure.kind in (Kind.HANG, Kind.LEFT, Kind.EVICTED) else failure.rank,
+            failure=failure,
         )
         self._loop.call_later(self._settings.takeover_after, self._give_up)
         self._core.feed_now(event)

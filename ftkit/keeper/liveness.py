@@ -61,8 +61,9 @@ class _Process:
 class LivenessMonitor:
     """A monitor for the processes registered with `add`. All callbacks run on the event loop's thread.
 
-    `on_end` is called when a rank's process exits or hangs. `on_stop` is called when a rank's process has
-    been suspended for `freeze_grace` seconds, and again when it resumes.
+    `on_end` is called when a rank's process exits, and `on_hang` when a rank exceeds its time limit.
+    `on_stop` is called when a rank's process has been suspended for `freeze_grace` seconds, and again when it
+    resumes.
 
     `read` returns a rank's recorded progress. `mutex` returns the mutex that a rank holds while it is alive.
     Each of these two functions returns None if its result is unavailable.
@@ -73,6 +74,7 @@ class LivenessMonitor:
         loop: asyncio.AbstractEventLoop,
         on_end: Callable[[int, str], None],
         on_stop: Callable[[int, bool], None],
+        on_hang: Callable[[str], None],
         *,
         freeze_grace: float,
         progress_timeout: float | None,
@@ -85,6 +87,7 @@ class LivenessMonitor:
         self._loop = loop
         self._on_end = on_end
         self._on_stop = on_stop
+        self._on_hang = on_hang
         self._freeze_grace = freeze_grace
         self._progress_timeout = progress_timeout
         self._read = read
@@ -177,7 +180,7 @@ class LivenessMonitor:
             process.is_stopped = not process.is_stopped
             self._on_stop(rank, process.is_stopped)
         progress = None if stops else self._current(rank, process, passed)
-        self._enforce_limit(rank, process, progress, passed)
+        self._enforce_limit(process, progress, passed)
         return progress
 
     def _current(self, rank: int, process: _Process, passed: float) -> RankProgress | None:
@@ -196,9 +199,7 @@ class LivenessMonitor:
             return progress
         return msgspec.structs.replace(progress, phase=StepPhase.COMPUTE, pending=0, blocked=False)
 
-    def _enforce_limit(
-        self, rank: int, process: _Process, progress: RankProgress | None, passed: float
-    ) -> None:
+    def _enforce_limit(self, process: _Process, progress: RankProgress | None, passed: float) -> None:
         """Kill the group if a rank has worked for too long without making progress.
 
         The limit is `progress_timeout`. Inside a `Manager.section` block, the limit of that block applies
@@ -222,7 +223,7 @@ class LivenessMonitor:
             process.busy_s = -math.inf
             self.print_stacks()
             where = "in its rehearsal" if progress.rehearses_since else f"after step {progress.version.step}"
-            self._on_end(rank, f"hung {where} for {limit_s:g} s ({name})")
+            self._on_hang(f"hung {where} for {limit_s:g} s ({name})")
             self.kill()
 
 

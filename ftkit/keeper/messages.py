@@ -9,7 +9,7 @@ protocol state machine (`ftkit.core.events`).
 from __future__ import annotations
 
 import dataclasses
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -42,6 +42,8 @@ class StartRequest:
     """
     takeover: bool = False
     """Whether this keeper replaces a dead one, in which case the group is already a member."""
+    fsspec_conf: dict[str, Any] = dataclasses.field(default_factory=dict, repr=False)
+    """The script's options for each protocol of fsspec, with which the keeper opens `checkpoint_dir`."""
 
 
 class StartReply(msgspec.Struct, frozen=True, omit_defaults=True):

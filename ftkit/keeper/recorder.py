@@ -20,6 +20,7 @@ from ftkit.checkpoint import OWNER
 from ftkit.config import Settings
 from ftkit.config.scrub import scrub
 from ftkit.core import events as ev
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.goodput import Totals
 from ftkit.core.model import FRESH, Departed, Quorum
 from ftkit.core.seen import Seen
@@ -43,10 +44,18 @@ _LAST_WRITE_S = 3.0
 class Recorder:
     """One keeper's part of the event log. Its methods run on the event loop, and only `close` waits."""
 
-    def __init__(self, settings: Settings, incarnation: str, seen: Seen, in_etcd: EtcdFolder) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        incarnation: str,
+        seen: Seen,
+        in_etcd: EtcdFolder,
+        fsspec_conf: dict[str, Any] | None = None,
+    ) -> None:
+        self._fsspec_conf = fsspec_conf or {}
         self._settings, self._incarnation, self._seen = settings, incarnation, seen
         self._etcd = LogWriter(lambda: in_etcd, ETCD_BYTES)
-        self._directory = LogWriter(self._open_directory, DIRECTORY_BYTES)
+        self._directory = LogWriter(self._open_directory, DIRECTORY_BYTES, warns=True)
         self._writers = (self._etcd,) if settings.checkpoint_dir is None else (self._etcd, self._directory)
         self._etcd.start()
         self._quorum: Quorum | None = None
@@ -54,7 +63,11 @@ class Recorder:
         self._quorum_at = self._asked_at = 0.0
         self._totals = Totals()
         self._leads = self._is_registered = self._has_exited = False
-        self._error = self._trouble = self._failure = ""
+        self._host = socket.gethostname()
+        """The group's host, or "" if it has several."""
+        self._errors: dict[int | None, str] = {}
+        """The last line of each rank's traceback. The key None has the first of them."""
+        self._trouble = self._failure = ""
         self._lasting: dict[type, bool] = {}
         """Whether the last `Frozen` and the last `Silence` were on."""
         self._looked_at = self._troubled_at = time.monotonic()
@@ -62,8 +75,11 @@ class Recorder:
 
     @cached_property
     def _storage(self) -> Storage:
-        from ftkit.checkpoint.storage import Storage  # This import would delay the keeper's start.
+        from fsspec.config import conf  # These imports would delay the keeper's start.
 
+        from ftkit.checkpoint.storage import Storage
+
+        conf.update(self._fsspec_conf)
         return Storage(self._settings.checkpoint_dir or "")
 
     def _open_directory(self) -> Storage:
@@ -86,23 +102,31 @@ class Recorder:
         for writer in self._writers:
             writer.add(event)
 
-    def _add_own(self, kind: str, text: str = "", **fields: Any) -> None:
+    def _add_own(self, kind: str, text: str = "", failure: Failure | None = None, **fields: Any) -> None:
         who = {"replica": self._settings.replica_id, "incarnation": self._incarnation[-ID_LENGTH:]}
-        self._add(kind, text, **{**who, "host": socket.gethostname(), "step": self._step, **fields})
+        host = self._host if failure is None else failure.host
+        self._add(kind, text, failure=failure, **{**who, "host": host, "step": self._step, **fields})
+
+    def runs_on(self, hosts: list[str]) -> None:
+        """Record the hosts of a group that has several. A quorum names only that of rank 0."""
+        if len(hosts) > 1:
+            self._host = ""
+            self._add_own("nodes", f"{self._settings.replica_id} runs on {len(hosts)} hosts", nodes=hosts)
 
     def take_over(self) -> None:
         """Record that this keeper replaces another one."""
         self._use_directory()
         self.trouble("keeper", "its keeper died or stood still, and was replaced")
 
-    def hear(self, note: msg.Note) -> None:
+    def hear(self, note: msg.Note, rank: int) -> None:
         """Record a rank's event. The last line of a traceback waits for the exit that follows it."""
         if note.kind == "error":
-            self._error = self._error or note.text
-            return
-        record = self._seen.members.get(note.replica)
-        who = record and {"incarnation": record.incarnation[-ID_LENGTH:], "host": record.host}
-        self._add(note.kind, note.text, at=note.time, step=note.step, replica=note.replica, **who or {})
+            self._errors[rank] = note.text
+            self._errors.setdefault(None, note.text)
+        elif note.replica == self._settings.replica_id:
+            self._add_own(note.kind, note.text, at=note.time, step=note.step)
+        else:
+            self._add(note.kind, note.text, at=note.time, step=note.step, replica=note.replica)
 
     def saved(self, report: msg.CheckpointReport) -> None:
         """Record a failed or spoiled checkpoint. A report about the directory shows that it is this job's."""
@@ -165,17 +189,19 @@ class Recorder:
                 self._use_directory()
             case ev.Leaving(asked=asked):
                 self._add_own("left" if asked else "ended")
-            case ev.Frozen(on=True, how=how) if how.startswith("hangs"):
-                self.trouble("hang", how)
-            case ev.Frozen(on=True):
-                self.trouble("frozen", "a trainer's process was suspended")
             case ev.Silence(on=True) if self._trouble != "keeper":
                 self.trouble("etcd", "etcd has not renewed its lease in time")
             case ev.Changed(value=Departed() as gone) if self._leads:
                 name, start = gone.replica_id, gone.incarnation[-ID_LENGTH:]
-                kind = "ended" if gone.how == "left" else "exit"
+                kind = "ended" if gone.cause.kind is Kind.LEFT else "exit"
                 self._add(
-                    kind, gone.how, replica=name, incarnation=start, host=gone.host, step=gone.version.step
+                    kind,
+                    gone.how,
+                    replica=name,
+                    incarnation=start,
+                    host=gone.cause.host,
+                    step=gone.version.step,
+                    failure=gone.failure,
                 )
             case ev.Changed(section="members") | ev.Listed(section="members"):
                 was, record = self._is_registered, seen.members.get(self._settings.replica_id)
@@ -190,10 +216,19 @@ class Recorder:
         if isinstance(event, ev.Frozen | ev.Silence):
             self._lasting[type(event)] = event.on
 
-    def trouble(self, kind: str, text: str, *, since_s: float = 0.0, lasts_s: float = 0.0) -> None:
+    def trouble(
+        self,
+        kind: str,
+        text: str,
+        *,
+        since_s: float = 0.0,
+        lasts_s: float = 0.0,
+        failure: Failure | None = None,
+    ) -> None:
         """Record that this group's trouble has begun, unless this is a symptom of a recorded one.
 
-        `lasts_s` is how long it may take until the next symptom appears.
+        `lasts_s` is how long it may take until the next symptom appears. Without a `failure`, the trouble is
+        on the keeper's host.
         """
         if self._has_exited:  # The group gives up its lease on purpose.
             return
@@ -202,7 +237,8 @@ class Recorder:
         symptoms = ("lease",) if self._trouble == "keeper" else ("etcd", "lease")
         if kind != self._trouble and not (self._trouble and kind in symptoms):
             self._trouble = kind
-            self._add_own(kind, text, at=time.time() - since_s)
+            host = socket.gethostname() if failure is None else failure.host
+            self._add_own(kind, text, failure, host=host, at=time.time() - since_s)
         self._troubled_at = max(self._troubled_at, time.monotonic() + lasts_s)
 
     def look(self, step: int | None, etcd_error: str) -> None:
@@ -222,8 +258,11 @@ class Recorder:
 
     def exiting(self, event: ev.Died | ev.Goodbye, *, finished: bool, asked: bool) -> None:
         """Record this group's exit."""
-        kind = "exit" if event.how != "left" else "finished" if finished else "left" if asked else "ended"
-        self._add_own(kind, event.how, step=event.version.step, error=self._error)
+        failure, kind = event.failure, "exit"
+        if failure.kind is Kind.LEFT:
+            kind = "finished" if finished else "left" if asked else "ended"
+        error = self._errors.get(failure.rank, "")
+        self._add_own(kind, event.how, failure, step=event.version.step, error=error)
         self._has_exited = True
         if len(self._seen.members) <= 2:  # The log stays bounded even if no quorum ever forms.
             self._tidy_soon()

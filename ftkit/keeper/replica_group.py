@@ -7,11 +7,12 @@ one rank applies to the whole group. This module uses no sockets and no clock.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 import msgspec
 
 from ftkit.core import events as ev
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import Record
 from ftkit.keeper import messages as msg
 
@@ -166,6 +167,27 @@ class ReplicaGroup:
         if self.all_ask:
             self._wants.clear()
 
+    def hosts(self, ranks: Collection[int] = ()) -> list[str]:
+        """Return the different hosts of some ranks, or of all. A rank that has not connected counts as ""."""
+        return sorted({self.hellos[r].host if r in self.hellos else "" for r in ranks or range(self.size)})
+
+    def locate(self, kind: Kind, suspects: Collection[int] = ()) -> Failure:
+        """Describe the failure of one of `suspects`, or of any rank. Name a rank or host only if certain."""
+        ranks, hosts = list(suspects or range(self.size)), self.hosts(suspects)
+        return Failure(kind, hosts[0] if len(hosts) == 1 else "", ranks[0] if len(ranks) == 1 else None)
+
+    def leave(self, rank: int, goodbye: ev.Goodbye) -> None:
+        """Record a rank's exit, and add the host to its failure."""
+        said = goodbye.failure
+        located = self.locate(said.kind, () if said.rank is None else [rank])
+        failure = msgspec.structs.replace(located, error=said.error)
+        self.goodbyes[rank] = msgspec.structs.replace(goodbye, failure=failure)
+
+    def origin(self, *deaths: ev.Died) -> ev.Died | ev.Goodbye:
+        """Return the exit that explains the group's end: the first failure that no other one has caused."""
+        exits: list[ev.Died | ev.Goodbye] = [*self.goodbyes.values(), *deaths]
+        return min(exits, key=lambda one: (one.failure.kind is Kind.LEFT, one.failure.kind is Kind.OUTSIDE))
+
     def goodbye(self) -> ev.Goodbye | None:
         """Return one `Goodbye` message for the whole group, or None if the group has not left yet.
 
@@ -176,7 +198,8 @@ class ReplicaGroup:
             return None
         said = [self.goodbyes[r] for r in sorted(self.goodbyes)]
         return ev.Goodbye(
-            how=next((g.how for g in said if g.how != "left"), "left"),
+            how=self.origin().how,
+            failure=self.origin().failure,
             version=min(g.version for g in said),
             trains_since=max(g.trains_since for g in said),
             reached_end=any(g.reached_end for g in said),

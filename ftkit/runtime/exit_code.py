@@ -21,6 +21,7 @@ from contextlib import suppress
 from types import FrameType, TracebackType
 
 from ftkit.config.scrub import scrub
+from ftkit.core.exits import Failure, Kind, kind_of_exception
 from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, LEFT_EXIT, SICK_EXIT, ConfigError, Overtaken, ReplicaSick
 
 _GRACEFUL = (None, 0, LEFT_EXIT, 128 + signal.SIGTERM)
@@ -145,10 +146,21 @@ def describe_exit() -> str:
     return f"raised {type(error).__name__}" if has_crashed() and not isinstance(error, Overtaken) else "left"
 
 
+def exit_failure(rank: int) -> Failure:
+    """Return how the script of `rank` is ending. The result names that rank unless others are to blame."""
+    error = sys.exc_info()[1] or getattr(sys, "last_value", None)
+    if not has_crashed() or isinstance(error, Overtaken):
+        return Failure(Kind.LEFT)
+    if isinstance(error, SystemExit):
+        return Failure(Kind.CRASH, rank=rank)
+    kind = kind_of_exception(type(error).__name__, describe_error())
+    return Failure(kind, rank=None if kind is Kind.OUTSIDE else rank, error=type(error).__name__)
+
+
 def describe_error() -> str:
     """Return the last line of the traceback with which the script is ending, without secrets, or ""."""
     error = sys.exc_info()[1] or getattr(sys, "last_value", None)
-    if error is None or isinstance(error, SystemExit) or describe_exit() == "left":
+    if error is None or isinstance(error, SystemExit | Overtaken):
         return ""
     lines = scrub("".join(traceback.format_exception_only(error))).splitlines()
     line = next((line for line in lines if not line.startswith(" ")), "")  # A SyntaxError quotes code first.

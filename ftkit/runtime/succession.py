@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ftkit.core.judge import is_graceful_exit
 from ftkit.core.model import FRESH
 from ftkit.core.script import Script
 from ftkit.runtime.checkpoints.membership import Membership
@@ -57,7 +56,7 @@ class Succession:
         chosen = self._step.begun_by if self._step.started else self._standing.members()
         names: Sequence[str] = self._standing.members()  # The survivors may have regrouped within the step.
         # A writer that has left gracefully has saved before.
-        if (error := self._standing.errored()) is not None and not is_graceful_exit(str(error)):
+        if self._standing.errored() is not None and self._step.quorums.mailbox.graceful_end != quorum.id:
             names = [entry.replica_id for entry in self._membership.remaining(quorum, quorum.members)]
         successor = next((name for name in chosen if name in names), "")
         return successor == self._step.quorums.settings.replica_id != chosen[0]

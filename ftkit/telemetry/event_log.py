@@ -21,6 +21,7 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from ftkit.config.scrub import scrub
 from ftkit.core.exits import Failure
 from ftkit.core.goodput import Totals
 
@@ -50,6 +51,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     The keepers write these kinds:
 
     * `quorum`: a quorum has formed. `step` is None if no member had a state.
+    * `nodes`: a replica has started on several hosts, which `nodes` lists.
     * `progress`: the job's goodput has reached `totals`.
     * `exit`: a replica has failed, and `text` is its `Departed.how`.
     * `left`, `ended` and `finished`: it leaves on request, at the end of its script, or as the writer.
@@ -83,6 +85,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     """The incarnation of each member of the quorum."""
     hosts: dict[str, str] = {}
     """The hosts of those members that the writer's previous quorum lacked."""
+    nodes: list[str] = []
     planned: bool = False
     """Whether the members kept training while the quorum formed."""
     waited_s: float = 0.0
@@ -213,8 +216,12 @@ def tidy(folder: Folder, limit: int) -> None:
 class LogWriter:
     """A thread that writes events to one folder, and retries after a failure. No caller waits for it."""
 
-    def __init__(self, open_folder: Callable[[], Folder], limit: int) -> None:
-        """Prepare the writer. The thread calls `open_folder` before each write, and it may fail or block."""
+    def __init__(self, open_folder: Callable[[], Folder], limit: int, *, warns: bool = False) -> None:
+        """Prepare the writer. The thread calls `open_folder` before each write, and it may fail or block.
+
+        With `warns`, the first failure is a warning. Other messages already report the outages of etcd.
+        """
+        self._level = logging.WARNING if warns else logging.INFO
         self._open_folder, self._limit = open_folder, limit
         self._pending: list[Event] = []
         self._closed = threading.Event()
@@ -242,6 +249,13 @@ class LogWriter:
         self._closed.set()
         if self._thread.is_alive():
             self._thread.join(timeout_s)
+            if self._pending:
+                self._complain(f"the store has not taken the last events within {timeout_s:g} s")
+
+    def _complain(self, why: str) -> None:
+        text = "could not write the job's event log, so `ftkit report` may lack events: %s"
+        logger.log(self._level, text, scrub(why))
+        self._level = logging.INFO
 
     def _run(self) -> None:
         # Loading a store's client takes seconds, which an exit should not wait for.
@@ -253,8 +267,8 @@ class LogWriter:
             try:
                 while self._pending:
                     self._flush(self._open_folder())
-            except Exception as error:  # Other messages already report the outages of etcd and the store.
-                logger.info("could not write the job's event log: %s", error)
+            except Exception as error:
+                self._complain(str(error))
                 self._closed.wait(_RETRY_S)
 
     def _flush(self, folder: Folder) -> None:

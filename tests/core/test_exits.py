@@ -41,8 +41,8 @@ def test_an_exception_is_classified_by_the_last_line_of_its_traceback(line, kind
         ("left", Failure(Kind.LEFT, "first")),
         ("", Failure(Kind.CRASH, "first")),
         ("rank 0: SIGKILL", Failure(Kind.CRASH, "first", 0)),
-        ("rank 3: connection lost", Failure(Kind.CRASH, "", 3)),
-        ("rank 0: hung after step 3 for 5 s (progress_timeout)", Failure(Kind.HANG)),
+        ("rank 3: connection lost", Failure(Kind.CRASH, "first", 3)),
+        ("rank 0: hung after step 3 for 5 s (progress_timeout)", Failure(Kind.HANG, "first")),
         ("raised KeyError while rehearsing its first step", Failure(Kind.SCRIPT, "first", error="KeyError")),
         ("raised HealError", Failure(Kind.OUTSIDE, "first", error="HealError")),
         ("gave up: exit 1 after shutdown", Failure(Kind.GAVE_UP, "first")),
@@ -50,7 +50,7 @@ def test_an_exception_is_classified_by_the_last_line_of_its_traceback(line, kind
     ],
 )
 def test_only_a_record_without_a_failure_is_read_from_its_text(text, expected):
-    """Old records name the host of rank 0, which says nothing about another rank."""
+    """Rewording a message must not change whether a job restarts."""
     assert failure_of(None, text, "first") == expected
     assert failure_of(Failure(Kind.SICK), text, "first") == Failure(Kind.SICK)
 

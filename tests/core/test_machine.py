@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ftkit.core import events as ev
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.machine import RECORD_GRACE_S
 from ftkit.core.model import BROKEN, FRESH, Abort, Control, Departed, QuorumMember, Record, Version
 from ftkit.core.proposing import PROPOSE_STAGGER_S
@@ -259,9 +260,10 @@ def test_a_suspended_member_learns_that_the_others_have_continued() -> None:
 def test_one_transaction_records_a_death_and_aborts_the_quorum() -> None:
     talk = Talk()
     talk.run_in(1, "ab")
-    depart = only(talk.hear(ev.Died("SIGKILL", Version(1, 5))), ev.Depart)
+    failure = Failure(Kind.CRASH, "another host", 3)
+    depart = only(talk.hear(ev.Died("SIGKILL", Version(1, 5), failure)), ev.Depart)
     assert depart.departed == Departed(
-        replica_id="a", incarnation="a1", how="SIGKILL", host="host-a", version=Version(1, 5)
+        replica_id="a", incarnation="a1", how="SIGKILL", host="host-a", version=Version(1, 5), failure=failure
     )
     assert depart.abort is not None
     assert depart.abort.epoch == 1

@@ -15,6 +15,7 @@ import msgspec
 
 from ftkit.config import Settings
 from ftkit.core import events as ev
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import Version
 from ftkit.keeper import messages as msg
 from ftkit.keeper import stacks
@@ -47,6 +48,10 @@ def main() -> None:
         os.open(os.devnull, os.O_RDONLY)
     if "pids" in setup:
         stacks.pid_space = lambda: setup["pids"]
+    if "fsspec" in setup:
+        import fsspec
+
+        fsspec.config.conf.update(setup["fsspec"], other={"session": object()})
     settings = Settings.resolve({}, **setup["settings"])
     writer: list[ProgressWriter] = []
 
@@ -66,7 +71,7 @@ def main() -> None:
             rank=setup["rank"],
             pid=setup.get("pid", os.getpid()),
             pids=setup.get("pids", pid_space()),
-            host=socket.gethostname(),
+            host=setup.get("host", socket.gethostname()),
             transport=f"127.0.0.1:{7000 + setup['rank']}",
             rendezvous="127.0.0.1:6000",
             fingerprint=setup.get("fingerprint", ""),
@@ -103,6 +108,9 @@ def main() -> None:
             writer[0].write(RankProgress(bytes_healed=rest[0], committed=rest[1]))
         elif word == "goodbye":
             client.send(ev.Goodbye(version=version, planned=rest[0]))
+        elif word == "raise":
+            client.send(msg.Note(time.time(), "error", rest[1], version.step))
+            client.send(ev.Goodbye(how="reworded", failure=Failure(Kind(rest[0]), rank=setup["rank"])))
         elif word == "fork":
             if os.fork() == 0:
                 time.sleep(60)

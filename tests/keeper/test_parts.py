@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 import pytest
 
 from ftkit.core import events as ev
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import Policy, Quorum, QuorumMember, Version
 from ftkit.errors import KeeperError
 from ftkit.keeper import messages as msg
@@ -116,8 +117,9 @@ class TestGroup:
         group = ReplicaGroup(2, "a", "i")
         group.goodbyes[0] = ev.Goodbye(version=Version(1, 3), planned=True)
         assert group.goodbye() is None
-        group.goodbyes[1] = ev.Goodbye(version=Version(1, 2), how="gave up", planned=True)
-        assert group.goodbye() == ev.Goodbye(how="gave up", version=Version(1, 2), planned=True)
+        failed = ev.Goodbye(version=Version(1, 2), how="gave up", failure=Failure(Kind.GAVE_UP), planned=True)
+        group.goodbyes[1] = failed
+        assert group.goodbye() == failed
 
 
 class TestStaleness:
@@ -312,7 +314,9 @@ class TestLiveness:
         self.seen = []
         settings = {"freeze_grace": 0.2, "progress_timeout": None} | limits
         on_end = on_end or self.see
-        return LivenessMonitor(self.loop, on_end, self.see, read=progress, **settings)
+        return LivenessMonitor(
+            self.loop, on_end, self.see, lambda how: self.see(None, how), read=progress, **settings
+        )
 
     def see(self, rank, what):
         self.seen.append((rank, what))
@@ -419,7 +423,7 @@ class TestLiveness:
         for rank, child in enumerate(children):
             monitor.add(rank, child.pid)
         rank, how = self.wait_until(lambda: self.seen)[0]
-        assert (rank, "hung" in how) == (0, True)
+        assert (rank, "hung" in how) == (None, True)
         for child in children:
             child.wait()
         self.wait_until(lambda: len(self.seen) == 3)

@@ -10,6 +10,7 @@ import pytest
 from ftkit.checkpoint.storage import Storage
 from ftkit.config import Settings
 from ftkit.core import events as ev
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import Quorum, QuorumMember, Version
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.folder import EtcdFolder
@@ -26,7 +27,9 @@ def test_a_lease_that_ends_after_the_exit_is_no_fault(etcd_url, job, exits):
         log = recorder.Recorder(Settings.resolve(etcd=etcd_url, job=job, replica_id="a"), "1", seen, folder)
         log.handled(ev.Listed("members"))
         if exits:
-            log.exiting(ev.Goodbye(how="gave up: it is sick"), finished=False, asked=False)
+            log.exiting(
+                ev.Goodbye(how="gave up: it is sick", failure=Failure(Kind.SICK)), finished=False, asked=False
+            )
         time.sleep(1.1)  # Any other trouble would be over by now.
         log._looked_at = time.monotonic()  # A busy machine must not look like a suspension.
         log.look(None, "")

@@ -268,7 +268,7 @@ class Checkpointer(Feature):
             quorums.abort_collectives()
         except (CheckpointError, ConfigError) as error:
             self._claim.close(release=True)
-            quorums.say_goodbye(how=f"gave up: {first_line(error)}")
+            quorums.give_up(type(error), first_line(error))
             raise
         self._keep_claim()
         resumed = self.resumed

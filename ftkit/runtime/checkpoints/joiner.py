@@ -54,7 +54,7 @@ class JoinerCheck:
             (verdict,) = self._quorums.connections.agree([verdict], timeout_s=limit_s)
         if verdict:
             error = self._refusal(verdict, job)
-            self._quorums.say_goodbye(how=f"gave up: {error}")
+            self._quorums.give_up(type(error), str(error))
             raise error
         if not job.token:
             Thread(target=self._watch, args=[interrupted], name="ftkit-checkpoint-look", daemon=True).start()

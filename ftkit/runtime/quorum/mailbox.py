@@ -70,6 +70,8 @@ class Mailbox:
 
         The key is the id of a recent quorum. The value holds the replicas' names and the time of the report.
         """
+        self.graceful_end = 0
+        """The id of the last quorum that has ended because members have left it as planned."""
         self.gone = False
         self._last_word = time.monotonic()
         """The time of the last response from etcd. The value survives a restart of the keeper process."""
@@ -126,6 +128,8 @@ class Mailbox:
             with self._changed:
                 self.offer = None if self.offer is message else self.offer
         elif isinstance(message, ev.AbortWork):
+            if message.graceful:
+                self.graceful_end = message.quorum_id
             self.on_abort(message)
         elif isinstance(message, ev.Leave):
             self.on_leave(message.what)

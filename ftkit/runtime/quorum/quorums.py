@@ -17,6 +17,7 @@ from functools import partial
 from ftkit.config import Settings
 from ftkit.config.scrub import scrub
 from ftkit.core import events as ev
+from ftkit.core.exits import Failure, Kind, kind_of_exception
 from ftkit.core.model import BROKEN, Quorum, newest_quorums
 from ftkit.core.packing import unpack
 from ftkit.core.rank import FINISHED, Fault, Phase
@@ -33,6 +34,7 @@ from ftkit.errors import (
     ReplicaSick,
     StateDiffers,
     StepFailed,
+    StorageError,
 )
 from ftkit.groups.reach import unreachable
 from ftkit.groups.store import host_of
@@ -43,7 +45,7 @@ from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.timer import StepTimer, Use
 from ftkit.runtime.activity.waits import Waits
-from ftkit.runtime.exit_code import describe_error
+from ftkit.runtime.exit_code import describe_error, exit_failure
 from ftkit.runtime.feature import Feature, Features
 from ftkit.runtime.quorum.connections import Connections, first_line
 from ftkit.runtime.quorum.healing import Healer
@@ -525,7 +527,7 @@ class Quorums:
             if own in plan.drifted:
                 self.progress.drifted(plan.version)
         if rank.drift.own_again:
-            self.say_goodbye(how="gave up: its state differed from the others' twice in a row")
+            self.give_up(StateDiffers, "its state differed from the others' twice in a row")
             raise StateDiffers(own, self.healer.differing())
 
     def _heal(self) -> None:
@@ -540,7 +542,7 @@ class Quorums:
             try:
                 healed = self.healer.heal(plan, self.offers[quorum.id].records, rank)
             except JobMismatch as error:
-                self.say_goodbye(how=f"gave up: {first_line(error)}")
+                self.give_up(JobMismatch, first_line(error))
                 raise
             rank.healed()
             if healed is not None:
@@ -605,7 +607,8 @@ class Quorums:
             self._keeper.send(ev.Leaving(False))
             for feature in self.features:
                 feature.before_exit(ended=False)
-        self.say_goodbye(how=f"gave up: {rank.gave_up}")
+        errors = {Fault.SICK: ReplicaSick, Fault.DISAGREES: StateDiffers, Fault.FAILS: StepFailed}
+        self.give_up(errors[fault], rank.gave_up)
         if fault is Fault.SICK:
             raise ReplicaSick(f"{rank.gave_up}. Test the devices of {own} before you restart it there")
         if fault is Fault.DISAGREES:
@@ -629,8 +632,21 @@ class Quorums:
         self.on_left()
         raise Left(f"left the job gracefully ({why})")
 
+    def give_up(self, error: type[Exception], why: str) -> None:
+        """Tell the keeper that this replica is about to raise `error`. All ranks do so, so none is named."""
+        kind = kind_of_exception(error.__name__, why)
+        is_known = kind in (Kind.SICK, Kind.HARDWARE) or error is StorageError
+        failure = Failure(kind if is_known else Kind.GAVE_UP, error=error.__name__)
+        self.say_goodbye(how=f"gave up: {why}", failure=failure)
+
     def say_goodbye(
-        self, *, planned: bool = False, how: str = "left", finished: bool = False, reached_end: bool = False
+        self,
+        *,
+        planned: bool = False,
+        how: str = "left",
+        failure: Failure | None = None,
+        finished: bool = False,
+        reached_end: bool = False,
     ) -> None:
         """Tell the keeper that this replica exits on purpose. Wait until etcd has recorded that.
 
@@ -642,13 +658,15 @@ class Quorums:
             finished = reached_end = False
         self.progress.mark(StepPhase.LEAVING)
         self.record("left")
-        if how.startswith("raised "):
+        if failure is None and how != "left":
+            failure = exit_failure(self.settings.group_rank)
             self.log_event("error", describe_error())
         self.features.call(Feature.before_goodbye)
         version, since = self.rank.held, self.rank.trains_since or 0
         self._keeper.send(
             ev.Goodbye(
                 how=how,
+                failure=failure or Failure(Kind.LEFT),
                 version=version,
                 planned=planned,
                 finished=finished,
