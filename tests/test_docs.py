@@ -337,7 +337,7 @@ def texts_in(sources: list[Path]) -> str:
 @pytest.mark.parametrize(
     ("heading", "sources"),
     [
-        ("When nobody trains", ["core/quorum.py", "dashboard/report.py"]),
+        ("When nobody trains", ["core/quorum.py", "dashboard/status.py"]),
         ("A replica exits or restarts", ["keeper/*.py", "etcd/lease.py", "runtime/quorum/*.py"]),
     ],
 )

@@ -315,7 +315,7 @@ def _writes(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
 def _name_in_use(etcd: Etcd, settings: Settings) -> Iterator[Finding]:
     """Check that the job's keys are readable and its live replicas train, and name a replica id in use."""
     from ftkit.dashboard.job import read
-    from ftkit.dashboard.report import report
+    from ftkit.dashboard.status import report
 
     try:
         job = read(etcd, settings.job)

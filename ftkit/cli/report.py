@@ -23,7 +23,7 @@ from ftkit.cli.flags import add_json
 from ftkit.config import argument
 from ftkit.config.values import read_location
 from ftkit.dashboard.account import account
-from ftkit.dashboard.account_views import as_html, as_text
+from ftkit.dashboard.report_views import as_html, as_text
 from ftkit.errors import FtkitError
 from ftkit.telemetry.event_log import Event, read
 

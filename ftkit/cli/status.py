@@ -40,7 +40,7 @@ import msgspec
 from ftkit.cli.connect import add_connection, open_etcd, settle
 from ftkit.cli.flags import add_duration, add_json
 from ftkit.dashboard.job import read
-from ftkit.dashboard.report import Dater, report
+from ftkit.dashboard.status import Dater, report
 from ftkit.dashboard.text import render
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdUnavailable
 from ftkit.etcd.jobs import job_names

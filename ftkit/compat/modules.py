@@ -30,6 +30,8 @@ MOVED = {
     "ftkit.chaos.netns": "ftkit.lab.faults.netns",
     "ftkit.chaos.orders": "ftkit.lab.faults.orders",
     "ftkit.chaos.proxy": "ftkit.lab.faults.proxy",
+    "ftkit.dashboard.account_views": "ftkit.dashboard.report_views",
+    "ftkit.dashboard.report": "ftkit.dashboard.status",
     "ftkit.frameworks.batches": "ftkit.data.batches",
     "ftkit.frameworks.plain": "ftkit.preparation",
     "ftkit.groups.recut": "ftkit.groups.mixed_sharding",

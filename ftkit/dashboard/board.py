@@ -17,7 +17,7 @@ import msgspec
 from ftkit.core.model import Policy, Quorum
 from ftkit.dashboard.health import TRAINING, FormerMembers, Pace, expected_replicas, is_lost, judge
 from ftkit.dashboard.job import decode, parse
-from ftkit.dashboard.report import Dater, Member, Report, Summary, remark, report
+from ftkit.dashboard.status import Dater, Member, Report, Summary, remark, report
 from ftkit.dashboard.text import clip, state_label
 from ftkit.dashboard.timeline import NUM_SPANS, Moment, Span, Timeline
 from ftkit.etcd.keys import JobKeys

@@ -10,7 +10,7 @@ import msgspec
 
 from ftkit.core.model import Departed
 from ftkit.dashboard.job import Job
-from ftkit.dashboard.report import CheckpointSummary, Member, Report
+from ftkit.dashboard.status import CheckpointSummary, Member, Report
 from ftkit.dashboard.text import duration
 from ftkit.dashboard.timeline import Span
 

@@ -14,7 +14,7 @@ from ftkit.core.goodput import Totals
 from ftkit.core.model import Abort, Departed, Finished, Quorum, Version
 from ftkit.core.quorum import View
 from ftkit.dashboard.job import decode
-from ftkit.dashboard.report import lasting_reports
+from ftkit.dashboard.status import lasting_reports
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.jobs import count_keys, signs_of_life
 from ftkit.etcd.keys import JobKeys, NewestCheckpoint, Stats

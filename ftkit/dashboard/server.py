@@ -24,9 +24,9 @@ from typing import Any
 import msgspec
 
 from ftkit.config.values import is_address
-from ftkit.dashboard.account_views import page_file
 from ftkit.dashboard.feed import Feed
 from ftkit.dashboard.guard import Guard
+from ftkit.dashboard.report_views import page_file
 from ftkit.errors import ConfigError
 
 logger = logging.getLogger(__name__)

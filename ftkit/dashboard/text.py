@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from ftkit.core.goodput import describe
-from ftkit.dashboard.report import CheckpointSummary, Member, Report, Summary, remark
+from ftkit.dashboard.status import CheckpointSummary, Member, Report, Summary, remark
 from ftkit.telemetry.logs import plain
 
 TEXT = 400

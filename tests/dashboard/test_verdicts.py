@@ -17,10 +17,10 @@ import pytest
 
 from ftkit.core.model import Abort, Departed, Finished, JobConfig, Policy, Ticket, Version
 from ftkit.dashboard.account import account
-from ftkit.dashboard.account_views import as_text
 from ftkit.dashboard.job import parse
 from ftkit.dashboard.overview import overview
-from ftkit.dashboard.report import report
+from ftkit.dashboard.report_views import as_text
+from ftkit.dashboard.status import report
 from ftkit.dashboard.text import render
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.keys import NewestCheckpoint, Stats, encode

@@ -14,7 +14,7 @@ from torch.nn.utils import prune
 import ftkit
 from ftkit.config import Settings
 from ftkit.dashboard.job import read
-from ftkit.dashboard.report import report
+from ftkit.dashboard.status import report
 from ftkit.etcd.client import Etcd, EtcdSettings
 
 pytestmark = pytest.mark.usefixtures("fork_server")

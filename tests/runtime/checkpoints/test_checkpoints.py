@@ -14,7 +14,7 @@ from ftkit.checkpoint.store import CheckpointStore
 from ftkit.cli.main import main
 from ftkit.core.model import Policy
 from ftkit.dashboard.job import read
-from ftkit.dashboard.report import Report, report
+from ftkit.dashboard.status import Report, report
 from ftkit.dashboard.text import render
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.ports import free_ports

@@ -11,7 +11,7 @@ import pytest
 from ftkit.cli.connect import open_etcd
 from ftkit.config import Settings
 from ftkit.dashboard.job import read
-from ftkit.dashboard.report import report
+from ftkit.dashboard.status import report
 from tests.runtime.cluster import Cluster, Group
 
 MakeCluster = Callable[..., Cluster]

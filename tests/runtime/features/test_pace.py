@@ -10,7 +10,7 @@ import pytest
 from ftkit.config import Settings
 from ftkit.core.model import Policy
 from ftkit.dashboard.job import read
-from ftkit.dashboard.report import report
+from ftkit.dashboard.status import report
 from ftkit.dashboard.text import render
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.settings import etcd_settings

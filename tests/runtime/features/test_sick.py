@@ -16,7 +16,7 @@ import ftkit
 from ftkit.checkpoint.store import CheckpointStore
 from ftkit.cli.connect import open_etcd
 from ftkit.dashboard.job import read
-from ftkit.dashboard.report import report
+from ftkit.dashboard.status import report
 from ftkit.dashboard.text import render
 from ftkit.errors import ReplicaSick, StepFailed
 from tests.algorithms.conftest import Replicas

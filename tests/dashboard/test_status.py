@@ -22,7 +22,7 @@ from ftkit.core.model import (
 )
 from ftkit.core.snapshots import NewestSnapshot
 from ftkit.dashboard.job import Job, parse
-from ftkit.dashboard.report import Dater, Report, report
+from ftkit.dashboard.status import Dater, Report, report
 from ftkit.dashboard.text import duration, render, size, table
 from ftkit.etcd.keys import NewestCheckpoint, Stats
 
