@@ -3,6 +3,10 @@
 The job keeps a log of its events in its checkpoint directory, and the command needs nothing else. Without
 DIR, it reads the copy in etcd, which is shorter and is lost with etcd's data. The job may still be running.
 
+One fault is one row. In a job of one replica group, its cost includes the restart and the repeated steps.
+If several groups fail together, a further row `total loss` has that cost. A rank that hangs looks like the
+ranks that wait for it, so the host of a hang is usually unknown if the group has several.
+
 Faults that occur together share their cost. Brief suspensions, and stalls below the job's timeout, can go
 unnamed. The job keeps the newest 18 MB of its events in DIR/events, and the newest 2 MB in etcd, where the
 dashboard and `ftkit watch --history` read them. Training never waits for either copy. A job with alone=True

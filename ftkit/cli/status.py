@@ -7,7 +7,8 @@ other metrics every few seconds (--stats-interval of `ftkit launch`), or less of
 column `reported` shows their age. With local training, the table shows rounds and inner steps. For a group
 with several ranks, it shows which rank the others are waiting for.
 
-If the job is not training, the command shows what the replica groups are waiting for.
+If the job is not training, the command shows what the replica groups are waiting for. It also lists the last
+five faults of `ftkit report`.
 
 The time per step of a group is that of its slowest rank. With local training it is that of rank 0, per inner
 step. Without a loader of torch or ftkit, `data` is an estimate: the time after an update and between
@@ -39,12 +40,16 @@ import msgspec
 
 from ftkit.cli.connect import add_connection, open_etcd, settle
 from ftkit.cli.flags import add_duration, add_json
+from ftkit.dashboard.account import account
 from ftkit.dashboard.job import read
 from ftkit.dashboard.status import Dater, report
 from ftkit.dashboard.text import render
 from ftkit.errors import ConfigError, EtcdAuthError, EtcdUnavailable
+from ftkit.etcd.folder import EtcdFolder
 from ftkit.etcd.jobs import job_names
+from ftkit.etcd.keys import JobKeys
 from ftkit.etcd.space import WATCH_S, SpaceGauge
+from ftkit.telemetry import event_log
 
 EXAMPLES = """\
 examples:
@@ -52,6 +57,7 @@ examples:
   ftkit status --watch                 refresh every 2 s, until Ctrl-C
   ftkit status --json | jq .state      training, stalled, forming, waiting or empty
 """
+_NUM_FAULTS = 5
 _FEW = 10
 """The maximum number of other jobs to list when the requested job does not exist."""
 
@@ -78,8 +84,15 @@ def run(args: argparse.Namespace) -> int:
             with suppress(EtcdAuthError):  # The user may have access to only one job.
                 job.others = [name for name in islice(job_names(etcd), _FEW) if name != settings.job]
         space = gauge.read()
+        faults = account(*event_log.read(EtcdFolder(etcd, JobKeys(settings.job)))).faults[-_NUM_FAULTS:]
         found = report(
-            job, settings.policy(), now=time.monotonic(), wall=time.time(), dater=dater, space=space
+            job,
+            settings.policy(),
+            now=time.monotonic(),
+            wall=time.time(),
+            dater=dater,
+            space=space,
+            faults=faults,
         )
         return msgspec.json.encode(found).decode() if args.json else render(found)
 

@@ -80,11 +80,6 @@ def has_ended_gracefully(seen: Seen, quorum: Quorum, following: Quorum | None) -
     return set(kinds.values()) == {Kind.LEFT} and not is_unplanned
 
 
-def is_graceful_exit(why: str) -> bool:
-    """Return whether `why`, the reason for a quorum's end, says that a member has left gracefully."""
-    return why.endswith(" is gone: left")
-
-
 def is_over(seen: Seen, abort: Abort) -> bool:
     """Return whether announcing a quorum's failure in etcd (the key `abort`) has become unnecessary.
 

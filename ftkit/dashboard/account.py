@@ -1,29 +1,38 @@
 """Turn a job's event log into an account of its faults, their costs and its goodput. This module does no I/O.
 
-A replica whose host is lost writes no event. Its loss shows as a quorum that lacks it without an explanation.
-Likewise, the loss of all replicas shows as a quorum in which no member has a state.
+One fault is one row. It joins the trouble that came first, the keepers' reports of the exit, the nodes'
+verdict and the health check that followed.
+
+If no node of a replica survives, it writes no event. Its loss shows as a quorum that lacks it without an
+explanation. Likewise, the loss of all replicas shows as a quorum in which no member has a state.
 """
 
 from __future__ import annotations
 
 import math
-import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 
 import msgspec
 
+from ftkit.core.exits import Failure, Kind, failure_of
 from ftkit.core.failures import ending
 from ftkit.core.goodput import Goodput, Totals
 from ftkit.core.model import Departed, Finished, Version
+from ftkit.dashboard.verdicts import agreed_verdicts
 from ftkit.telemetry.event_log import Event
 
-_ENDS = ("exit", "left", "ended", "finished")
+ENDS = ("exit", "left", "ended", "finished", "verdict")
+"""The kinds of events that end a replica's start."""
 _TROUBLES = ("frozen", "hang", "sick", "keeper", "lease", "etcd", "wipe")
-_EXITS = {"raised": "exception", "hung": "hang", "gave": "gave up", "evicted": "evicted"}
-"""The kinds of faults, by the first word of `Departed.how`. Any other exit is a `crash`."""
-_FIRST_WORD = re.compile(r"(?:rank \d+: )?(\w+)")
+_OUTCOMES = {"hang": (Kind.HANG,), "frozen": (Kind.HANG,), "sick": (Kind.SICK, Kind.GAVE_UP)}
+"""The exits to which each trouble leads."""
+_EXCEPTIONS = {
+    Kind.HARDWARE: "possible hardware fault",
+    Kind.OUTSIDE: "caused by a peer, etcd or the storage",
+}
+"""The remark on each further kind of failure that is listed as an `exception`."""
 _NOT_THE_HOST = ("etcd", "lease", "wipe")
 _VANISHED = "it vanished without an exit, as when its host is lost"
 _TOGETHER_S = 3.0
@@ -44,18 +53,24 @@ class Fault(msgspec.Struct, kw_only=True, gc=False):
     """The Unix time at which the fault was noticed. For a total loss, it is the last sign of life."""
     kind: str
     """One of `crash`, `exception`, `hang`, `gave up`, `evicted`, `sick`, `lost`, `excluded`, `frozen`,
-    `keeper`, `lease`, `etcd`, `wipe`, `failed step` and `total loss`, or `left` for a departure.
+    `keeper`, `lease`, `etcd`, `wipe`, `health`, `failed step` and `total loss`, or `left` for a departure.
     """
     replica: str = ""
     incarnation: str = ""
     host: str = ""
+    """The host that has failed. It is empty if that is unknown, or if no host is to blame."""
+    rank: int | None = None
+    failure: Failure | None = None
     step: int | None = None
     cause: str = ""
     error: str = ""
     """The last line of the traceback."""
     others: list[str] = []
     """The other replicas that had the same trouble with etcd."""
+    remarks: list[str] = []
     exited: bool = False
+    total_loss: bool = False
+    """Whether the job has lost its live state, so that `cost_s` includes a restart."""
     cost_s: float = 0.0
     """The time that the job lost. Faults between the same two reports of the goodput share their cost."""
 
@@ -103,11 +118,13 @@ def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:
     story = _Story(events)
     for event in events:
         story.read(event)
+    story.add_health_checks()
     found = sorted(story.faults, key=lambda fault: fault.time)
     costs = defaultdict[str, list[float]](list)
     for fault in found:
         fault.cost_s = round(max(0.0, fault.cost_s), 3)
-        if fault.host and fault.kind not in ("left", *_NOT_THE_HOST):
+        fault.remarks[:0] = _remarks(fault)
+        if fault.host and fault.kind != "left":
             costs[fault.host].append(fault.cost_s)
     hosts = (Host(host, len(own), round(sum(own), 3)) for host, own in costs.items())
     state, reason = story.end()
@@ -128,12 +145,41 @@ def account(events: Sequence[Event], warnings: Sequence[str] = ()) -> Account:
     )
 
 
+def _row(event: Event, kind: str) -> Fault:
+    return Fault(
+        time=event.time,
+        kind=kind,
+        replica=event.replica,
+        incarnation=event.incarnation,
+        host="" if kind in _NOT_THE_HOST else event.host,
+        rank=None if event.failure is None else event.failure.rank,
+        failure=event.failure,
+        step=event.step,
+        cause=event.text,
+    )
+
+
+def _remarks(fault: Fault) -> Iterator[str]:
+    if fault.failure is not None and fault.failure.kind in _EXCEPTIONS:
+        yield _EXCEPTIONS[fault.failure.kind]
+    if fault.kind == "hang" and fault.rank is None:
+        yield "the rank that hung is unknown"
+    elif fault.replica and not fault.host and fault.kind not in ("left", *_NOT_THE_HOST):
+        yield "the host is unknown, or none is to blame"
+    elif fault.rank and fault.failure is None:
+        yield "ftkit 0.4.0 has recorded only the host of rank 0"
+
+
 class _Story:
     """A reader of the events in their order. A pair of strings is a replica and its incarnation."""
 
     def __init__(self, events: Sequence[Event]) -> None:
-        self.ends = {(e.replica, e.incarnation): e.time for e in reversed(events) if e.kind in _ENDS}
+        self.ends = {(e.replica, e.incarnation): e.time for e in reversed(events) if e.kind in ENDS}
         self._events = events
+        self._verdicts = agreed_verdicts(events)
+        self._on_several_hosts = {(e.replica, e.incarnation) for e in events if e.nodes}
+        self._most_members = 0
+        """The size of the largest quorum since the job has last started."""
         self.quorum = Event(time=0.0, kind="quorum")
         self.faults: list[Fault] = []
         self.notes: dict[tuple[str, int | None, str], Note] = {}
@@ -152,6 +198,7 @@ class _Story:
         self._departures: dict[tuple[str, str], Fault] = {}
         self._shared: dict[str, Fault] = {}
         """The last fault of each kind that may hit several replicas."""
+        self._is_etcd_down = False
 
     @cached_property
     def _last_quorum_at(self) -> dict[tuple[str, str], float]:
@@ -159,7 +206,7 @@ class _Story:
 
     def read(self, event: Event) -> None:
         """Take the next event."""
-        kind = event.kind
+        kind, who = event.kind, (event.replica, event.incarnation)
         if event.totals is not None:
             self.costs.read(event.totals)
             self.step, self._alive_at, self._has_trained = self.costs.step, event.time, True
@@ -167,18 +214,28 @@ class _Story:
                 self._settled = self.quorum.members
         elif kind == "quorum":
             self._enter(event)
-        elif kind in ("exit", "left"):
+        elif kind in ("exit", "left", "verdict"):
             self._exit(event)
         elif kind in _TROUBLES:
-            self._open[event.replica, event.incarnation] = self._trouble(event)
+            if who not in self._failures:  # A keeper that was frozen or cut off reports its symptoms late.
+                self._open[who] = self._trouble(event)
         elif kind == "back":
-            self._open.pop((event.replica, event.incarnation), None)
+            self._recover(event)
         elif kind == "finished":
             self._finished, self.step = Finished(version=Version(0, event.step or 0)), event.step
-        elif kind not in ("ended", "trimmed", "nodes"):
-            note = Note(event.time, kind, event.step, event.text)
-            self.notes.setdefault((kind, event.step, event.text), note)
+        elif kind not in ("ended", "trimmed", "nodes", "health"):
+            text = f"{event.host}: {event.text}" if kind == "retired" else event.text
+            self.notes.setdefault((kind, event.step, text), Note(event.time, kind, event.step, text))
             self._non_finite_at = event.step if kind == "non-finite" else self._non_finite_at
+
+    def add_health_checks(self) -> None:
+        """Add each failed health check to the fault that it has confirmed, or as a fault without a cost."""
+        for check in (event for event in self._events if event.kind == "health"):
+            fault = self._failures.get((check.replica, check.incarnation))
+            if fault is None or fault.host != check.host:
+                self.faults.append(_row(check, "health"))
+            elif fault.kind != "health":
+                fault.remarks.append(f"then the host failed its health check ({check.text})")
 
     def end(self) -> tuple[str, str]:
         """Return the state in which the log leaves the job, and the reason."""
@@ -192,7 +249,13 @@ class _Story:
         )
         writer = next(
             (
-                Departed(replica_id=e.replica, incarnation="", how=e.text, version=Version(0, e.step or 0))
+                Departed(
+                    replica_id=e.replica,
+                    incarnation="",
+                    how=e.text,
+                    failure=e.failure,
+                    version=Version(0, e.step or 0),
+                )
                 for e in exits
             ),
             None,
@@ -200,15 +263,7 @@ class _Story:
         return ending(self._finished, writer, non_finite=self._non_finite_at == self.step)
 
     def _add(self, event: Event, kind: str) -> Fault:
-        fault = Fault(
-            time=event.time,
-            kind=kind,
-            replica=event.replica,
-            incarnation=event.incarnation,
-            host=event.host or self._hosts.get(event.replica, ""),
-            step=event.step,
-            cause=event.text,
-        )
+        fault = _row(event, kind)
         if (
             self.faults
             and self.faults[-1].kind == "failed step"
@@ -220,30 +275,70 @@ class _Story:
         self.costs.new.append(fault)
         return fault
 
+    def _only_host(self, who: tuple[str, str]) -> str:
+        return "" if who in self._on_several_hosts else self._hosts.get(who[0], "")
+
     def _exit(self, event: Event) -> None:
-        """Merge the reports of one exit, which come from its own keeper and from up to two others."""
-        who, has_left = (event.replica, event.incarnation), event.kind == "left"
+        """Merge the reports of one exit, which come from its keeper, two other keepers and its nodes.
+
+        The nodes know best: the keeper may have seen only the ranks that they killed after the real fault.
+        """
+        who = event.replica, event.incarnation
+        best = self._verdicts.get(who, event)
+        failure = Failure(Kind.LEFT) if best.kind == "left" else failure_of(best.failure, best.text)
+        has_left = failure.kind is Kind.LEFT
         exits = self._departures if has_left else self._failures
         if who not in exits:
-            found = _FIRST_WORD.match(event.text)
-            kind = "left" if has_left else _EXITS.get(found[1] if found else "", "crash")
-            trouble = self._open.get(who)
-            is_its_end = trouble and (trouble.kind, kind) in (("hang", "hang"), ("sick", "gave up"))
-            exits[who] = trouble if trouble and is_its_end else self._add(event, kind)
+            kind = "exception" if failure.kind in _EXCEPTIONS else failure.kind.value
+            exits[who] = self._trouble_behind(who, failure.kind) or self._add(event, kind)
+            if best.kind == "verdict":
+                exits[who].kind = kind
+            self._alive_at = event.time
         fault = exits[who]
-        fault.cause = "it was asked to leave" if has_left else event.text.removeprefix("gave up: ")
-        fault.exited, fault.error = True, fault.error or event.error
-        self._alive_at = event.time
+        if best.kind == "verdict" or (fault.failure is None and fault.kind != "frozen"):
+            fault.host, fault.rank, fault.failure = best.host, failure.rank, best.failure
+        fault.cause = "it was asked to leave" if has_left else best.text.removeprefix("gave up: ")
+        own = failure_of(event.failure, event.text)
+        if own.kind is failure.kind and failure.rank in (None, own.rank):
+            fault.error = max(fault.error, event.error, key=len)  # Only the keeper knows the line of code.
+        fault.step = event.step if fault.step is None else fault.step
+        fault.exited = True
+
+    def _trouble_behind(self, who: tuple[str, str], kind: Kind) -> Fault | None:
+        """Return the trouble that has led to a replica's exit, if there is one."""
+        trouble = self._open.get(who)
+        if trouble is None or kind is Kind.LEFT:
+            return None
+        if who not in self._verdicts:
+            is_cause = kind in _OUTCOMES.get(trouble.kind, ()) or trouble.total_loss
+        elif trouble.kind in _NOT_THE_HOST:  # A host that is cut off loses etcd too.
+            is_cause = not trouble.others and kind in (Kind.LOST, Kind.FROZEN)
+        else:
+            is_cause = True
+        return trouble if is_cause else None
 
     def _trouble(self, event: Event) -> Fault:
-        shared = self._shared.get(event.kind)
-        if shared is None or event.time > shared.time + _TOGETHER_S or event.replica == shared.replica != "":
-            shared = self._add(event, event.kind)
-            if event.kind in _NOT_THE_HOST:
-                self._shared[event.kind] = shared
-        elif event.replica:
-            shared.others.append(event.replica)
-        return shared
+        shared, who = self._shared.get(event.kind), (event.replica, event.incarnation)
+        if shared is not None and not shared.exited:
+            is_together = (
+                event.time <= shared.time + _TOGETHER_S and not event.replica == shared.replica != ""
+            )
+            lasts = event.kind == "etcd" and self._is_etcd_down and self._open.get(who) is not shared
+            if is_together or lasts:
+                if event.replica not in (shared.replica, *shared.others):
+                    shared.others.append(event.replica)
+                return shared
+        fault = self._add(event, event.kind)
+        if event.kind in _NOT_THE_HOST:
+            self._shared[event.kind] = fault
+        self._is_etcd_down |= event.kind == "etcd"
+        return fault
+
+    def _recover(self, event: Event) -> None:
+        trouble = self._open.pop((event.replica, event.incarnation), None)
+        if trouble is not None and trouble.kind == "etcd":
+            trouble.remarks = [f"it lasted {event.time - trouble.time:.0f} s"]
+            self._is_etcd_down = False
 
     def _enter(self, quorum: Event) -> None:
         before = self.quorum
@@ -259,6 +354,8 @@ class _Story:
         elif quorum.error and quorum.members == before.members and self._has_trained:
             self._retry(quorum, noticed_at)
         self._hosts |= quorum.hosts
+        self._most_members = max(0 if is_start else self._most_members, len(quorum.members))
+        self._is_etcd_down = False
         self._settled = self._settled if quorum.planned else quorum.members
         self.quorum, self._alive_at = quorum, quorum.time
         self._has_trained = self._has_trained or quorum.planned
@@ -270,14 +367,22 @@ class _Story:
             return
         trouble = self._open.get(who)
         is_alive = who in self.ends or self._last_quorum_at[who] > quorum.time
-        is_stuck = trouble and trouble.kind in ("frozen", "hang") and quorum.step is not None
+        is_stuck = (
+            trouble
+            and trouble.kind in ("frozen", "hang")
+            and (quorum.step is not None or self._most_members == 1)
+        )
         if is_stuck or (is_alive and (trouble or who not in self._settled.items())):
             return
         kind, text = ("excluded", "its peers went on without it") if is_alive else ("lost", _VANISHED)
         step = self.step if quorum.step is None else quorum.step
-        self._add(
-            Event(time=noticed_at, kind=kind, replica=who[0], incarnation=who[1], step=step, text=text), kind
+        host = self._only_host(who)
+        event = Event(
+            time=noticed_at, kind=kind, replica=who[0], incarnation=who[1], host=host, step=step, text=text
         )
+        fault = self._add(event, kind)
+        if self._last_quorum_at[who] < quorum.time:  # It never returns, so a later verdict belongs here.
+            self._open[who] = fault
 
     def _retry(self, quorum: Event, noticed_at: float) -> None:
         """Record a failure after which the same members go on, unless another fault explains it.
@@ -292,15 +397,27 @@ class _Story:
         """Handle a quorum without a state, which follows a finish, a graceful stop or a total loss."""
         if self._has_trained:
             last = before.members.items()
-            has_failed = any(who not in self.ends or who in self._failures for who in last)
-            cause = None if self._finished else "failures" if has_failed else "quorum"
+            failed = [who for who in last if who in self._failures or self._is_missing(who, quorum)]
+            cause = None if self._finished else "failures" if failed else "quorum"
             self.costs.downtime.append(cause)
             if cause == "failures":
-                text = "no replica with the state was left"
-                text += ", and etcd had no record of the job" if quorum.quorum == 1 else ""
-                self._add(Event(time=self._alive_at, kind="", step=self.step, text=text), "total loss")
+                self._lose_all(quorum, self._failures.get(failed[0]) or self._open.get(failed[0]))
         self._finished = self._non_finite_at = None
         self._has_trained = False
+
+    def _is_missing(self, who: tuple[str, str], quorum: Event) -> bool:
+        """Return whether a replica had vanished or was still in trouble when `quorum` formed."""
+        return who not in self.ends or (who in self._open and self.ends[who] > quorum.time)
+
+    def _lose_all(self, quorum: Event, fault: Fault | None) -> None:
+        """Record a total loss. In a job of one group, it is part of that group's `fault`."""
+        if fault is None or self._most_members > 1:
+            text = "no replica with the state was left"
+            text += ", and etcd had no record of the job" if quorum.quorum == 1 else ""
+            fault = self._add(Event(time=self._alive_at, kind="", step=self.step, text=text), "total loss")
+        elif fault not in self.costs.new:  # The group's last totals have followed the fault's first sign.
+            self.costs.new.append(fault)
+        fault.total_loss = True
 
 
 class _Costs:
@@ -337,6 +454,8 @@ class _Costs:
             self._num_steps += step - self.step
         if self.new:
             worst = [fault for fault in self.new if fault.kind == "total loss"]
+            if not worst and any(fault.total_loss for fault in self.new):  # Failed starts prolong the loss.
+                worst = [f for f in self.new if f.total_loss or (f.exited and f.kind != "left")]
             self._blamed = worst or [fault for fault in self.new if fault.kind != "left"] or self.new
             self.new = []
         elif last and self._blamed:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ftkit.core.model import Policy, Quorum
+from ftkit.dashboard.chart import Chart
 from ftkit.dashboard.health import TRAINING, FormerMembers, Pace, expected_replicas, is_lost, judge
 from ftkit.dashboard.job import decode, parse
 from ftkit.dashboard.status import Dater, Member, Report, Summary, remark, report
@@ -66,6 +67,7 @@ class Snapshot(Summary, frozen=True, kw_only=True):
     spans: tuple[Span, ...]
     moments: tuple[Moment, ...]
     """The recent events, oldest first."""
+    chart: Chart = Chart()
     etcd_error: str = ""
     etcd_bytes: int | None = None
     etcd_quota_bytes: int | None = None
@@ -133,7 +135,9 @@ class Board:
     def snapshot(self, now: float, wall: float, etcd_error: str = "", space: Space | None = None) -> Snapshot:
         """Return the data to display. `now` is monotonic time, and `wall` is a Unix timestamp."""
         job = parse(self._name, self.timeline.known)
-        status = report(job, self._policy, now=now, wall=wall, dater=self._dater, space=space)
+        status = report(
+            job, self._policy, now=now, wall=wall, dater=self._dater, space=space, faults=self.timeline.faults
+        )
         self._pace.update(status)
         self._sample(status, wall)
         spans = tuple(self.timeline.spans)
@@ -163,6 +167,7 @@ class Board:
             num_hidden=max(0, len(members) - NUM_MEMBERS),
             rates=tuple(self._rates),
             spans=self.timeline.history(),
+            chart=self.timeline.chart,
             moments=tuple(self._moments),
             etcd_error=clip(etcd_error),
             etcd_bytes=None if space is None else space.size or None,
@@ -172,6 +177,8 @@ class Board:
 
     def _tell(self, moments: Sequence[Moment], wall: float) -> None:
         for moment in moments:
+            for outdated in [known for known in self._moments if moment.id and known.id == moment.id]:
+                self._moments.remove(outdated)
             self._moments.append(msgspec.structs.replace(moment.stamped(wall), text=clip(moment.text)))
 
     def _sample(self, status: Report, wall: float) -> None:

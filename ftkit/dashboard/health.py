@@ -8,6 +8,7 @@ from itertools import pairwise
 
 import msgspec
 
+from ftkit.core.exits import Kind
 from ftkit.core.model import Departed
 from ftkit.dashboard.job import Job
 from ftkit.dashboard.status import CheckpointSummary, Member, Report
@@ -73,13 +74,19 @@ class FormerMembers:
         gone = job.departed.get(name)
         if gone is not None and (not last.incarnation or gone.proves(last.incarnation)):
             note, step = f"gone: {gone.how or 'ended'}", gone.version.step
-            return msgspec.structs.replace(row, host=gone.host or last.host, step=step, note=note)
+            return msgspec.structs.replace(
+                row,
+                host=gone.cause.host if gone.host else last.host,
+                step=step,
+                note=note,
+                has_left=gone.cause.kind is Kind.LEFT,
+            )
         return self._former.get(name) or msgspec.structs.replace(row, note="gone: its lease has expired")
 
 
 def is_lost(member: Member) -> bool:
     """Return whether a replica has failed, as opposed to running or having left gracefully."""
-    return not member.live and member.note != "gone: left"
+    return not member.live and not member.has_left
 
 
 def expected_replicas(job: Job, spans: Sequence[Span], num_training: int, num_lost: int) -> int:

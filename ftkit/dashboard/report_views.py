@@ -12,14 +12,15 @@ from string import Template
 import msgspec
 
 from ftkit.core.goodput import describe
-from ftkit.dashboard.account import Account, Fault, Note
-from ftkit.dashboard.text import count, duration, known, local_time, table
-from ftkit.dashboard.timeline import logged_moments, logged_spans
+from ftkit.dashboard.account import Account, Note
+from ftkit.dashboard.chart import chart
+from ftkit.dashboard.text import count, duration, fault_table, known, local_time, table
+from ftkit.dashboard.timeline import logged_moments
 from ftkit.telemetry.event_log import Event
 from ftkit.telemetry.logs import plain
 
 _NUM_HOSTS = 10
-_NUM_SPANS, _NUM_MOMENTS = 200, 1000
+_NUM_FAULTS, _NUM_MOMENTS = 200, 1000
 """How much of the timeline the page draws. Its tables are complete."""
 
 
@@ -36,14 +37,14 @@ def headline(told: Account) -> str:
 
 def as_text(told: Account) -> str:
     """Return the whole account as text. Times are in this machine's time zone."""
-    faults, notes = ("time", "replica", "host", "step", "kind", "cost", "cause"), ("time", "step", "what")
+    notes = ("time", "step", "what")
     hosts = [(one.host, str(one.num_faults), duration(one.cost_s)) for one in told.hosts[:_NUM_HOSTS]]
     lines = [
         plain(f"job {told.job or '?'}: {headline(told)}"),
         f"  from {local_time(told.start)} to {local_time(told.end)} {time.strftime('%Z')}",
         *(f"  warning: {warning}" for warning in told.warnings),
-        *_section("faults", faults, [*map(_fault, told.faults)]),
-        *_section("departures on request", faults, [*map(_fault, told.departures)]),
+        *_titled("faults", fault_table(told.faults)),
+        *_titled("departures on request", fault_table(told.departures)),
         "",
         "goodput: unknown" if told.goodput is None else plain(describe(told.goodput)),
         *_section("skipped data", notes, [_note(note, note.text) for note in told.skipped]),
@@ -54,21 +55,11 @@ def as_text(told: Account) -> str:
 
 
 def _section(title: str, head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    return ["", f"{title}:", *(f"  {line}" for line in table([head, *rows]))] if rows else []
+    return _titled(title, table([head, *rows]) if rows else [])
 
 
-def _fault(fault: Fault) -> tuple[str, ...]:
-    who = (fault.replica or "-") + (f" and {len(fault.others)} more" if fault.others else "")
-    cause = f"{fault.cause}; {fault.error}" if fault.error else fault.cause
-    return (
-        local_time(fault.time),
-        who,
-        fault.host or "-",
-        known(fault.step),
-        fault.kind,
-        duration(fault.cost_s),
-        cause,
-    )
+def _titled(title: str, lines: list[str]) -> list[str]:
+    return ["", f"{title}:", *(f"  {line}" for line in lines)] if lines else []
 
 
 def _note(note: Note, text: str) -> tuple[str, ...]:
@@ -80,8 +71,12 @@ def as_html(told: Account, events: Sequence[Event]) -> str:
 
     A Content Security Policy allows only that script and the page's style, and forbids all requests.
     """
-    spans, moments = logged_spans(events, _NUM_SPANS), logged_moments(events, told, _NUM_MOMENTS)
-    data = {"report": told, "headline": headline(told), "spans": spans, "moments": moments}
+    data = {
+        "report": told,
+        "headline": headline(told),
+        "chart": chart(events, told, _NUM_FAULTS),
+        "moments": logged_moments(events, told, _NUM_MOMENTS),
+    }
     script, style = page_file("parts.js", "report.js"), page_file("page.css")
     return Template(page_file("report.html")).substitute(
         data=msgspec.json.encode(data).decode().replace("<", "\\u003c"),  # No text can end the element.

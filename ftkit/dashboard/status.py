@@ -15,20 +15,24 @@ Terms:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from ftkit.core.exits import Kind
 from ftkit.core.failures import ending, exit_of_writer
 from ftkit.core.goodput import Goodput, Totals
 from ftkit.core.heal_plan import Plan, plan
-from ftkit.core.model import Policy, Quorum, QuorumMember, Version
+from ftkit.core.model import Departed, Policy, Quorum, QuorumMember, Version
 from ftkit.core.quorum import Propose, View, decide, is_live, pending_ticket
 from ftkit.core.snapshots import NewestSnapshot
 from ftkit.core.stragglers import Straggler
+from ftkit.dashboard.account import Fault
 from ftkit.dashboard.job import Job, describe_hosts
 from ftkit.etcd.keys import NewestCheckpoint, Stats
 from ftkit.groups.store import host_of
+from ftkit.telemetry.event_log import ID_LENGTH
 
 if TYPE_CHECKING:
     from ftkit.etcd.space import Space
@@ -103,6 +107,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     heals_from: tuple[str, ...] = ()
     """The replicas from which this group is currently receiving its state."""
     note: str = ""
+    has_left: bool = False
+    """Whether the group has exited gracefully."""
 
 
 class CheckpointSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -151,6 +157,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """The job's newest checkpoint, or None if the job has no `checkpoint_dir`."""
     hosts: str = ""
     """How many nodes and spare hosts are alive, if the job may have spare hosts."""
+    faults: Sequence[Fault] = ()
+    """The newest faults, as `ftkit report` lists them."""
 
 
 class Report(Summary, frozen=True, kw_only=True):
@@ -233,6 +241,7 @@ def report(
     wall: float,
     dater: Dater | None = None,
     space: Space | None = None,
+    faults: Sequence[Fault] = (),
 ) -> Report:
     """Build the report. `now` is monotonic time, and `wall` is Unix time as used in quorum timestamps."""
     if job.config is not None:  # Use the settings that the members agreed on, and local values for the rest.
@@ -272,15 +281,13 @@ def report(
         steps_per_s=rate,
         local=any(member.inner_steps for member in members),
         members=members,
-        departed=tuple(
-            f"{d.replica_id}: {d.how or 'ended'}{' on ' + d.host if d.host else ''} at version {d.version}"
-            for _, d in sorted(job.departed.items())
-        ),
+        departed=tuple(_departure(gone, faults) for _, gone in sorted(job.departed.items())),
         requests=tuple(f"{c.what} {c.replica_id}" for _, c in sorted(job.control.items())),
         broken=tuple(job.broken),
         goodput=_goodput(job, state, wall),
         checkpoint=_checkpoint(job, members, wall),
         hosts=describe_hosts(job),
+        faults=faults,
         warnings=tuple(filter(None, (space.warning if space else "", _snapshot_failure(job)))),
         alarm=alarm,
         expected_replicas=max(
@@ -288,6 +295,17 @@ def report(
         ),
         ending=end,
     )
+
+
+def _departure(gone: Departed, faults: Sequence[Fault]) -> str:
+    """Describe an exit. The account of its fault overrides the keeper's own record."""
+    own = (
+        f
+        for f in faults
+        if f.exited and (f.replica, f.incarnation) == (gone.replica_id, gone.incarnation[-ID_LENGTH:])
+    )
+    how, host = next(((fault.cause, fault.host) for fault in own), (gone.how or "ended", gone.cause.host))
+    return f"{gone.replica_id}: {how}{host and f' on {host}'} at version {gone.version}"
 
 
 def _checkpoint(job: Job, members: tuple[Member, ...], wall: float) -> CheckpointSummary | None:
@@ -477,6 +495,7 @@ def _member(
     """
     if entry is not None and not is_live(view, entry):
         state, note = _end(job, entry)
+        gone = job.departed.get(replica_id)
         return Member(
             replica_id=replica_id,
             state=state,
@@ -485,6 +504,7 @@ def _member(
             incarnation=entry.incarnation,
             entered_with=str(entry.version),
             note=note,
+            has_left=gone is not None and gone.proves(entry.incarnation) and gone.cause.kind is Kind.LEFT,
         )
     record, stats = job.members[replica_id], job.stats.get(replica_id)
     if stats is None or stats.incarnation != record.incarnation:

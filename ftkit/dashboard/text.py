@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from ftkit.core.goodput import describe
+from ftkit.dashboard.account import Fault
 from ftkit.dashboard.status import CheckpointSummary, Member, Report, Summary, remark
 from ftkit.telemetry.logs import plain
 
@@ -114,6 +115,7 @@ def render(report: Report) -> str:
         cells = columns(report.members, report.time, local=report.local)
         lines += ["", *table([tuple(cells), *zip(*cells.values(), strict=True)])]
     for title, items in (
+        ("newest faults", fault_table(report.faults)),
         ("recently departed", report.departed),
         ("requests not yet acknowledged", report.requests),
         ("keys that cannot be read", report.broken),
@@ -122,6 +124,24 @@ def render(report: Report) -> str:
         if items:
             lines += ["", f"{title}:", *(f"  {item}" for item in items)]
     return "\n".join(map(plain, lines))
+
+
+def fault_table(faults: Sequence[Fault]) -> list[str]:
+    """Format faults as a table with a head, or as nothing if there are none."""
+    head = ("time", "replica", "host", "step", "kind", "cost", "cause")
+    return table([head, *map(_fault, faults)]) if faults else []
+
+
+def _fault(fault: Fault) -> tuple[str, ...]:
+    return (
+        local_time(fault.time),
+        (fault.replica or "-") + (f" and {len(fault.others)} more" if fault.others else ""),
+        (fault.host or "-") + ("" if fault.rank is None else f" (rank {fault.rank})"),
+        known(fault.step),
+        fault.kind,
+        duration(fault.cost_s),
+        "; ".join(filter(None, (fault.cause, fault.error, *fault.remarks))),
+    )
 
 
 def newest_checkpoint(checkpoint: CheckpointSummary, now: float, *, local: bool) -> str:

@@ -3,8 +3,8 @@
 This module does no I/O. If the etcd watch has missed changes, the caller reads all keys again. The module
 then compares them with its cache, and reports the differences.
 
-Some keys hold the job's event log. It adds the past that the other keys have forgotten, and faults that they
-never show. An event that both sources know is shown once.
+Some keys hold the job's event log. The faults come only from its account (`account.py`), whereas the other
+events describe one key each. An exit that both sources know is shown once, unless the account knows more.
 """
 
 from __future__ import annotations
@@ -16,19 +16,21 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from ftkit.core.judge import is_graceful_exit
+from ftkit.core.exits import Kind
 from ftkit.core.model import Abort, Control, Departed, Quorum, Record, Ticket
 from ftkit.dashboard.account import Account, Fault, account
-from ftkit.dashboard.job import decode
+from ftkit.dashboard.chart import Chart, chart
+from ftkit.dashboard.job import decode, parse
 from ftkit.dashboard.text import clip, count
 from ftkit.etcd.keys import KINDS, JobKeys
 from ftkit.telemetry import event_log
 from ftkit.telemetry.event_log import ID_LENGTH, Event
 
 NUM_SPANS = 60
+NUM_FAULTS = 30
 _MOST_LOGGED = 20_000
 NUM_NAMES = 40
-"""The maximum number of member names stored per quorum for the membership chart."""
+"""The maximum number of member names stored per quorum."""
 
 
 class Moment(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,7 +67,7 @@ class Moment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Span(msgspec.Struct, frozen=True, kw_only=True):
-    """A summary of one past or current quorum, for the dashboard's membership chart.
+    """A summary of one past or current quorum.
 
     It says when and why the quorum was formed, and which replica groups were in it.
     """
@@ -136,7 +138,9 @@ def _of_fault(fault: Fault) -> Moment:
         replica_id=fault.replica,
         time=fault.time,
         graceful=is_graceful,
-        id=_exit_id(fault.replica, fault.incarnation, is_graceful=is_graceful) if fault.exited else "",
+        id=_exit_id(fault.replica, fault.incarnation, is_graceful=is_graceful)
+        if fault.exited or fault.kind == "lost"
+        else "",
     )
 
 
@@ -161,6 +165,10 @@ class Timeline:
         self.complete = False
         """Whether all of the job's keys have been read at least once."""
         self.spans: deque[Span] = deque(maxlen=NUM_SPANS)
+        self.faults: list[Fault] = []
+        """The newest faults."""
+        self.chart = Chart()
+        self._job = job
         self._prefix, self._log = JobKeys(job).prefix, JobKeys(job).log
         self._logged_spans: list[Span] = []
         self._logged: dict[tuple[str, str, float | None], Moment] = {}
@@ -206,9 +214,7 @@ class Timeline:
             self.known[key] = value
         if key.startswith(self._log):
             self._files[key], _ = event_log.decode([value or b""])
-            self._log_has_grown |= any(
-                event.totals is None for event in self._files[key]
-            )  # Goodput is not shown.
+            self._log_has_grown = True
             return []
         section, _, name = key.removeprefix(self._prefix).partition("/")
         kind = KINDS.get("epoch" if section in ("timeline", "membership") else section, dict)
@@ -224,18 +230,23 @@ class Timeline:
             return []
         self._log_has_grown = False
         self._files = {key: events for key, events in self._files.items() if key in self.known}
-        unique = {
-            (e.time, e.kind, e.replica, e.text, e.error): e for file in self._files.values() for e in file
-        }
+        unique = {msgspec.json.encode(e): e for file in self._files.values() for e in file}
         events = sorted(unique.values(), key=lambda event: event.time)
         told, before = account(events), self._logged
         moments = logged_moments(events, told, _MOST_LOGGED)
         self._logged = {(m.id, m.text, None if m.id else m.time): m for m in moments}
         self._logged_ids, self._logged_spans = {m.id for m in moments}, logged_spans(events, NUM_SPANS)
-        # Only the log has the last line of a traceback, so such an exit is worth a second line.
-        errors = {_exit_id(f.replica, f.incarnation, is_graceful=False) for f in told.faults if f.error}
-        shown = set(self._live_ids) - errors - {""}
+        self.faults, self.chart = told.faults[-NUM_FAULTS:], chart(events, told, NUM_FAULTS)
+        better = {_exit_id(f.replica, f.incarnation, is_graceful=False) for f in self.faults if self._adds(f)}
+        shown = set(self._live_ids) - better - {""}
         return [m for key, m in self._logged.items() if key not in before and m.id not in shown]
+
+    def _adds(self, fault: Fault) -> bool:
+        """Return whether the account has a traceback or another culprit than the key `departed` had."""
+        gone = decode(self.known.get(f"{self._prefix}departed/{fault.replica}", b""), Departed)
+        if fault.error or fault.failure is None or isinstance(gone, str):
+            return bool(fault.error)
+        return (fault.failure.kind, fault.host) != (gone.cause.kind, gone.cause.host)
 
     def history(self) -> tuple[Span, ...]:
         """Return the newest quorums. Unlike `spans`, they include those of the job's earlier runs."""
@@ -276,14 +287,14 @@ class Timeline:
             case Quorum():
                 return self._quorum(found)
             case Departed(replica_id=who):
-                where = f" on {found.host}" if found.host else ""
+                where = f" on {found.cause.host}" if found.cause.host else ""
                 text = f"{who} exited{where}: {found.how or 'unknown'}, version {found.version}"
-                has_left = found.how == "left"
+                has_left = found.cause.kind is Kind.LEFT
                 same = _exit_id(who, found.incarnation, is_graceful=has_left)
                 return Moment(event="departed", replica_id=who, text=text, graceful=has_left, id=same)
             case Abort(epoch=quorum_id, by=by):
                 text = f"quorum {quorum_id} aborted by {by or 'unknown'}: {found.why or 'no reason given'}"
-                has_left = found.why in (f"{by}: left", f"{by} leaves") or is_graceful_exit(found.why)
+                has_left = self._is_graceful(found)
                 return Moment(event="abort", replica_id=by, epoch=quorum_id, text=text, graceful=has_left)
             case Control(replica_id=who):
                 by = f" by {found.by}" if found.by else ""
@@ -294,13 +305,25 @@ class Timeline:
                 return Moment(event="ticket", replica_id=who, epoch=quorum_id, text=text)
         return None
 
+    def _is_graceful(self, abort: Abort) -> bool:
+        """Return whether a quorum was aborted by a member that is leaving, or after graceful exits alone."""
+        job = parse(self._job, self.known)
+        kinds = {
+            gone.cause.kind
+            for name, gone in job.departed.items()
+            if job.quorum is None
+            or job.quorum.names(name, gone.incarnation)
+            or gone.version.epoch == abort.epoch
+        }
+        return kinds == {Kind.LEFT} or (abort.by in job.tickets and job.tickets[abort.by].leaving)
+
     def _has_left(self, name: str, member: bytes | None) -> bool:
         """Return whether etcd records a graceful exit of the start that the key `member` has described."""
         record = decode(member or b"", Record)
         gone = decode(self.known.get(f"{self._prefix}departed/{name}", b""), Departed)
         if isinstance(record, str) or isinstance(gone, str):
             return False
-        return gone.how == "left" and gone.proves(record.incarnation)
+        return gone.cause.kind is Kind.LEFT and gone.proves(record.incarnation)
 
     def _quorum(self, quorum: Quorum) -> Moment | None:
         if quorum == self._last:  # The `epoch` key and its copy under `timeline` are the same event.

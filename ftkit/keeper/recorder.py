@@ -10,11 +10,14 @@ the two has its own thread, so neither delays the other or the keeper.
 
 from __future__ import annotations
 
+import copy
 import socket
 import time
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from ftkit.checkpoint import OWNER
 from ftkit.config import Settings
@@ -39,6 +42,21 @@ _CALM_S = 1.0
 """How long no symptom must appear before a trouble is over. One fault often has several symptoms."""
 _DISRUPTIONS, _NOTABLE_S = ("failures", "joins", "quorum"), 0.1
 _LAST_WRITE_S = 3.0
+_OF_LAUNCHERS = ("verdict", "health", "retired")
+
+
+def _unstored(logged: list[Event], stored: list[Event], now: float) -> list[Event]:
+    """Return the launchers' events that only etcd has, except those of earlier runs in other directories."""
+    began = min([now, *(event.time for event in stored)])
+    trained = {e.totals.quorum_id for e in logged if e.totals is not None and e.time < began}
+    earlier = {one for e in logged if e.quorum in trained and e.time < began for one in e.members.values()}
+    since = max((e.time for e in logged if e.incarnation in earlier), default=0.0)
+    known = set(map(msgspec.json.encode, stored))
+    return [
+        e
+        for e in logged
+        if e.kind in _OF_LAUNCHERS and e.time > since and msgspec.json.encode(e) not in known
+    ]
 
 
 class Recorder:
@@ -54,6 +72,8 @@ class Recorder:
     ) -> None:
         self._fsspec_conf = fsspec_conf or {}
         self._settings, self._incarnation, self._seen = settings, incarnation, seen
+        self._in_etcd = in_etcd
+        self._uses_directory = self._copies_at_close = False
         self._etcd = LogWriter(lambda: in_etcd, ETCD_BYTES)
         self._directory = LogWriter(self._open_directory, DIRECTORY_BYTES, warns=True)
         self._writers = (self._etcd,) if settings.checkpoint_dir is None else (self._etcd, self._directory)
@@ -90,7 +110,20 @@ class Recorder:
 
     def _use_directory(self) -> None:
         """Begin to write to any `checkpoint_dir`, now that the ranks have found it to be this job's."""
-        self._writers[-1].start()
+        if self._settings.checkpoint_dir is not None and not self._uses_directory:
+            self._uses_directory = True
+            self._directory.start()
+            start_daemon("keeper log", self._copy_from_launchers)
+
+    def _copy_from_launchers(self) -> None:
+        """Store what launchers could write only to etcd, because they did not know or see the directory."""
+        with suppress(FtkitError, RuntimeError):  # The latter is raised while the interpreter exits.
+            # An `EtcdFolder` serves only one thread.
+            logged = read(copy.copy(self._in_etcd))[0] if self._leads else []
+            if any(event.kind in _OF_LAUNCHERS for event in logged):
+                self._directory.add(
+                    *_unstored(logged, read(self._storage, 2 * ETCD_BYTES)[0], self._quorum_at)
+                )
 
     def _scrub(self, text: str) -> str:
         return text and scrub(
@@ -264,6 +297,7 @@ class Recorder:
         error = self._errors.get(failure.rank, "")
         self._add_own(kind, event.how, failure, step=event.version.step, error=error)
         self._has_exited = True
+        self._copies_at_close = self._uses_directory and failure.kind is Kind.LEFT  # No keeper may follow.
         if len(self._seen.members) <= 2:  # The log stays bounded even if no quorum ever forms.
             self._tidy_soon()
 
@@ -274,14 +308,16 @@ class Recorder:
     def _refill_etcd(self) -> None:
         """Copy the newest events from the directory to an etcd that is new, so that viewers see the past."""
 
-        def copy() -> None:
+        def refill() -> None:
             with suppress(FtkitError, RuntimeError):  # The latter is raised while the interpreter exits.
                 self._etcd.add(*read(self._storage, ETCD_BYTES // 8)[0])
 
         if self._settings.checkpoint_dir is not None:
-            start_daemon("keeper log", copy)
+            start_daemon("keeper log", refill)
 
     def close(self) -> None:
         """Write the last events, but give up on a store or an etcd that does not answer."""
+        if self._copies_at_close:
+            start_daemon("keeper log", self._copy_from_launchers).join(_LAST_WRITE_S / 3)
         self._directory.close(_LAST_WRITE_S)
         self._etcd.close(_LAST_WRITE_S / 3)

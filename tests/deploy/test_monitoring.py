@@ -198,7 +198,9 @@ def test_the_report_is_one_page_that_shows_errors_as_text_and_a_finish_without_r
     assert (page.title(), page.locator("img, main script").count()) == ("j: ftkit report", 0)
     expect(page.locator("#hosts tbody tr").first).to_contain_text("host-c300")
     expect(page.locator("#goodput")).to_contain_text("failures 5m 0s")
-    assert page.locator("#lanes rect").count() == 500
+    expect(page.locator("#lanes .host")).to_have_text(["host-a", "host-b", "host-c"])
+    expect(page.locator("#lanes .tick").first).to_have_text(re.compile(r"\d\d:\d\d"))
+    assert (page.locator("#lanes rect").count(), page.locator("#lanes circle").count()) == (202, 200)
     page.locator("#faults button").click()
     expect(page.locator("#faults tbody tr")).to_have_count(301)
     red = page.locator("#moments .e-departed").first.evaluate("dot => getComputedStyle(dot).backgroundColor")

@@ -16,7 +16,9 @@ from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.folder import EtcdFolder
 from ftkit.etcd.keys import JobKeys
 from ftkit.keeper import recorder
-from ftkit.telemetry.event_log import read
+from ftkit.telemetry.event_log import read, write
+from tests.conftest import wait_until
+from tests.dashboard.logs import START, own, progress, quorum
 
 
 @pytest.mark.parametrize("exits", [False, True])
@@ -95,3 +97,19 @@ def test_an_error_from_etcd_is_a_further_fault_of_a_new_keeper(etcd_url, job):
         log.close()
         found = {event.kind: event.text for event in read(folder)[0]}
     assert (found.keys(), found["etcd"]) == ({"keeper", "etcd"}, "no answer")
+
+
+def test_the_directory_gets_what_launchers_could_write_only_to_etcd(etcd_url, job, tmp_path):
+    """An earlier run of the same name has had another directory, so its faults stay out."""
+    (tmp_path / "owner.json").touch()
+    settings = Settings.resolve(etcd=etcd_url, job=job, replica_id="a", checkpoint_dir=str(tmp_path))
+    earlier = [own(0, "health", "x"), quorum(1, 1, "a0"), progress(2, 1, 1, 1), own(3, "verdict", "a0")]
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
+        folder = EtcdFolder(etcd, JobKeys(job))
+        write(folder, [*earlier, own(4, "health", "y")])
+        log = recorder.Recorder(settings, "1", SimpleNamespace(), folder)
+        first = Quorum(id=2, members=(QuorumMember("a", "1", Version(1, 5)),), time=START + 5)
+        log.offered(SimpleNamespace(quorum=first, records={"a": SimpleNamespace(host="h")}))
+        copied = wait_until(lambda: [event.host for event in read(Storage(tmp_path))[0] if event.host], 30)
+        log.close()
+    assert copied == ["host-y"]

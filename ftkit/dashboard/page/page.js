@@ -145,7 +145,8 @@ function show() {
   put("rate", [board.rates, $("rate").clientWidth], () => rateChart(board.rates));
   put("members", [board.rows, board.num_hidden, board.local], members);
   for (const cell of $("members").querySelectorAll("time")) cell.textContent = ago(Number(cell.dateTime));
-  $("lanes").replaceChildren(lanes(board.spans, board.moments, now()));
+  $("lanes").replaceChildren(timeline(board.chart, board.faults, now()));
+  put("faults", board.faults, () => faultTable(board.faults));
   put("moments", board.moments, () => moments(board.moments));
   put("rest", [board.requests, board.broken], rest);
 }

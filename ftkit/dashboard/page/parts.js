@@ -47,6 +47,7 @@ function clock(seconds) {
   return now() - seconds > 43200 ? `${date.getMonth() + 1}-${date.getDate()} ${time}` : time;
 }
 
+const date = (seconds) => new Date(seconds * 1000).toLocaleString("sv"); // This locale writes ISO dates.
 const known = (value, show) => (value === null || value === undefined ? "–" : show(value));
 const percent = (share) => `${(100 * share).toFixed(1)}%`;
 const plural = (n, thing) => `${n} ${thing}${n === 1 ? "" : "s"}`;
@@ -56,45 +57,82 @@ const slug = (text) => text.replace(/[^a-z]+/g, "-");
 
 const room = (id, least) => Math.max(least, $(id).clientWidth);
 
-function lanes(spans, moments, last) {
-  const timed = spans.filter((e) => e.time > 0);
-  if (!timed.length) return h("p", {className: "muted"}, "No quorum has formed yet.");
-  const names = [...new Set(timed.flatMap((e) => e.members).reverse())].slice(0, 30).sort();
-  const end = Math.max(last, timed[timed.length - 1].time + 1), from = timed[0].time;
-  const width = room("lanes", 480), row = 20, left = 130, foot = 18, height = names.length * row + foot;
-  const x = (t) => left + ((t - from) / (end - from)) * (width - left - 6);
-  const svg = s("svg", {width, height, role: "img", "aria-label": "members of each quorum"});
-  const write = (px, py, text, anchor) => {
-    const node = s("text", {x: px, y: py, "text-anchor": anchor});
-    node.textContent = text;
-    svg.append(node);
-  };
-  names.forEach((name, i) => write(left - 8, i * row + 14, name.length > 18 ? `${name.slice(0, 17)}…` : name, "end"));
-  const deaths = moments.filter((m) => m.time && (m.event === "departed" || m.event === "vanished"));
-  timed.forEach((quorum, i) => {
-    const until = i + 1 < timed.length ? timed[i + 1].time : end;
-    const span = (a, b) => Math.max(1, x(b) - x(a) - 1);
-    for (const name of quorum.members) {
-      const lane = names.indexOf(name);
-      if (lane < 0) continue;
-      const title = s("title");
-      title.textContent = `quorum ${quorum.epoch}, ${plural(quorum.num_members, "member")}: ${quorum.reason}`;
-      const died = deaths.find((m) => m.replica_id === name && m.time >= quorum.time && m.time < until);
-      svg.append(s("rect", {x: x(quorum.time), y: lane * row + 4, width: span(quorum.time, died ? died.time : until), height: row - 8,
-        class: quorum.epoch % 2 ? "odd" : "even"}, title));
-    }
-    if (span(quorum.time, until) > 12 + 7 * String(quorum.epoch).length) write(x(quorum.time) + span(quorum.time, until) / 2, height - 4, quorum.epoch, "middle");
-  });
-  for (const moment of moments) {
-    const lane = names.indexOf(moment.replica_id);
-    if (lane < 0 || !moment.time || moment.time < from || !["departed", "vanished", "joined", "fault"].includes(moment.event)) continue;
-    const title = s("title");
-    title.textContent = moment.text;
-    svg.append(s("circle", {cx: x(moment.time), cy: lane * row + row / 2, r: 4,
-      class: moment.graceful ? "mark-left" : ({joined: "mark-join", fault: "mark-fault"})[moment.event] || "mark-death"}, title));
-  }
-  return svg;
+const TICKS_S = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 43200, 86400];
+
+// Return the round local times between `from` and `to`, at most about `most`, each with its label.
+function ticks(from, to, most) {
+  const least = (to - from) / most, step = TICKS_S.find((t) => t >= least) || 86400 * Math.ceil(least / 86400);
+  const zone = new Date(from * 1000).getTimezoneOffset() * 60, first = Math.ceil((from - zone) / step) * step + zone;
+  const [begin, end] = step < 60 ? [11, 19] : step < 3600 ? [11, 16] : step < 86400 ? [5, 16] : [0, 10];
+  return Array.from({length: Math.floor((to - first) / step) + 1}, (_, i) => first + i * step).map((t) => [t, date(t).slice(begin, end)]);
 }
+
+// Draw a row for each host: a bar while it is in the quorum, and a mark for each of its faults.
+function timeline(chart, allFaults, last) {
+  const faults = allFaults.filter((f) => f.time > chart.since);
+  const times = [...chart.stays.map((stay) => stay.start), ...faults.map((f) => f.time)];
+  if (!times.length) return h("p", {className: "muted"}, "The event log has no quorum yet.");
+  const from = Math.max(chart.since, Math.min(...times)), to = Math.max(last, from + 1, ...times);
+  const names = [...chart.hosts].sort((a, b) => a.localeCompare(b, "en", {numeric: true}));
+  if (faults.some((f) => !f.host)) names.push("");
+  const labels = names.map((name) => (name.length > 32 ? `${name.slice(0, 20)}…${name.slice(-11)}` : name || "no known host"));
+  const width = room("lanes", 560), row = 20, foot = 18, bottom = names.length * row;
+  const left = 16 + 7 * Math.max(4, ...labels.map((label) => label.length));
+  const x = (t) => left + ((Math.max(t, from) - from) / (to - from)) * (width - left - 36);
+  const svg = s("svg", {width, height: bottom + foot, role: "img", "aria-label": "when each host has trained and failed"});
+  for (const [t, label] of ticks(from, to, (width - left) / 90))
+    svg.append(s("line", {x1: x(t), x2: x(t), y1: 0, y2: bottom + 3, class: "axis"}),
+      s("text", {x: x(t), y: bottom + foot - 3, "text-anchor": "middle", class: "tick"}, label));
+  labels.forEach((label, i) => svg.append(s("text", {x: left - 10, y: i * row + 14, "text-anchor": "end", class: "host"}, label)));
+  for (const [i, name] of names.entries()) {
+    // Replicas that run on a host at the same time share its row.
+    const ends = [], stays = chart.stays.filter((stay) => stay.host === name).sort((a, b) => a.start - b.start);
+    const tracks = stays.map((stay) => {
+      const free = ends.findIndex((end) => end <= stay.start), track = free < 0 ? ends.length : free;
+      ends[track] = stay.end ?? Infinity;
+      return track;
+    });
+    const height = (row - 6) / ends.length;
+    stays.forEach((stay, n) => svg.append(s("rect", {x: x(stay.start), y: i * row + 3 + tracks[n] * height,
+      width: Math.max(1, x(stay.end ?? to) - x(stay.start)), height: 0.85 * height, class: "stay"},
+    s("title", {}, `${stay.replica} on ${name}, since ${date(stay.start)}`))));
+  }
+  for (const f of faults.filter((one) => names.includes(one.host)))
+    svg.append(s("circle", {cx: x(f.time), cy: names.indexOf(f.host) * row + 9, r: 4.5,
+      class: f.exited || f.total_loss || f.kind === "lost" ? "mark-death" : "mark-fault"},
+    s("title", {}, `${date(f.time)} ${f.replica} ${f.kind}: ${f.error || f.cause}`)));
+  const hidden = [chart.num_hidden && plural(chart.num_hidden, "further host"), chart.since && `the time before ${date(from)}`].filter(Boolean);
+  return h("div", {}, svg, legend("productive", "in the quorum"), legend("failures", "a fault that ended a replica"),
+    legend("wait", "another fault"), h("span", {className: "legend"}, hidden.length ? `Not shown: ${hidden.join(" and ")}` : ""));
+}
+
+// Return `items` as a table that shows only `ROWS` of them at first. Each column is [title, class, cell].
+function list(items, columns) {
+  if (!items.length) return h("p", {className: "muted"}, "None is recorded.");
+  const body = h("tbody"), more = h("button", {onclick: () => grow(5 * ROWS)});
+  function grow(number) {
+    const next = items.slice(body.rows.length, body.rows.length + number);
+    body.append(...next.map((item) => h("tr", {}, columns.map(([, className, cell]) => h("td", {className}, cell(item))))));
+    more.textContent = `Show more (${body.rows.length} of ${items.length})`;
+    more.hidden = body.rows.length === items.length;
+  }
+  grow(ROWS);
+  return h("div", {}, h("table", {}, h("thead", {}, h("tr", {}, columns.map(([title, className]) => h("th", {className}, title)))), body), more);
+}
+
+const ROWS = 200;
+const COLUMNS = {
+  time: ["time", "", (item) => date(item.time)],
+  replica: ["replica", "name", (f) => (f.replica || "–") + (f.others.length ? ` and ${f.others.length} more` : "")],
+  host: ["host", "", (item) => item.host || "–"],
+  rank: ["rank", "num", (f) => known(f.rank, String)],
+  step: ["step", "num", (item) => known(item.step, String)],
+  kind: ["kind", "", (f) => f.kind],
+  cost: ["cost", "num", (item) => duration(item.cost_s)],
+  cause: ["cause", "note", (f) => [[f.cause, ...f.remarks].join("; "), ...(f.error ? [h("code", {}, f.error)] : [])]],
+};
+const newestFirst = (items) => [...items].reverse();
+const faultTable = (faults) => list(newestFirst(faults), Object.values(COLUMNS));
 
 // `parts` is a list of [class, seconds].
 function bar(parts, title) {
