@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import math
 import shlex
 import sys
 import time
@@ -33,11 +34,10 @@ from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole
 from ftkit.errors import ConfigError
 from ftkit.launcher.embedded import embedded_etcd
 from ftkit.launcher.gpus import need_gpus
-from ftkit.launcher.group import EARLY_RESTARTS
-from ftkit.launcher.loop import launch_context
+from ftkit.launcher.loop import Launcher, launch_context
 from ftkit.launcher.output import Console
+from ftkit.launcher.restarts import EARLY_RESTARTS
 from ftkit.launcher.spec import LaunchSpec, command_line
-from ftkit.launcher.supervisor import Supervisor
 
 EXAMPLES = """\
 examples:
@@ -92,8 +92,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     ends = parser.add_argument_group("restarts and shutdown")
     most = LaunchSpec.max_restarts
     text = (
-        f"consecutive restarts per group, at most {EARLY_RESTARTS} before it has joined the job; -1: no "
-        f"limit (default: {most})"
+        f"restarts per group without progress, at most {EARLY_RESTARTS} before it has joined the job; -1: "
+        f"no limit (default: {most})"
     )
     ends.add_argument("--max-restarts", type=argument(whole(-1)), default=most, metavar="N", help=text)
     add_standby(ends)
@@ -104,11 +104,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     ends.add_argument("--restart-delay", type=argument(seconds()), metavar="S", help=text)
     for flag, default, text in (
         ("--max-restart-delay", LaunchSpec.max_restart_delay_s, "maximum restart delay"),
-        ("--healthy-after", LaunchSpec.healthy_after_s, "run time after which the restart count is reset"),
+        ("--healthy-after", LaunchSpec.healthy_after_s, "run time after which the restart delay is reset"),
         ("--grace", LaunchSpec.grace_s, "time between SIGTERM and SIGKILL when stopping groups"),
     ):
         text = f"{text} (default: {default:g} s)"
         ends.add_argument(flag, type=argument(seconds()), default=default, metavar="S", help=text)
+    add_time_limits(ends)
     text = "drop a rank that fails twice in a row, as long as K ranks remain in the group (default: M)"
     ends.add_argument("--min-nproc-per-group", type=number, metavar="K", help=text)
     add = parser.add_argument_group("names and output").add_argument
@@ -128,6 +129,17 @@ def add_standby(group: argparse._ArgumentGroup) -> None:
         "restart the rank in it (default: no standby)"
     )
     group.add_argument("--standby", type=_modules, nargs="?", const=(), metavar="MODULES", help=text)
+
+
+def add_time_limits(group: argparse._ArgumentGroup) -> None:
+    """Declare the flags that limit the script's time outside the job."""
+    for flag, default, text in (
+        ("--setup-timeout", LaunchSpec.setup_timeout_s, "until its first step, unless it waits for the job"),
+        ("--exit-timeout", LaunchSpec.exit_timeout_s, "after it has left the job"),
+    ):
+        text = f"longest time that the script may run {text}; off: no limit (default: {default:g} s)"
+        limit = argument(lambda value: seconds(above=0, or_off=True)(value) or math.inf)
+        group.add_argument(flag, type=limit, default=default, metavar="S", help=text)
 
 
 def _modules(text: str) -> tuple[str, ...]:
@@ -165,6 +177,8 @@ def run(args: argparse.Namespace) -> int:
     spec = _spec(args, settings)
     environ = child_environment()
     need_gpus(environ, spec.num_groups, spec.devices_per_group)
+    if spec.log_dir is not None:
+        spec.log_dir.mkdir(parents=True, exist_ok=True)
     environ.pop(STATUS_PIPE, None)  # Drop the status pipe of an enclosing launch.
     given = {name: getattr(args, name) for name in _TRAINERS}
     expected = settings.expected_replicas or spec.num_groups
@@ -188,7 +202,7 @@ def run(args: argparse.Namespace) -> int:
         groups = f"{spec.num_groups} replica groups" if spec.num_groups > 1 else "1 replica group"
         say(f"starting {groups} of {spec.num_ranks} rank(s): {without_secrets(spec.argv)}")
         own = {LAUNCH_TIME: str(time.time()), STATUS_PIPE: context.pipe.path}
-        return Supervisor(context, spec, environ | own, console).run()
+        return Launcher(context, spec, environ | own, console).run()
 
 
 def _spec(args: argparse.Namespace, settings: Settings) -> LaunchSpec:
@@ -207,6 +221,8 @@ def _spec(args: argparse.Namespace, settings: Settings) -> LaunchSpec:
         restarts_healthy_at_once=args.restart_delay is None,
         max_restart_delay_s=args.max_restart_delay,
         healthy_after_s=args.healthy_after,
+        setup_timeout_s=args.setup_timeout,
+        exit_timeout_s=args.exit_timeout,
         grace_s=args.grace,
         log_dir=args.log_dir,
         standby=args.standby,

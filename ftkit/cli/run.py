@@ -16,7 +16,6 @@ trainer-1, ...), the node's rank and the first node's address. Elsewhere, set FT
 from __future__ import annotations
 
 import argparse
-import contextlib
 import math
 import sys
 import time
@@ -24,22 +23,19 @@ import zlib
 from collections.abc import Mapping
 from functools import partial
 
-from ftkit.cli.launch import COMMON, STANDBY_DELAY_S, add_program, add_standby, program
+from ftkit.cli.launch import COMMON, STANDBY_DELAY_S, add_program, add_standby, add_time_limits, program
 from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, child_environment, is_set
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
 from ftkit.config.run import LAUNCH_TIME, RUN_TIME, run_of
 from ftkit.config.values import whole, without_secrets
 from ftkit.errors import ConfigError
-from ftkit.launcher.across_nodes import RestartingRunner
-from ftkit.launcher.health import HealthCheck
-from ftkit.launcher.links import Hello, Rendezvous
-from ftkit.launcher.loop import launch_context
+from ftkit.launcher.links import Rendezvous
+from ftkit.launcher.loop import Launcher, launch_context
+from ftkit.launcher.messages import VERSION
 from ftkit.launcher.output import Console
 from ftkit.launcher.placement import Placement, find_placement
 from ftkit.launcher.places import Places
-from ftkit.launcher.replicas import NodeSupervisor
-from ftkit.launcher.runner import Node, Runner
 from ftkit.launcher.spec import LaunchSpec, group_environment
 
 EXAMPLES = """\
@@ -102,9 +98,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     text = "divide the node's ranks and GPUs among R replica groups (default for --nproc-per-node: R)"
     restarts.add_argument("--replicas-per-node", type=argument(whole(1)), metavar="R", help=text)
-    text = f"consecutive restarts per group; -1: no limit (default: {LaunchSpec.max_restarts})"
+    text = f"restarts per group without progress; -1: no limit (default: {LaunchSpec.max_restarts})"
     restarts.add_argument("--max-restarts", type=argument(whole(-1)), metavar="N", help=text)
     add_standby(restarts)
+    add_time_limits(parser.add_argument_group("time limits"))
     add_program(parser)
     about = (
         "The defaults come from the scheduler. --master-addr is the address of the group's first node. The\n"
@@ -117,24 +114,25 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Run this node's ranks, and return the exit code for the scheduler."""
-    argv = program(args)
     # The variables of an enclosing `ftkit launch` would give every restart a run of its own.
     environ = {k: v for k, v in child_environment().items() if k not in (STATUS_PIPE, LAUNCH_TIME)}
     environ |= as_variables({name: getattr(args, name) for name in _PASSED_ON})
     in_place = any(flag is not None for flag in (args.replicas_per_node, args.max_restarts, args.standby))
     place = find_placement(cleaned(environ), args.nnodes or (1 if in_place else None), restarts=in_place)
     has_spares = _has_spares(args, place, in_place)
-    me = _own_node(args, place, in_place, has_spares)
-    settings = _settings(args, place, me)
+    node = _own_node(args, place, has_spares)
+    settings = _settings(args, place)
     name, run_id = settings.replica_id, run_of(cleaned(environ), settings.run_id).id
-    spec = _spec(args, settings, place, me, environ) if in_place else None
+    spec = _spec(args, settings, place, environ, node=node, in_place=in_place, has_spares=has_spares)
+    rendezvous = _rendezvous(settings, run_id, spec) if spec.nodes > 1 else None
+    nproc = spec.num_groups * spec.num_ranks
     say = partial(Console(sys.stderr, colour=False, width=0).line, "ftkit")
-    where = f" on node {me.node} of {me.nodes}" if me.nodes > 1 and not has_spares else ""
-    names = name if spec is None else ", ".join(spec.replica_ids())
-    say(f"job {settings.job}: starting {me.nproc} rank(s) of {names}{where}: {without_secrets(argv)}")
-    if (gpus := len(environ.get("CUDA_VISIBLE_DEVICES", "").split(","))) > me.nproc and place.shares_host:
+    where = f" on node {node} of {spec.nodes}" if spec.nodes > 1 and not has_spares else ""
+    names = ", ".join(spec.replica_ids())
+    say(f"job {settings.job}: starting {nproc} rank(s) of {names}{where}: {without_secrets(spec.argv)}")
+    if (gpus := len(environ.get("CUDA_VISIBLE_DEVICES", "").split(","))) > nproc and place.shares_host:
         say(
-            f"this task starts {me.nproc} rank(s) but sees {gpus} GPUs, so the tasks of this node may all "
+            f"this task starts {nproc} rank(s) but sees {gpus} GPUs, so the tasks of this node may all "
             "use the same GPU; give each task its own with srun --gpus-per-task=1 "
             "--gres-flags=allow-task-sharing, or start one task per node with --replicas-per-node"
         )
@@ -143,29 +141,21 @@ def run(args: argparse.Namespace) -> int:
             "FTKIT_RUN_ID is empty, so this job will not train if a job of the same name has already "
             "finished; set FTKIT_RUN_ID to a new value for each run"
         )
-    with launch_context(settings, environ, say) as context, contextlib.ExitStack() as stack:
+    with launch_context(settings, environ, say) as context:
         shared = group_environment(environ, name, place.index, settings.expected_replicas)
         shared |= as_variables({"expected_replicas": settings.expected_replicas})
         shared[STATUS_PIPE] = context.pipe.path
         shared[RUN_TIME] = str(time.time())
-        if me.nproc > 1:  # Otherwise each rank starts one thread per core.
+        if nproc > 1:  # Otherwise each rank starts one thread per core.
             shared.setdefault("OMP_NUM_THREADS", "1")
-        if me.node == 0 and not settings.alone:
+        if (node == 0 or has_spares) and not settings.alone:
             context.pipe.probe_etcd(settings)
-        health = HealthCheck(args.health_check, shared, settings.timeout) if args.health_check else None
-        if spec is not None and me.nodes == 1:
-            console = Console(sys.stdout, colour=False, width=spec.label_width)
-            return NodeSupervisor(context, spec, shared, console, health).run()
-        rendezvous = _rendezvous(settings, run_id, me, has_spares) if me.nodes > 1 else None
-        numbers = args.nproc_per_node is not None or me.nodes > 1
-        node = Node(argv=argv, env=shared, me=me, rendezvous=rendezvous, numbers_ranks=numbers, health=health)
-        if spec is None:
-            return Runner(context, settings, node).run()
-        if settings.progress_timeout is None and (settings.expected_replicas or 1) == 1:
+        is_lone = spec.restarts_across_nodes and (settings.expected_replicas or 1) == 1
+        if is_lone and settings.progress_timeout is None:
             say("a job with one replica group has no peer that notices a hang; set --progress-timeout")
-        places = stack.enter_context(Places(settings, run_id, me.nodes, place.node)) if has_spares else None
-        console = Console(sys.stdout, colour=False, width=0)
-        return RestartingRunner(context, settings, node, spec, console, places).run()
+        places = Places(settings, run_id, spec.nodes) if has_spares else None
+        console = Console(sys.stdout, colour=False, width=spec.label_width)
+        return Launcher(context, spec, shared, console, rendezvous, places).run()
 
 
 def _command(text: str) -> str:
@@ -185,21 +175,20 @@ def _has_spares(args: argparse.Namespace, place: Placement, in_place: bool) -> b
     return place.has_spares or is_unnumbered
 
 
-def _own_node(args: argparse.Namespace, place: Placement, in_place: bool, has_spares: bool) -> Hello:
-    """Return this node's rank and the flags that all nodes share, or raise ConfigError."""
+def _own_node(args: argparse.Namespace, place: Placement, has_spares: bool) -> int | None:
+    """Return this node's rank, or with spares its preferred one. Raise ConfigError if it is invalid."""
+    if has_spares:
+        return place.node
     nodes = args.nnodes or 1
-    node = 0 if has_spares else place.node if args.node_rank is None else args.node_rank
+    node = place.node if args.node_rank is None else args.node_rank
     if node is None and nodes > 1:
         raise ConfigError(f"--nnodes {nodes} needs --node-rank outside of Slurm and indexed Kubernetes Jobs")
     if node is not None and node >= nodes:
         raise ConfigError(f"--node-rank {node} must be less than --nnodes {nodes}")
-    most = LaunchSpec.max_restarts if args.max_restarts is None else args.max_restarts
-    return Hello(
-        node or 0, nodes, args.nproc_per_node or args.replicas_per_node or 1, most if in_place else None
-    )
+    return node or 0
 
 
-def _settings(args: argparse.Namespace, place: Placement, me: Hello) -> Settings:
+def _settings(args: argparse.Namespace, place: Placement) -> Settings:
     """Return the validated settings. The scheduler's values apply only where the user has given none."""
     per_node = args.replicas_per_node
     found = {
@@ -215,30 +204,40 @@ def _settings(args: argparse.Namespace, place: Placement, me: Hello) -> Settings
             "the etcd address `embedded` is only valid for `ftkit launch`; set FTKIT_ETCD to the URL of an "
             "etcd that all replica groups can reach"
         )
-    if me.nodes > 1 and place.replica_id is None and "replica_id" in unset:
+    if (args.nnodes or 1) > 1 and place.replica_id is None and "replica_id" in unset:
         raise ConfigError(
-            f"--nnodes {me.nodes} needs --replica-id, with the same name on all nodes of the group"
+            f"--nnodes {args.nnodes} needs --replica-id, with the same name on all nodes of the group"
         )
     return settings
 
 
 def _spec(
-    args: argparse.Namespace, settings: Settings, place: Placement, me: Hello, environ: Mapping[str, str]
+    args: argparse.Namespace,
+    settings: Settings,
+    place: Placement,
+    environ: Mapping[str, str],
+    *,
+    node: int | None,
+    in_place: bool,
+    has_spares: bool,
 ) -> LaunchSpec:
-    """Describe the replica groups that this command restarts in place, or raise ConfigError."""
+    """Describe the replica groups of this command, or raise ConfigError."""
     count, name = args.replicas_per_node or 1, settings.replica_id
-    if me.nodes > 1 and args.replicas_per_node:
-        raise ConfigError(f"--nnodes {me.nodes} cannot be combined with --replicas-per-node")
+    nodes = args.nnodes or 1
+    nproc = args.nproc_per_node or count
+    most = LaunchSpec.max_restarts if args.max_restarts is None else args.max_restarts
+    if nodes > 1 and args.replicas_per_node:
+        raise ConfigError(f"--nnodes {nodes} cannot be combined with --replicas-per-node")
     for is_given, what in (
-        (args.master_port and me.nodes == 1, "--master-port"),
+        (args.master_port and nodes == 1, "--master-port"),
         (settings.alone, "standalone mode"),
     ):
-        if is_given:
+        if is_given and in_place:
             raise ConfigError(
                 f"{what} cannot be combined with --replicas-per-node, --max-restarts or --standby"
             )
-    if me.nproc % count:
-        raise ConfigError(f"--nproc-per-node {me.nproc} is not a multiple of --replicas-per-node {count}")
+    if nproc % count:
+        raise ConfigError(f"--nproc-per-node {nproc} is not a multiple of --replicas-per-node {count}")
     # The groups are trainer-0, trainer-1, ... across all nodes, if the nodes are numbered and not named.
     is_numbered = place.index is not None and name == place.replica_id
     names = (name,) if count == 1 else tuple(f"{name}-{i}" for i in range(count))
@@ -247,22 +246,30 @@ def _spec(
     return LaunchSpec(
         argv=program(args),
         num_groups=count,
-        nproc=me.nproc // count if args.nproc_per_node or args.replicas_per_node else None,
+        nproc=nproc // count if args.nproc_per_node or args.replicas_per_node or nodes > 1 else None,
         names=() if is_numbered else names,
         first_index=place.index and place.index * count,
         is_scheduled=True,
-        devices_per_group=me.nproc // count if divides_gpus else 0,
-        max_restarts=me.max_restarts or 0,
+        in_place=in_place,
+        nodes=nodes,
+        node=node,
+        first_host=settings.master_addr if settings.master_addr and nodes > 1 else LaunchSpec.first_host,
+        has_spares=has_spares,
+        health_check=args.health_check,
+        devices_per_group=nproc // count if divides_gpus else 0,
+        max_restarts=most if in_place else 0,
         restart_delay_s=LaunchSpec.restart_delay_s if args.standby is None else STANDBY_DELAY_S,
         restarts_healthy_at_once=True,
-        grace_s=math.inf,  # The scheduler enforces its own deadline.
+        setup_timeout_s=args.setup_timeout,
+        exit_timeout_s=args.exit_timeout,
+        grace_s=args.exit_timeout,  # A scheduler enforces its own, shorter deadline.
         standby=args.standby,
     )
 
 
-def _rendezvous(settings: Settings, run_id: str, me: Hello, has_spares: bool) -> Rendezvous:
-    """Return the address and key with which the group's nodes connect to node 0, or raise ConfigError."""
-    if settings.master_addr is None and not has_spares:
+def _rendezvous(settings: Settings, run_id: str, spec: LaunchSpec) -> Rendezvous:
+    """Return the port and key with which the group's nodes connect to node 0, or raise ConfigError."""
+    if settings.master_addr is None and not spec.has_spares:
         raise ConfigError(
             "the address of the group's first node is unknown: pass --master-addr. Under Slurm, you can "
             "start one task per node instead, and in Kubernetes you can give the pods a subdomain"
@@ -270,5 +277,5 @@ def _rendezvous(settings: Settings, run_id: str, me: Hello, has_spares: bool) ->
     # Groups whose first nodes share a host need different ports, and must never join each other.
     group = f"{settings.job}\n{run_id}\n{settings.replica_id}\n".encode()
     port = settings.master_port or _PORTS[zlib.crc32(group) % len(_PORTS)]
-    silence_s = math.inf if me.max_restarts is None else settings.lease_ttl
-    return Rendezvous(settings.master_addr or "", port, group + (settings.token or "").encode(), silence_s)
+    key = group + f"{VERSION}\n{settings.token or ''}".encode()
+    return Rendezvous(port, key, settings.lease_ttl if spec.in_place else math.inf)

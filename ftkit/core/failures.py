@@ -5,18 +5,13 @@ A restart helps only after a fault. The records are in etcd, so the answers hold
 
 from __future__ import annotations
 
-from ftkit.core.exits import Failure, Kind, failure_of
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.model import Departed, Finished
 from ftkit.core.quorum import View, exit_reason
 from ftkit.core.seen import Seen
 
 MOST_REPEATS = 3
 """The number of restarts in a row that may fail in the same way, without progress, before they end."""
-
-
-def is_script_failure(how: str) -> bool:
-    """Return whether `Departed.how` blames the script, rather than a signal, a peer, etcd or the storage."""
-    return failure_of(None, how).kind.blames_script
 
 
 def may_spoil_result(failure: Failure) -> bool:

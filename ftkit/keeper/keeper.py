@@ -257,6 +257,7 @@ class Keeper:
         match event:
             case ev.Held(member=True) if not self._is_member:
                 self._is_member = True
+                self._tell_position()
                 self._welcome()
             case ev.Entered() if event.version is not None:
                 self._launcher.training(event.version.step)
@@ -480,6 +481,12 @@ class Keeper:
         self._launcher.waiting(reason)
         self._tell_all(ev.Waiting(reason=reason))
 
+    def _tell_position(self) -> None:
+        if self._is_member and not self._is_ending:
+            training = self._group.hellos[0].run.training
+            step = self.position()[1] or 0
+            self._launcher.position(self._incarnation, training, step, self._settings.checkpoint_dir)
+
     def _heartbeat(self) -> None:
         self._loop.call_later(HEARTBEAT_S, self._heartbeat)
         # This is a fallback for old kernels. Normally `liveness.py` notices the exit sooner.
@@ -490,6 +497,7 @@ class Keeper:
         self._check_reach()
         self._absentees.look()
         self._size.refresh()
+        self._tell_position()
         self._publish()
         if self._is_first:
             self._space.check()
@@ -690,7 +698,7 @@ class Keeper:
             totals=self._totals(),
             repeats=self._core.member.repeats(event),
             directory=self._settings.checkpoint_dir if finished else None,
-            failed_rank=None if failure.kind in (Kind.HANG, Kind.LEFT, Kind.EVICTED) else failure.rank,
+            incarnation=self._incarnation,
             failure=failure,
         )
         self._loop.call_later(self._settings.takeover_after, self._give_up)

@@ -68,12 +68,30 @@ class Exiting(msgspec.Struct, frozen=True, tag="ends"):
     """The job's counters of productive and lost time at the exit, or None if they are unknown."""
     repeats: int = 0
     """How many restarts in a row have failed with the same exception, without getting further."""
-    failed_rank: int | None = None
-    """The rank that has failed first, if one has. A rank that hangs may only be waiting for another."""
     directory: str | None = None
     """The job's `checkpoint_dir`, in whose event log the launcher records a later failure."""
     failure: Failure | None = None
     """How the group has ended. After a graceful exit, its kind is `LEFT`."""
+    incarnation: str = ""
+
+
+class Position(msgspec.Struct, frozen=True, tag="at"):
+    """The message of how far a member is. It is sent regularly, because the keeper may be lost."""
+
+    group: str
+    incarnation: str
+    training: int
+    """How many trainings the script has completed before this one."""
+    step: int
+    directory: str | None
+    """The job's `checkpoint_dir`."""
+
+
+class Raised(msgspec.Struct, frozen=True, tag="raised"):
+    """A rank's own message that an exception has ended its script, so that it should exit with `code`."""
+
+    pid: int
+    code: int
 
 
 class Saved(msgspec.Struct, frozen=True, tag="saved"):
@@ -95,7 +113,8 @@ class EtcdProbe(msgspec.Struct, frozen=True, tag="etcd"):
     error: str = ""
 
 
-StatusMessage: TypeAlias = Waiting | QuorumFormed | Training | Exiting | Saved | EtcdProbe
+KeeperMessage: TypeAlias = Waiting | QuorumFormed | Training | Position | Exiting | Saved
+StatusMessage: TypeAlias = KeeperMessage | EtcdProbe | Raised
 
 
 class StatusWriter:
@@ -123,6 +142,10 @@ class StatusWriter:
         """Report that the group has committed a step in a new quorum."""
         self.send(Training(self._group, step, self.unit))
 
+    def position(self, incarnation: str, training: int, step: int, directory: str | None) -> None:
+        """Report the group's latest step."""
+        self.send(Position(self._group, incarnation, training, step, directory))
+
     def exiting(
         self,
         step: int,
@@ -131,14 +154,14 @@ class StatusWriter:
         asked: bool,
         totals: Totals | None,
         repeats: int = 0,
-        failed_rank: int | None = None,
         directory: str | None = None,
         failure: Failure | None = None,
+        incarnation: str = "",
     ) -> None:
         """Report that the group is exiting, and its last step."""
         self.send(
             Exiting(
-                self._group, max(0, step), finished, asked, totals, repeats, failed_rank, directory, failure
+                self._group, max(0, step), finished, asked, totals, repeats, directory, failure, incarnation
             )
         )
 

@@ -1,12 +1,14 @@
 """Run replica groups as local processes: start, restart, drain and stop them, and leave no process behind.
 
-`loop.py` runs the processes for four policies: `supervisor.py` for `ftkit launch`, `runner.py` for `ftkit
-run`, and for restarts in place `replicas.py` on one node and `across_nodes.py` on several. For `ftkit run`,
-`placement.py` reads the scheduler's variables, `places.py` assigns node ranks if there are spare hosts,
-`links.py` connects a group's nodes, and `outcome.py`, `blame.py` and `restarts.py` decide how a node exits.
-`standby.py` keeps standby processes, whose keepers `keeper/spawn.py` starts ahead of time.
+`ftkit launch` and every form of `ftkit run` share one state machine, `node.py`, and one loop that carries out
+its effects, `loop.py`. A group on one host is a group with one node. The commands differ only in their
+`LaunchSpec`.
 
-`ftkit launch` sends etcd just one kind of request, a check that etcd is reachable. Everything else arrives
-from the keepers through a named pipe (`status_pipe.py`), and `status.py` selects what to print. The same pipe
-tells `ftkit run` that a group was asked to leave and has left.
+The machine takes its decisions from pure modules. `outcome.py` describes how a start has ended, `blame.py`
+finds the failure that has caused the others, `restarts.py` has the restart rules, and `election.py` says when
+a spare host claims a node rank.
+
+The loop starts processes through `ranks.py`, reaches the group's other nodes through `links.py`, and reaches
+etcd through `places.py` and `records.py`. The keepers report through a named pipe (`status_pipe.py`).
+`status.py` and `summary.py` select what to print.
 """

@@ -1,56 +1,95 @@
-"""Decide which node has caused the failure of a replica group. This module performs no I/O.
+"""Find the failure that has ended a start of a replica group, and its node. This module performs no I/O.
 
 One rank's failure makes the other ranks fail, and a bug in the script fails on all nodes. A node is therefore
-blamed only if its rank has failed first, and no rank of another node has failed in the same way.
+named only if its rank has failed first, and no rank of another node has failed in the same way.
 """
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Sequence
+from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
-NOBODY = -1
-"""The value of `Evidence.first` after a hang or the loss of a node, where no rank's exit shows the cause."""
+from ftkit.core.exits import Failure, Kind, kind_of_exception
+from ftkit.keeper.processes import describe_code
+from ftkit.launcher.outcome import NO_RESTART, Outcome, Symptom
+
+_NEVER_A_VICTIM = (*NO_RESTART, -signal.SIGKILL)
+"""The exit statuses that another rank's failure does not cause."""
 
 
-class Evidence(msgspec.Struct, frozen=True, kw_only=True):
-    """What the nodes of a group know about the origin of its failure."""
+class Blame(NamedTuple):
+    """The failure that has caused the others. Its host is empty if that is unknown."""
 
-    first: int | None = None
-    """The rank that has failed first according to the keeper, `NOBODY`, or None if the keeper has not said.
+    failure: Failure
+    key: str
+    """A value that is equal for starts that have failed alike."""
+    cause: str
+    """A description for the user."""
+    node: int | None = None
+    """The only node whose ranks have failed in this way, if there is one."""
+    symptom: Symptom | None = None
 
-    The order of the exits is weaker evidence, because a rank that raises may take longer to exit than others.
+    @property
+    def accused(self) -> int | None:
+        """The node against which this failure counts.
+
+        Most scripts have code that only rank 0 runs, so an exception on that rank alone does not count.
+        """
+        is_only_first = self.symptom is not None and self.symptom.high == 0
+        return None if is_only_first and self.failure.kind.blames_script else self.node
+
+
+def symptom_of(host: str, rank: int, status: int, traceback: Sequence[str]) -> dict[str, Symptom]:
+    """Describe a rank's failure by its exit status and the last traceback in its output."""
+    if status < 0 or not traceback:
+        return {str(status): Symptom(Failure(Kind.CRASH, host, rank), status, rank, rank)}
+    name, _, message = traceback[-1].partition(":")
+    failure = Failure(kind_of_exception(name, message), host, rank, error=name.rpartition(".")[2])
+    # The message may vary between the ranks, and the outer frames in a standby.
+    frames = [line for line in traceback if line.startswith("  File ")]
+    return {f"{failure.kind.value} {name} {frames[-1:]}": Symptom(failure, status, rank, rank, traceback[-1])}
+
+
+def find_blame(outcome: Outcome, nproc: int) -> Blame:
+    """Weigh what the launchers have observed, what the keeper has reported, and how the ranks have exited.
+
+    The order of the exits is the weakest evidence, because a rank that raises may be slow to exit.
     """
-    symptoms: dict[str, tuple[int, int]] = {}
-    """For each way in which ranks have failed, in the order of their exits: the lowest and highest rank."""
+    if outcome.observed is not None:
+        failure, cause = outcome.observed
+        return Blame(failure, failure.kind.value, cause)
+    reported = outcome.view.failure or Failure(Kind.OUTSIDE)
 
-    def merge(self, later: Evidence) -> Evidence:
-        """Return the combination of this evidence and later evidence."""
-        symptoms = dict(self.symptoms)
-        for symptom, ranks in later.symptoms.items():
-            both = (*ranks, *symptoms.get(symptom, ()))
-            symptoms[symptom] = min(both), max(both)
-        first = min((one.first for one in (self, later) if one.first is not None), default=None)
-        return Evidence(first=first, symptoms=symptoms)
+    def is_local(symptom: Symptom) -> bool:
+        return symptom.low // nproc == symptom.high // nproc
 
-    def culprit(self, nproc: int) -> int | None:
-        """Return the node that has caused the failure, or None if that is unknown."""
-        for symptom, (low, high) in self.symptoms.items():
-            is_local = low // nproc == high // nproc
-            # Most scripts have code that only rank 0 runs, so its own exceptions do not blame its node.
-            if is_local and (high > 0 or "raised" not in symptom):
-                if self.first is None or low <= self.first <= high:
-                    return low // nproc
-            elif self.first is None:
-                break
-        return None
+    def is_first(symptom: Symptom) -> bool:
+        return reported.rank is not None and symptom.low <= reported.rank <= symptom.high
 
+    def may_be_cause(symptom: Symptom) -> bool:
+        if reported.kind in (Kind.HANG, Kind.EVICTED):  # The keeper itself has killed ranks.
+            return symptom.failure.kind is Kind.FROZEN
+        is_vague = reported.kind in (Kind.CRASH, Kind.OUTSIDE)
+        fits = is_vague or is_first(symptom) or symptom.status in _NEVER_A_VICTIM
+        return fits and symptom.failure.kind is not Kind.OUTSIDE
 
-def evidence_of(rank: int, code: int, traceback: Sequence[str]) -> Evidence:
-    """Describe a rank's failure by its exit code and the last traceback in its output."""
-    symptom = str(code)
-    if code > 0 and traceback:  # The message may vary between the ranks, and the outer frames in a standby.
-        frames = [line for line in traceback if line.startswith("  File ")]
-        symptom = f"raised {traceback[-1].partition(':')[0]} {frames[-1:]}"
-    return Evidence(symptoms={symptom: (rank, rank)})
+    def weight(key: str) -> tuple[bool, ...]:
+        one = outcome.symptoms[key]
+        return one.status in _NEVER_A_VICTIM, is_first(one), is_first(one) and is_local(one)
+
+    key = max((key for key, one in outcome.symptoms.items() if may_be_cause(one)), key=weight, default=None)
+    if key is None:
+        host = "" if reported.kind is Kind.OUTSIDE else reported.host
+        cause = "the group has stopped making progress" if reported.kind is Kind.HANG else outcome.cause
+        return Blame(replace(reported, host=host), f"{reported.kind.value} {reported.error}", cause)
+    symptom = outcome.symptoms[key]
+    # The keeper knows an exception even if the launcher does not read the rank's output.
+    failure = reported if is_first(symptom) and reported.error else symptom.failure
+    how = f"failed ({describe_code(symptom.status)})" if symptom.status else "was suspended"
+    cause = f"rank {symptom.failure.rank} {how}"
+    if is_local(symptom) and failure.kind is not Kind.OUTSIDE:
+        return Blame(failure, key, cause, symptom.low // nproc, symptom)
+    return Blame(replace(failure, host="", rank=None), key, cause, None, symptom)

@@ -10,7 +10,6 @@ variable.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shutil
 import signal
@@ -62,8 +61,10 @@ class Guardian:
         if self._process.stdin is None or self._process.stdin.closed:
             return 0
         self.check()
-        killed, _ = self._process.communicate(b"all ranks have ended")
-        return int(killed or 0)
+        try:
+            return int(self._process.communicate(b"all ranks have ended", 10 * KEEPER_GRACE_S)[0] or 0)
+        except subprocess.TimeoutExpired:  # Reading from /proc may block on a process that hangs in a driver.
+            return 0
 
     def _start(self) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
@@ -120,13 +121,16 @@ def main() -> None:
 
 def processes(where: str, text: str) -> list[int]:
     """Return the ids of all other processes whose `environ` or `cmdline` file contains `text`."""
-    found = []
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit() and int(entry.name) != os.getpid():
-            with contextlib.suppress(OSError):  # The process has exited or belongs to another user.
-                if os.fsencode(text) in (entry / where).read_bytes():
-                    found.append(int(entry.name))
-    return found
+    pids = (int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit())
+    return [pid for pid in pids if pid != os.getpid() and contains(pid, where, text)]
+
+
+def contains(pid: int, where: str, text: str) -> bool:
+    """Return whether a process's `environ` or `cmdline` file contains `text`."""
+    try:
+        return os.fsencode(text) in Path(f"/proc/{pid}/{where}").read_bytes()
+    except OSError:  # The process has exited or belongs to another user.
+        return False
 
 
 def kill(pid: int) -> bool:

@@ -1,33 +1,44 @@
-"""Start, signal and reap the ranks of `ftkit launch` and `ftkit run`.
+"""Carry out what the state machines of `ftkit launch` and `ftkit run` decide.
 
-The loop decides nothing. Each replica group has a state machine that receives events and returns actions, and
-a subclass of `ProcessLoop` connects those machines to the loop. `Supervisor` restarts the groups that fail.
-`Runner` runs one group together with the group's other nodes.
+Each replica group of the command has one `NodeMachine`. Every turn of the loop passes them what has happened,
+and applies their effects. No turn waits for etcd, for a health check or for a process that does not exit.
 """
 
 from __future__ import annotations
 
 import contextlib
+import random
 import signal
-import subprocess
+import socket
 import tempfile
 import time
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import uuid
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from ftkit.config import Settings
-from ftkit.launcher.group import Action, Effect, GroupMachine, Phase
+from ftkit.etcd.ports import free_port
+from ftkit.keeper.processes import is_suspended
+from ftkit.keeper.status_pipe import Raised
 from ftkit.launcher.guardian import Guardian
-from ftkit.launcher.node import NodeMachine
-from ftkit.launcher.processes import NOT_STARTED, POLL_S, exited, kill, stop_signals, terminate
+from ftkit.launcher.health import HealthCheck
+from ftkit.launcher.leftovers import folder_prefix, warn_about_leftovers
+from ftkit.launcher.links import FirstNode, OtherNode, Rendezvous
+from ftkit.launcher.messages import Action, Effect, Ended, Exit, Send
+from ftkit.launcher.node import NodeMachine, Phase
+from ftkit.launcher.outcome import Outcome
+from ftkit.launcher.output import Console
+from ftkit.launcher.places import Places
+from ftkit.launcher.processes import POLL_S, exited, kill, stop_signals, terminate
+from ftkit.launcher.ranks import Ranks
+from ftkit.launcher.records import Records, prove_death
+from ftkit.launcher.restarts import Host
+from ftkit.launcher.spec import LaunchSpec
 from ftkit.launcher.status import StatusTracker
 from ftkit.launcher.status_pipe import StatusReader
-
-Group = TypeVar("Group", GroupMachine, NodeMachine)
-Starters = Mapping[int, Callable[[], subprocess.Popen[str]]]
-"""Maps the number of each rank to a function that starts the rank's process."""
+from ftkit.launcher.summary import Summary, has_failed_late
+from ftkit.telemetry.event_log import Event
+from transport.threads import start_daemon
 
 
 @dataclass(frozen=True)
@@ -48,120 +59,225 @@ def launch_context(
     settings: Settings, env: Mapping[str, str], say: Callable[[str], None]
 ) -> Iterator[LaunchContext]:
     """Create the resources of one command. On exit, remove them and kill the processes that remain."""
-    folder = tempfile.mkdtemp(prefix="ftkit-launch-")
+    folder = tempfile.mkdtemp(prefix=folder_prefix())
     with Guardian(folder, env) as guardian, StatusReader(folder) as pipe:
         yield LaunchContext(settings, folder, guardian, pipe, say)
 
 
-class ProcessLoop(ABC, Generic[Group]):
-    """The loop that runs the ranks of some replica groups, until the groups' state machines have ended."""
+class Launcher:
+    """The loop that runs the replica groups of a `LaunchSpec` until all of them have ended."""
 
-    def __init__(self, context: LaunchContext, program: str, names: Sequence[str]) -> None:
+    def __init__(
+        self,
+        context: LaunchContext,
+        spec: LaunchSpec,
+        env: Mapping[str, str],
+        console: Console,
+        rendezvous: Rendezvous | None = None,
+        places: Places | None = None,
+    ) -> None:
+        """Prepare the run. A group with several nodes needs a `rendezvous`, and with spares `places`."""
         self._context = context
-        self._program = program
-        self._groups: Sequence[Group] = ()
-        """The state machines of the groups in `names`, which the subclass creates."""
-        self._status = StatusTracker(context.settings.job, names, time.monotonic())
+        self._spec = spec
+        self._env = env
+        self._rendezvous = rendezvous
+        self._places = places
+        self._groups = [Ranks(self._new_machine(name), spec, env, console) for name in spec.replica_ids()]
+        self._status = StatusTracker(context.settings.job, spec.replica_ids(), time.monotonic())
         self._signals: list[signal.Signals] = []
         """The stop signals received so far. `_num_handled` counts the ones that have been handled."""
         self._num_handled = 0
-        self._ranks: dict[int, tuple[Group, int, subprocess.Popen[str]]] = {}
-        """Maps the process id of each running rank to its group, its number and its process."""
+        self._summary = Summary(context.settings.job, self._status, self._signals)
+        self._records = Records(context.settings, context.say)
+        self._links: FirstNode | OtherNode | None = None
+        self._check: HealthCheck | None = None
 
-    @abstractmethod
-    def _starters(self, group: Group) -> Starters:
-        """Prepare the start of a group's ranks on this node."""
+    def _new_machine(self, name: str) -> NodeMachine:
+        host = Host(socket.gethostname(), uuid.uuid4().hex)
+        return NodeMachine(
+            self._spec,
+            self._context.settings,
+            name,
+            host,
+            time.monotonic(),
+            uniform=random.random,
+            new_port=self._new_port,
+        )
 
-    @abstractmethod
-    def _stop(self, number: signal.Signals, now: float) -> None:
-        """Handle a signal that asks the launcher to stop."""
-
-    @abstractmethod
-    def _rank_exited(self, group: Group, rank: int, code: int, now: float) -> None:
-        """Handle the exit of a rank. `code` is negative if a signal killed the rank."""
-
-    @abstractmethod
-    def _tick(self, now: float) -> None:
-        """Do whatever is due at time `now`."""
-
-    @abstractmethod
-    def _conclude(self) -> int:
-        """Tell the user how the groups have ended, and return the command's exit code."""
+    def _new_port(self) -> int:
+        if self._rendezvous is not None:
+            return free_port([self._rendezvous.port])
+        given = None if self._spec.in_place else self._context.settings.master_port
+        return given or free_port([group.machine.start.port for group in self._groups])
 
     def run(self) -> int:
-        """Run all groups until they have ended, and return the command's exit code.
-
-        Call this method from the main thread, because it installs signal handlers.
-        """
+        """Return the command's exit code. Call this on the main thread, as it installs signal handlers."""
         with stop_signals(self._signals):
             try:
-                self._run_groups()
+                while any(group.machine.phase is not Phase.OVER for group in self._groups):
+                    self._turn()
             finally:
                 self._clean_up()
-            self._read_status()
-            self._say(*self._status.goodput())
-            return self._conclude()
+            code, lines = self._summary.of_run() if self._spec.is_scheduled else self._summary.of_launch()
+            self._say(*self._status.goodput(), *lines)
+            return code
 
-    def _run_groups(self) -> None:
-        while any(group.phase is not Phase.OVER for group in self._groups):
-            self._wait()
-            self._poll(time.monotonic())
-
-    def _wait(self) -> None:
-        time.sleep(POLL_S)
-
-    def _poll(self, now: float) -> None:
+    def _turn(self) -> None:
+        first = self._groups[0].machine  # A group with several nodes is the command's only group.
+        if self._links is None:
+            time.sleep(POLL_S)
+        else:
+            for node, message in self._links.poll(POLL_S):
+                first.receive(node, message, time.monotonic())
         while self._num_handled < len(self._signals):
-            self._num_handled += 1
-            self._stop(self._signals[self._num_handled - 1], now)
-        for pid in exited(self._ranks):
-            group, rank, process = self._ranks.pop(pid)
-            kill(process)  # Kill the processes that the rank left behind.
-            self._rank_exited(group, rank, process.wait(), now)
-            self._status.ended(group.name, now)
+            self._stop(self._signals[self._num_handled])
+        self._reap()
         self._read_status()
-        self._tick(now)
+        now = time.monotonic()
+        for group in self._groups:
+            self._observe(group, now)
+            self._tick(group, now)
+        self._keep_check()
+        if self._places is not None:
+            self._places.follow(first)
+        if first.node == 0:  # The keeper runs on node 0, so the other nodes receive no status.
+            self._say(*self._status.tick(now))
         self._context.guardian.check()
 
-    def _apply(self, group: Group, effects: Iterable[Effect]) -> None:
-        """Carry out what a group's state machine has decided."""
-        for effect in effects:
-            if isinstance(effect, str):
-                self._say(effect)
-            elif effect is Action.SPAWN:
-                self._spawn(group, time.monotonic())
-            else:
-                for owner, _, process in self._ranks.values():
-                    if owner is group:
-                        (terminate if effect is Action.TERMINATE else kill)(process)
+    # -- what has happened -------------------------------------------------------------------------
 
-    def _spawn(self, group: Group, now: float) -> None:
-        self._status.started(group.name, now)
-        failed = []
-        for rank, start in self._starters(group).items():
-            try:
-                process = start()
-            except OSError as error:
-                self._say(f"{group.name}: could not start {self._program}: {error}")
-                failed.append(rank)
-            else:
-                self._ranks[process.pid] = group, rank, process
-        for rank in failed:  # This comes last, so that the failure stops all ranks that did start.
-            self._rank_exited(group, rank, NOT_STARTED, now)
+    def _stop(self, number: signal.Signals) -> None:
+        # Schedulers repeat SIGTERM and then send SIGKILL themselves, so there only Ctrl-C kills the ranks.
+        at_once = self._num_handled > 0 and (number is signal.SIGINT or not self._spec.is_scheduled)
+        self._num_handled += 1
+        if at_once:
+            self._say(f"{number.name} again: killing the ranks")
+        elif self._spec.is_scheduled:
+            self._say(f"received {number.name}")
+        else:
+            grace = f"groups have {self._spec.grace_s:g} s to leave at a step boundary"
+            self._say(f"{number.name}: {grace}; repeat the signal to kill them")
+        for group in self._groups:
+            group.machine.stop(time.monotonic(), at_once=at_once)
+
+    def _running(self) -> dict[int, tuple[Ranks, int]]:
+        """Return the group and the number of each rank, by its process id."""
+        return {one.pid: (group, rank) for group in self._groups for rank, one in group.running.items()}
+
+    def _reap(self) -> None:
+        running = self._running()
+        for pid in exited([*running, self._check.process.pid if self._check else None]):
+            if pid not in running:
+                self._end_check()
+                continue
+            group, rank = running[pid]
+            traceback = group.traceback(rank)
+            self._read_status()
+            kill(group.running[rank])  # Kill the processes that the rank has left behind.
+            status = group.running.pop(rank).wait()
+            if status and not group.machine.attempt.outcome.status:
+                self._summary.first_failure(group.machine.name, status, traceback)
+            group.machine.attempt.rank_exited(rank, status, traceback, time.monotonic())
+            self._status.ended(group.machine.name, time.monotonic())
 
     def _read_status(self) -> None:
-        """Read the new status messages from the replica groups, and print what the user should know."""
         for message in self._context.pipe.read():
-            self._say(*self._status.receive(message, time.monotonic()))
+            if not isinstance(message, Raised):
+                self._say(*self._status.receive(message, time.monotonic()))
+            elif found := self._running().get(message.pid):  # A rank may survive its child's exception.
+                group, rank = found
+                group.machine.attempt.rank_raised(rank, message.code, time.monotonic())
+
+    def _observe(self, group: Ranks, now: float) -> None:
+        machine = group.machine
+        if machine.phase is Phase.RUNNING and machine.node == 0:
+            machine.attempt.hear_keeper(self._status.view(machine.name), now)
+        machine.attempt.see_suspended([r for r, one in group.running.items() if is_suspended(one.pid)], now)
+
+    def _checking(self) -> list[NodeMachine]:
+        return [group.machine for group in self._groups if group.machine.phase is Phase.CHECKING]
+
+    def _keep_check(self) -> None:
+        """Run one health check for all groups that wait for one."""
+        if not self._checking():
+            self._end_check()
+        elif self._check is None and self._spec.health_check is not None:
+            self._check = HealthCheck(self._spec.health_check, self._env, self._context.folder)
+
+    def _end_check(self) -> None:
+        if self._check is not None:
+            self._say(*self._check.end())
+            status = self._check.process.returncode
+            # A failure is one fault, and the first machine ends the others.
+            for machine in self._checking()[: 1 if status else None]:
+                machine.checked(status)
+            self._check = None
+
+    # -- what the machines have decided ------------------------------------------------------------
+
+    def _tick(self, group: Ranks, now: float) -> None:
+        for effect in (*group.machine.tick(now), *group.keep_standbys()):
+            self._apply(group, effect, now)
+
+    def _apply(self, group: Ranks, effect: Effect, now: float) -> None:
+        machine = group.machine
+        match effect:
+            case str():
+                self._say(f"{machine.name}: {effect}")
+            case Action.CONNECT if self._rendezvous is not None:
+                self._links = self._rendezvous.open(machine.node, machine.first_host, machine.hello)
+            case Action.DISCONNECT if self._links is not None:
+                self._links.close()
+                self._links = None
+            case Send() if self._links is not None:
+                self._links.send(*effect)
+            case Action.SPAWN:
+                self._status.started(machine.name, now)
+                self._say(*(f"{machine.name}: {text}" for text in group.spawn(now)))
+                warn_about_leftovers(self._context.say)
+            case Action.TERMINATE | Action.KILL:
+                for process in group.running.values():
+                    (terminate if effect is Action.TERMINATE else kill)(process)
+            case Event():
+                self._records.log(effect, machine.history.directory)
+            case Ended():
+                self._start_ended(machine, effect.outcome)
+            case Exit():
+                self._exit(machine.name, effect, now)
+
+    def _start_ended(self, machine: NodeMachine, outcome: Outcome) -> None:
+        if self._spec.nodes == 1:  # A restart or another group of this command may still save the result.
+            self._summary.start_ended(machine.name, outcome)
+        elif machine.node == 0 and has_failed_late(outcome):
+            self._records.late_failure(machine.name, outcome)
+        elif outcome.view.incarnation and machine.exit is None:
+            # This node's ranks are reaped, so that start cannot commit any more (I3).
+            start_daemon("ftkit-proof", prove_death, self._context.settings, outcome.view.incarnation)
+
+    def _exit(self, name: str, end: Exit, now: float) -> None:
+        self._summary.exits[name] = end
+        if len(self._groups) > 1 or not self._spec.is_scheduled:
+            self._say(f"{name}: {end.why}")
+        if self._places is not None and not end.is_replaced:
+            self._places.end(end)
+        for group in self._groups if end.ends_host else ():
+            group.machine.stop(now)
+            self._tick(group, now)
 
     def _clean_up(self) -> None:
-        """Kill all remaining processes, regardless of how the loop ended."""
-        for _, _, process in self._ranks.values():
-            kill(process)
-        for _, _, process in self._ranks.values():
-            process.wait()
+        """Kill all remaining processes, regardless of how the loop has ended."""
+        if self._places is not None:
+            self._places.close()
+        for group in self._groups:
+            group.kill()
         if killed := self._context.guardian.end():
             self._say(f"killed {killed} processes that the groups had left behind")
+        for group in self._groups:
+            group.flush()
+        self._read_status()
+        if late := self._summary.late_failure:
+            self._records.late_failure(*late)
+        self._records.close()
 
     def _say(self, *texts: str) -> None:
         for text in texts:

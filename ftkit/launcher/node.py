@@ -1,197 +1,379 @@
-"""Decide when `ftkit run` starts and stops the ranks on its node, and with which code it exits.
+"""The life of one node of a replica group, as a state machine without I/O.
 
-This module is a state machine without I/O, like `ftkit.launcher.group`. The ranks start once all nodes of the
-replica group have connected. A failure on any node stops the ranks on all nodes.
+The caller passes in events and the time, and carries out the effects that `tick` returns. It also runs the
+health check while the phase is `CHECKING`, and holds the node rank that `election` wants. The phases are::
 
-Node 0 collects a report from every node, and then sends the combined result back. All nodes therefore exit
-with the same code, so a scheduler restarts either all of them or none. The phases are::
+    waiting ──> spare ──> checking ──> meeting ──> running ──> over
+       ^          ^───── the places change ──┘        │
+       └───────────────── restart ────────────────────┘
 
-    waiting ── all nodes are present ──> running ── a failure, or stop ──> ending ── all ranks gone ──> over
+A node passes at once through a phase that it does not need, and each phase can lead to `OVER`.
 """
 
 from __future__ import annotations
 
 import math
-import signal
-from typing import TypeAlias
+from collections.abc import Callable
+from enum import Enum, auto
 
-from ftkit.errors import FINAL_EXIT, LEFT_EXIT
+from msgspec.structs import replace
+
+from ftkit.config import Settings
+from ftkit.core.exits import Failure, Kind
+from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
 from ftkit.keeper.processes import describe_code
-from ftkit.launcher.blame import NOBODY, Evidence
-from ftkit.launcher.group import RANKS_GRACE_S, Action, Phase, shell_code
-from ftkit.launcher.links import Hello, Lost, Report, Start
-from ftkit.launcher.outcome import Outcome
+from ftkit.launcher.attempt import Attempt
+from ftkit.launcher.blame import Blame, find_blame
+from ftkit.launcher.election import Election
+from ftkit.launcher.messages import Action, Effect, Ended, Exit, Hello, Lost, Message, Report, Send, Start
+from ftkit.launcher.outcome import Outcome, shell_code
+from ftkit.launcher.restarts import MOST_STRIKES, History, Host, Review
+from ftkit.launcher.spec import LaunchSpec
+from ftkit.launcher.status import REPORT_AFTER_S
+from ftkit.telemetry.event_log import ID_LENGTH, Event
 
-Effect: TypeAlias = "Action | Start | Report | str"
-"""Something that the state machine asks its caller to do.
+BEAT_S = 0.25
+_CANNOT_RUN = (126, 127)
+"""The codes with which a shell says that it cannot run a command."""
+_WITNESSES = 3
+"""The number of nodes that log their verdict on a failure. One of them may be lost or cut off."""
 
-An `Action` starts or stops this node's ranks. A `Start` or `Report` must be sent to the connected nodes. A
-string must be shown to the user.
-"""
-LAST_REPORT_S = 30.0
-"""How many seconds a node waits after a failure for the other nodes to confirm their exit.
 
-The wait is limited because a suspended node would never answer.
-"""
+class Phase(Enum):
+    """What a node is doing. Each docstring names the phase's time limit."""
+
+    WAITING = auto()
+    """It waits for the delay of a restart, at most `--max-restart-delay`."""
+    SPARE = auto()
+    """It waits for a node rank, for `quorum_timeout` beyond the time in which the group is complete."""
+    CHECKING = auto()
+    """It waits `timeout` for the health check."""
+    MEETING = auto()
+    """It waits `quorum_timeout` for the group's other nodes."""
+    RUNNING = auto()
+    """Its ranks run or end, within the limits of `Attempt`."""
+    OVER = auto()
 
 
 class NodeMachine:
-    """The state machine of one node, from the start of its replica group until the group exits."""
+    """One node of one replica group, across all starts of that group."""
 
-    def __init__(self, name: str, me: Hello, *, port: int, give_up_at: float) -> None:
-        """Create the state machine, which begins by waiting for the other nodes.
-
-        `name` is the name of the replica group, and `me` describes this node. The node fails if the others
-        have not connected by the time `give_up_at`. `port` is the port for the ranks' rendezvous. Only node
-        0's port is used, and node 0 sends it to the others.
-        """
+    def __init__(
+        self,
+        spec: LaunchSpec,
+        settings: Settings,
+        name: str,
+        host: Host,
+        now: float,
+        *,
+        uniform: Callable[[], float],
+        new_port: Callable[[], int],
+    ) -> None:
+        """Create the machine. `uniform` draws a random number, and `new_port` a port for the ranks."""
+        self._spec = spec
+        self._settings = settings
         self.name = name
-        self.me = me
-        self.ranks = range(me.node * me.nproc, (me.node + 1) * me.nproc)
-        """The ranks of the group that run on this node."""
-        self.port = port
+        self._host = host
+        self._uniform = uniform
+        self._new_port = new_port
         self.phase = Phase.WAITING
-        self.outcome = Outcome()
-        self.grace_s = RANKS_GRACE_S
-        """The seconds from a failure until the remaining ranks are killed."""
-        self.short_grace_s = RANKS_GRACE_S
-        """The same if the failure is a SIGKILL, a hang or the loss of a node."""
-        self.lets_ranks_fail = False
-        """Whether those ranks get no SIGTERM, so that they can show whether they fail in the same way."""
-        self.has_killed = False
-        self._due = give_up_at
-        """The next deadline.
+        self.exit: Exit | None = None
+        self.election = Election(spec.node, settings.lease_ttl, now) if spec.has_spares else None
+        self.node = 0 if spec.has_spares else spec.node or 0
+        self.first_host = spec.first_host
+        self.kept_ranks = [*range(spec.num_ranks)]
+        """The original numbers of the node's ranks. `[0, 1, 3]` means that the group has dropped rank 2."""
+        self.history = History()
+        self.start = Start(0, (), self.history)
+        self.attempt = Attempt(spec, settings, self._emit, now)
+        """The current start, or the last one. It takes the events of the ranks and the keeper."""
+        self._effects: list[Effect] = []
+        self._now = self._since = self._heard_at = self._beat_at = now
+        self._woke_at = -math.inf
+        self._hellos: dict[int, Hello] = {}
+        self._report: Report | None = None
+        self._told = self._link_error = ""
+        self._is_stopped = False
 
-        Before the ranks start, it is the time by which all nodes must have connected. After a failure, it is
-        the time at which the remaining ranks are killed.
-        """
-        self._waits_until = math.inf
-        """The time at which this node stops waiting for the other nodes to confirm their exit."""
-        self._alive: set[int] = set()
-        self._others: set[int] = set()
-        """The connected nodes that have not yet reported that their ranks have exited.
+    @property
+    def ranks(self) -> range:
+        """The ranks of the group that run on this node."""
+        return range(self.node * len(self.kept_ranks), (self.node + 1) * len(self.kept_ranks))
 
-        Node 0 tracks all other nodes here. The other nodes track only node 0.
-        """
-        self._has_reported = False
+    @property
+    def hello(self) -> Hello:
+        """The message with which this node introduces itself."""
+        return Hello(self._spec.flags, self._host, self.history)
 
-    def missing(self) -> list[int]:
-        """Return the nodes that this node must still hear from before it starts its ranks."""
-        return [0] if self.me.node else sorted({*range(1, self.me.nodes)} - self._others)
+    # -- events ------------------------------------------------------------------------------------
+
+    def stop(self, now: float, *, at_once: bool = False) -> None:
+        """End this node. If the group runs, its ranks on all nodes leave first, or are killed `at_once`."""
+        self._is_stopped = True
+        if self.phase is Phase.RUNNING:
+            self.attempt.note(Outcome(stopped=self._host.name))
+            if at_once:
+                self.attempt.kill(now)
+        elif self._spec.is_scheduled:
+            self._end(Exit(LEFT_EXIT, "this node has left on request and should be started again", True))
+        else:
+            code = shell_code(self.attempt.outcome.status)
+            self._end(Exit(code, "not restarted, because the launcher is stopping"))
+
+    def checked(self, status: int) -> None:
+        """Take the exit status of the health check."""
+        if status == 0:
+            self._enter(Phase.MEETING)
+        elif status in _CANNOT_RUN:  # A misspelled command would retire every host.
+            why = f"the shell cannot run the command of --health-check (exit {status})"
+            self._end(Exit(FINAL_EXIT, why, is_replaced=True, ends_host=True))
+        else:
+            self._fail_check(describe_code(status))
+
+    def receive(self, node: int, message: Message, now: float) -> None:
+        """Take a message from another node."""
+        self._advance(now)
+        if self.phase is Phase.MEETING:
+            self._receive_in_meeting(node, message)
+        elif self.phase is Phase.RUNNING and node in self.attempt.others:
+            if isinstance(message, Report):
+                self.attempt.hear_node(node, message)
+            elif isinstance(message, Lost) and now < self._woke_at + self._settings.lease_ttl:
+                cause = f"node {self.node} stood still for longer than lease_ttl"
+                self.attempt.lose_node(node, Failure(Kind.LOST, self._host.name), cause)
+            elif isinstance(message, Lost):
+                cause = f"the connection to node {node} was lost ({message.why})"
+                self.attempt.lose_node(node, Failure(Kind.LOST, self.start.hosts[node].name), cause)
 
     def tick(self, now: float) -> list[Effect]:
-        """Return the actions that are due at time `now`."""
-        if self.phase is Phase.WAITING and not self.missing():
-            return [Start(self.port), *self._start()]
-        if now >= self._waits_until:
-            self._others.clear()
-        if now < self._due:
-            return self._finish()
-        self._due = math.inf
-        if self.phase is Phase.WAITING:
-            cause = "not all nodes of the group have started within quorum_timeout"
-            return self._propagate(Outcome(code=1, cause=cause), now)
-        ranks, self.has_killed = ", ".join(map(str, sorted(self._alive))), True
-        return [f"grace period over, killing rank {ranks}", Action.KILL] if ranks else []
-
-    def stop(self, now: float) -> list[Effect]:
-        """Handle a stop signal: ask the ranks on all nodes to leave the job.
-
-        The ranks are not killed if they take long, because the scheduler enforces its own deadline. If the
-        ranks have not started yet, only this node exits.
-        """
-        if self.phase is not Phase.WAITING:
-            return self._propagate(Outcome(asked=True), now)
-        self.withdraw(Outcome(asked=True))
-        return []
-
-    def withdraw(self, outcome: Outcome) -> None:
-        """End this node before its ranks have started. The other nodes keep waiting, for its replacement."""
-        self.note(outcome)
-        self.phase = Phase.OVER
-
-    def note(self, outcome: Outcome) -> None:
-        """Add information about the group's exit to `self.outcome`, without taking any action."""
-        self.outcome = self.outcome.merge(outcome)
-
-    def rank_exited(self, rank: int, code: int, now: float) -> list[Effect]:
-        """Record that a rank of this node has exited. `code` is negative if a signal killed the rank."""
-        self._alive.discard(rank)
-        if code == 0:
-            return []
-        cause = f"rank {rank} failed ({describe_code(code)})"
-        return self._propagate(Outcome(code=shell_code(code), cause=cause), now)
-
-    def receive(self, node: int, message: Hello | Start | Report | Lost, now: float) -> list[Effect]:
-        """Handle a message from another node."""
-        if self.phase is Phase.OVER:
-            return []
-        if isinstance(message, Hello):
-            self._others.add(node)
-            if message.flags == self.me.flags:
-                return []
-            cause = f"node {node} has {message.flags}, but node 0 has {self.me.flags}"
-            return self._propagate(Outcome(code=FINAL_EXIT, cause=cause), now)
-        if isinstance(message, Start):
-            if self.me.node == 0 or self.phase is not Phase.WAITING:
-                return []
-            self.port, self._others = message.port, {0}
-            return self._start()
-        if isinstance(message, Lost):
-            was_needed = node in self._others and self.phase is not Phase.WAITING
-            self._others.discard(node)
-            cause = f"the connection to node {node} was lost ({message.why})"
-            lost = Outcome(code=1, cause=cause, evidence=Evidence(first=NOBODY))
-            return self._propagate(lost, now) if was_needed else []
-        if message.is_last:
-            self._others.discard(node)
-            if node == 0:  # Node 0's outcome includes this node's, and is the same for all nodes.
-                self.outcome, self.phase = message.outcome, Phase.OVER
-                return []
-        return self._propagate(message.outcome, now)
-
-    def _start(self) -> list[Effect]:
-        self.phase, self._due, self._alive = Phase.RUNNING, math.inf, set(self.ranks)
-        return [Action.SPAWN]
-
-    def _propagate(self, outcome: Outcome, now: float) -> list[Effect]:
-        """Merge a failure or a stop request into `self.outcome`, and return the resulting actions.
-
-        If the information is new, the connected nodes are told and this node's ranks are asked to stop.
-        """
-        before = self.outcome
-        self.note(outcome)
-        if self.phase is Phase.WAITING:
-            self.phase = Phase.OVER
-            return [Report(self.outcome, is_last=True)] if self.me.node == 0 else []
-        # After exit code 75 the whole group is leaving, and another rank may be writing a checkpoint.
-        if outcome.code not in (0, LEFT_EXIT):
-            # After a kill or the loss of a node, the other ranks' exit codes cannot explain the failure.
-            is_clear = outcome.code == shell_code(-signal.SIGKILL) or outcome.evidence.first == NOBODY
-            self._due = min(self._due, now + (self.short_grace_s if is_clear else self.grace_s))
-            self._waits_until = min(self._waits_until, now + LAST_REPORT_S)
-        if self.outcome == before or not (outcome.code or outcome.asked):  # A node may just have finished.
-            return []
-        effects: list[Effect] = [Report(self.outcome)]
-        if self._alive and self.phase is Phase.RUNNING:  # A second SIGTERM would end a rank in mid-step.
-            self.phase = Phase.ENDING
-            failed = outcome.cause and f"{outcome.cause}, stopping the other ranks"
-            effects.append(failed or "asking the ranks to leave at their next step boundary")
-            if not self.lets_ranks_fail or outcome.code in (0, LEFT_EXIT):
-                effects.append(Action.TERMINATE)
+        """Do what is due, and return the effects of all events since the last call."""
+        self._advance(now)
+        if self.phase is Phase.RUNNING:
+            self._run()
+        elif self.phase is Phase.WAITING and now >= self._since:
+            self._enter(Phase.SPARE)
+        if self.phase is Phase.SPARE:
+            self._take_place()
+        if self.phase is Phase.CHECKING and now >= self._since + self._settings.timeout:
+            self._fail_check(f"no result within {self._settings.timeout:g} s, the setting timeout")
+        if self.phase is Phase.MEETING:
+            self._meet()
+        effects, self._effects = self._effects, []
         return effects
 
-    def _finish(self) -> list[Effect]:
-        """Return this node's final report if it is time to send it, or else an empty list.
+    # -- before the ranks start --------------------------------------------------------------------
 
-        The report is due once all ranks of this node have exited. Node 0 also waits for the final reports of
-        all other nodes, because its report holds the result for the whole group.
-        """
-        if self._alive or self.phase in (Phase.WAITING, Phase.OVER):
-            return []
-        if not self._others:
-            self.phase = Phase.OVER
-        if self._has_reported or (self.me.node == 0 and self._others):
-            return []
-        self._has_reported = True
-        return [Report(self.outcome, is_last=True)]
+    def _take_place(self) -> None:
+        if self.election is not None:
+            roster = self.election.roster
+            # A host that was frozen must not act on the place that it had before.
+            if self.election.place is None or roster.time < self._since:
+                self._wait_for_place(self.election)
+                return
+            self.node, self.first_host = self.election.place
+            self._emit(f"this host is node {self.node} of {self.name}")
+        self._enter(Phase.MEETING if self._spec.health_check is None else Phase.CHECKING)
+
+    def _wait_for_place(self, election: Election) -> None:
+        roster = election.roster
+        why = f"waiting for a node rank from etcd, and for node 0{roster.error and ': '}{roster.error}"
+        if roster.ended is not None:
+            self._end(Exit(roster.ended.code, f"{roster.ended.why}, while this host was a spare", True))
+        elif roster.is_spare:
+            self._since = roster.time
+            self._tell("the group has all its nodes, so this host waits as a spare")
+        elif self._now > self._since + self._settings.quorum_timeout:
+            self._end(Exit(1, f"quorum_timeout has passed while {why}", is_replaced=True))
+        elif self._now > self._since + REPORT_AFTER_S:
+            self._tell(why)
+
+    def _fail_check(self, how: str) -> None:
+        why = f"this node has failed its health check ({how}) and must be replaced"
+        self._log("health", why, Failure(Kind.HEALTH, self._host.name))
+        self._end(Exit(SICK_EXIT, why, is_replaced=True, ends_host=True))
+
+    def _receive_in_meeting(self, node: int, message: Message) -> None:
+        if isinstance(message, Lost):
+            self._hellos.pop(node, None)
+            self._link_error = f": {message.why}" if self.node else ""
+            return
+        self._heard_at = self._now
+        if isinstance(message, Hello):
+            self._greet(node, message)
+        elif isinstance(message, Start):
+            self._begin(message)
+        elif isinstance(message, Exit):
+            self._end(message)
+
+    def _greet(self, node: int, hello: Hello) -> None:
+        """Admit a node. If its flags differ, only a node that has not run with the group exits."""
+        if hello.flags == self._spec.flags:
+            self._hellos[node] = hello
+            return
+        end = Exit(FINAL_EXIT, f"node {node} has {hello.flags}, but node 0 has {self._spec.flags}", True)
+        is_new = not any(one.history.starts for one in (self.hello, *self._hellos.values()))
+        if not hello.history.starts:
+            self._emit(Send(end, None if is_new else node))
+        if is_new:
+            self._end(end)
+
+    def _meet(self) -> None:
+        missing = [0] if self.node else sorted({*range(1, self._spec.nodes)} - {*self._hellos})
+        if self.election is not None and self._has_lost_place(self.election):
+            self._enter(Phase.SPARE)
+        elif not missing:
+            hellos = [self.hello, *(self._hellos[node] for node in range(1, self._spec.nodes))]
+            history = max((hello.history for hello in hellos), key=lambda history: history.starts)
+            start = Start(self._new_port(), tuple(hello.host for hello in hellos), history)
+            self._emit(Send(start))
+            self._begin(start)
+        elif self._now >= self._since + self._settings.quorum_timeout:
+            end = Exit(1, "not all nodes of the group have started within quorum_timeout", is_replaced=True)
+            self._emit(Send(end) if self.node == 0 else "giving up on the other nodes")
+            self._end(end)
+        else:
+            self._send_report(Report(Outcome()))
+            if self._now > self._since + REPORT_AFTER_S:
+                is_connected = self.node and self._now < self._heard_at + REPORT_AFTER_S
+                whom = f"node {', '.join(map(str, missing))} of {self.name}{self._link_error}"
+                self._tell(f"waiting for {'the other nodes' if is_connected else whom}")
+
+    def _has_lost_place(self, election: Election) -> bool:
+        """Return whether the places have changed. A host that no node has ever reached makes room."""
+        limit_s = 3 * self._settings.timeout + self._spec.max_restart_delay_s
+        if election.roster.has_spare and not self.history.starts and self._now > self._heard_at + limit_s:
+            self._emit("no other node answers, so a spare takes this host's place (3 × timeout)")
+            election.step_aside()
+        return not election.roster.error and election.place != (self.node, self.first_host)
+
+    # -- a start and its end -----------------------------------------------------------------------
+
+    def _begin(self, start: Start) -> None:
+        self.start = start
+        self.history = start.history
+        self.attempt = Attempt(
+            self._spec,
+            self._settings,
+            self._emit,
+            self._now,
+            host=self._host.name,
+            ranks=self.ranks,
+            others=[0] if self.node else self._hellos,
+            is_trial=self.history.strikes == MOST_STRIKES - 1,
+        )
+        self._enter(Phase.RUNNING)
+        self._emit(Action.SPAWN)
+
+    def _run(self) -> None:
+        attempt = self.attempt
+        is_over = attempt.tick(self._now)
+        outcome = attempt.outcome
+        if is_over and not outcome.ran_s:  # Otherwise node 0 has completed the outcome.
+            has_spare = self.election is not None and self.election.roster.has_spare and self.node == 0
+            outcome = replace(outcome, ran_s=self._now - attempt.began_at, has_spare=has_spare)
+        self._send_report(Report(outcome, is_last=is_over or (self.node > 0 and not attempt.alive)))
+        if not is_over:
+            return
+        blame = find_blame(outcome, self._spec.num_ranks)
+        self._log_verdict(outcome, blame)
+        if attempt.alive:
+            self._retire(
+                f"rank {min(attempt.alive)} has survived SIGKILL for {attempt.exit_s:g} s (timeout), as in a "
+                "hung GPU driver, so this node must be replaced"
+            )
+        else:
+            self._decide(outcome, blame)
+            self._emit(Ended(outcome))
+
+    def _decide(self, outcome: Outcome, blame: Blame) -> None:
+        review = Review(self._spec, self.history, outcome, blame, self.start.hosts)
+        decision = review.decide(self._uniform(), is_stopped=self._is_stopped)
+        self.history = decision.history
+        self._host = self._host._replace(has_trained=self._host.has_trained or outcome.view.trained)
+        if decision.retired == self.node:
+            self._retire(decision.why)
+        elif decision.code is not None:
+            self._end(Exit(decision.code, decision.why, is_replaced=self._is_stopped and decision.code != 0))
+        else:
+            if self.election is not None and decision.steps_aside == self.node:
+                self.election.step_aside()
+            self._emit(decision.why + self._drop_rank(blame))
+            self._enter(Phase.WAITING, decision.delay_s)
+
+    def _drop_rank(self, blame: Blame) -> str:
+        """Apply `--min-nproc-per-group`, and return the words that say so."""
+        rank = blame.failure.rank
+        if rank is None or self.history.short_runs < 2 or len(self.kept_ranks) <= self._spec.least_ranks:
+            return ""
+        return f" without rank {self.kept_ranks.pop(rank)}, with {len(self.kept_ranks)} left"
+
+    def _log_verdict(self, outcome: Outcome, blame: Blame) -> None:
+        """Log the cause of a failure, where the keeper cannot know it."""
+        if self.node >= _WITNESSES or (self._spec.nodes == 1 and outcome.observed is None):
+            return
+        has_left = outcome.verdict()[0] == LEFT_EXIT
+        if has_left and outcome.stopped and outcome.view.asked:
+            self._log("verdict", "it was asked to leave", Failure(Kind.LEFT, outcome.stopped))
+        elif outcome.failed and not has_left:
+            failure = replace(blame.failure, step=outcome.view.position[1] if outcome.view.trained else None)
+            error = "" if blame.symptom is None else blame.symptom.error
+            self._log("verdict", blame.cause, failure, error, self.attempt.ending_at)
+
+    def _retire(self, why: str) -> None:
+        self._log("retired", why, Failure(Kind.HEALTH, self._host.name))
+        self._end(Exit(SICK_EXIT, why, is_replaced=True))
+
+    # -- helpers -----------------------------------------------------------------------------------
+
+    def _advance(self, now: float) -> None:
+        """Take the time, and notice that this host has stood still for so long that the others give it up."""
+        if self.phase is Phase.RUNNING and now - self._now > self._settings.lease_ttl - 2 * BEAT_S:
+            self._woke_at = now
+        self._now = now
+
+    def _enter(self, phase: Phase, delay_s: float = 0.0) -> None:
+        if phase is Phase.MEETING:
+            self._hellos = {}
+            self._emit(Action.CONNECT)
+        elif phase is not Phase.RUNNING and self.phase in (Phase.MEETING, Phase.RUNNING):
+            self._emit(Action.DISCONNECT)
+        self.phase = phase
+        self._since = self._heard_at = self._now + delay_s
+        self._told = self._link_error = ""
+
+    def _end(self, end: Exit) -> None:
+        if self.exit is None:
+            self.exit = end
+            self._enter(Phase.OVER)
+            self._emit(end)
+
+    def _send_report(self, report: Report) -> None:
+        beats = self._spec.in_place or (self.phase is Phase.MEETING and self.node == 0)
+        if self._spec.nodes > 1 and (report != self._report or (beats and self._now >= self._beat_at)):
+            self._report = report
+            self._beat_at = self._now + BEAT_S
+            self._emit(Send(report))
+
+    def _log(self, kind: str, text: str, failure: Failure, error: str = "", time: float = math.inf) -> None:
+        # All nodes derive the same id for a start that had no keeper.
+        made_up = "".join(f"{host.id}{self.start.history.starts:04x}" for host in self.start.hosts[:1])
+        event = Event(
+            time=min(time, self._now),
+            kind=kind,
+            replica=self.name,
+            incarnation=(self.attempt.outcome.view.incarnation or made_up)[-ID_LENGTH:],
+            host=failure.host,
+            step=failure.step,
+            text=text,
+            error=error,
+            failure=failure,
+        )
+        self._emit(event)
+
+    def _tell(self, text: str) -> None:
+        if text != self._told:
+            self._told = text
+            self._emit(text)
+
+    def _emit(self, effect: Effect) -> None:
+        self._effects.append(effect)

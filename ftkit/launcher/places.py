@@ -1,8 +1,8 @@
-"""Give the hosts of a replica group their node ranks through etcd, so that a spare can replace any node.
+"""Read and write the keys in etcd through which a spare host can replace any node of a replica group.
 
 Each node holds a leased key with its address. A host without one is a spare, and claims a key that has
 vanished. The keys only tell the nodes where to meet: a group that trains never depends on them, and node 0
-admits one host per rank.
+admits one host per rank. `election.py` decides what to claim.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import math
 import threading
 import time
 from contextlib import suppress
-from typing import NamedTuple
 
 import msgspec
 
@@ -21,19 +20,12 @@ from ftkit.errors import FtkitError
 from ftkit.etcd.keys import JobKeys, encode
 from ftkit.etcd.settings import etcd_settings
 from ftkit.keeper.sealing import seal, unseal
-from ftkit.launcher.restarts import Exit
-from transport.closing import Closing
+from ftkit.launcher.election import POLL_S, Roster
+from ftkit.launcher.messages import Exit
+from ftkit.launcher.node import NodeMachine, Phase
 from transport.threads import start_daemon
 
-_POLL_S = 0.5
 _END_TTL_S = 600
-
-
-class Place(NamedTuple):
-    """The node rank that this host holds, and the address of node 0."""
-
-    node: int
-    first_host: str
 
 
 class _Entry(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -44,11 +36,11 @@ class _Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     why: str = ""
 
 
-class Places(Closing):
+class Places:
     """This host's claim to a node rank, which a thread obtains and renews."""
 
-    def __init__(self, settings: Settings, run_id: str, nodes: int, preferred: int | None) -> None:
-        """Start the thread. `preferred` is the scheduler's number of this host, if it has one."""
+    def __init__(self, settings: Settings, run_id: str, nodes: int) -> None:
+        """Start the thread."""
         from ftkit.etcd.client import Etcd  # This import loads grpc, so it is deferred.
 
         self._settings = settings
@@ -56,25 +48,25 @@ class Places(Closing):
         run = hashlib.sha256(run_id.encode()).hexdigest()[:16]
         self._prefix = f"{JobKeys(settings.job).nodes}{settings.replica_id}/{run}/"
         self._nodes = nodes
-        self._preferred = preferred
-        """The rank that this host claims at once. It claims another one only after `_others_after`."""
-        # The scheduler's order follows the network's topology, so its first tasks get time to start.
-        self._others_after = 0.0 if preferred is None else time.monotonic() + 2 * settings.lease_ttl
         self._lease = 0
-        self._vacant: set[int] = set()
+        self._roster = Roster()
         self._began_at = math.inf
         """The revision of etcd when this host first read it. An earlier end belongs to another start."""
-        self.is_needed = True
-        """Whether `current` must be kept up to date. While the ranks run, only the lease is renewed."""
-        self.current: Place | None = None
-        self.ended: Exit | None = None
-        """How the group has ended without this host."""
-        self.is_spare = False
-        """Whether other hosts hold all ranks."""
-        self.why = ""
-        """What this host waits for, if it has no place."""
-        self._closed = threading.Event()
+        self._wanted: int | None = None
+        self._phase = Phase.WAITING
+        self._is_closed = False
+        self._wake = threading.Event()
         self._thread = start_daemon("ftkit-places", self._run)
+
+    def follow(self, machine: NodeMachine) -> None:
+        """Show the machine the latest reading, and take its wish."""
+        assert machine.election is not None, "the group may have spares"
+        machine.election.see(self._roster, is_busy=machine.phase is Phase.RUNNING)
+        is_urgent = machine.election.wanted != self._wanted or machine.phase is not self._phase
+        self._wanted = machine.election.wanted
+        self._phase = machine.phase
+        if is_urgent:
+            self._wake.set()
 
     def end(self, end: Exit) -> None:
         """Tell the spares that the group has ended."""
@@ -84,61 +76,62 @@ class Places(Closing):
 
     def close(self) -> None:
         """Give up this host's rank, so that a spare need not wait for the lease to expire."""
-        self._closed.set()
+        self._is_closed = True
+        self._wake.set()
         self._thread.join()
         with self._etcd, suppress(FtkitError):
             self._etcd.revoke(self._lease)
 
     def _run(self) -> None:
-        while True:
+        while not self._is_closed:
+            self._wake.clear()
             try:
                 if not (self._lease and self._etcd.keep_alive(self._lease)):
-                    self._lease = self._etcd.grant(self._settings.lease_ttl)
-                    # `ftkit status` counts the hosts by these keys.
-                    self._etcd.put(f"{self._prefix}host-{self._lease}", encode(self._nodes), self._lease)
-                    self._look()
-                elif self.is_needed:
-                    self._look()
+                    self._roster = Roster(
+                        time.monotonic(), error="its lease has expired" if self._lease else ""
+                    )
+                    lease = self._etcd.grant(self._settings.lease_ttl)
+                    # The hosts are counted by these keys.
+                    self._etcd.put(f"{self._prefix}host-{lease}", encode(self._nodes), lease)
+                    self._lease = lease
+                # While the ranks run, only node 0 needs the keys, to count the spares.
+                elif self._phase is not Phase.RUNNING or self._roster.own in (None, 0):
+                    self._roster = self._claim(self._read(), self._wanted)
             except (FtkitError, ValueError) as error:
-                self.why = f"waiting for a node rank from etcd: {error}"
-            if self._closed.wait(_POLL_S):
-                return
+                self._roster = Roster(time.monotonic(), error=str(error))
+            self._wake.wait(POLL_S)
 
     def _address_in(self, key: str, value: bytes) -> str:
         """Return a node's address. Raise ValueError unless a holder of the job's token has written it."""
         host, token = msgspec.json.decode(value, type=_Entry).host, self._settings.token
         return unseal(token, host, key.encode()).decode() if token else host
 
-    def _look(self) -> None:
-        """Read the keys, and claim a vacant rank if this host has none."""
-        from ftkit.etcd.client import Put, Unchanged
-
+    def _read(self) -> Roster:
+        now = time.monotonic()
         entries, revision = self._etcd.list(self._prefix)
         found = {entry.key.removeprefix(self._prefix): entry for entry in entries}
         self._began_at = min(self._began_at, revision)
         if (end := found.get("end")) and end.mod_revision > self._began_at:
             last = msgspec.json.decode(end.value, type=_Entry)
-            self.ended = Exit(last.code, f"{last.why}, while this host was a spare", is_replaced=True)
-            return
-        own = next(
-            (n for n in range(self._nodes) if (e := found.get(str(n))) and e.lease == self._lease), None
+            return Roster(now, ended=Exit(last.code, last.why))
+        held = {node: found[str(node)] for node in range(self._nodes) if str(node) in found}
+        return Roster(
+            now,
+            own=next((node for node, entry in held.items() if entry.lease == self._lease), None),
+            first_host=self._address_in(held[0].key, held[0].value) if 0 in held else None,
+            vacant=tuple(node for node in range(self._nodes) if node not in held),
+            has_spare=sum(name.startswith("host-") for name in found) > self._nodes,
         )
-        before, self._vacant = self._vacant, {n for n in range(self._nodes) if str(n) not in found}
-        self.is_spare = own is None and not self._vacant
-        if own is not None:
-            self._preferred = own
-            first = found.get("0")
-            self.current = first and Place(own, self._address_in(first.key, first.value))
-            self.why = f"waiting for a host to become node 0 of {self._settings.replica_id}"
-            return
-        self.current = None
-        # A node whose lease has expired during an outage of etcd gets a moment to claim its rank again.
-        free = self._vacant & before if time.monotonic() >= self._others_after else set()
-        node = self._preferred if self._preferred in self._vacant else min(free, default=None)
-        if node is not None:
-            key, host, token = f"{self._prefix}{node}", self._settings.advertise, self._settings.token
+
+    def _claim(self, roster: Roster, wanted: int | None) -> Roster:
+        """Give up or claim a rank if `roster` differs from this host's wish, and return the result."""
+        from ftkit.etcd.client import Put, Unchanged
+
+        if roster.own not in (None, wanted):
+            self._etcd.revoke(self._lease)  # Unlike a deletion, this cannot hit another host's key.
+        elif wanted in roster.vacant:
+            key, host, token = f"{self._prefix}{wanted}", self._settings.advertise, self._settings.token
             host = seal(token, host.encode(), key.encode()) if token else host
             self._etcd.txn([Unchanged(key, 0)], [Put(key, encode(_Entry(host)), self._lease)])
-            self._look()
-        elif self.is_spare:
-            self.why = f"{self._settings.replica_id} has all its nodes, so this host waits as a spare"
+            return self._read()
+        return roster

@@ -31,15 +31,15 @@ def with_early_keeper(env: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def start_rank(
-    argv: Sequence[str], env: Mapping[str, str], *, stdin: int = subprocess.DEVNULL
+    argv: Sequence[str], env: Mapping[str, str], *, stdin: int = subprocess.DEVNULL, piped: bool = True
 ) -> subprocess.Popen[str]:
-    """Start a process whose output and errors go to one pipe."""
+    """Start a process whose output and errors go to one pipe, or else where the launcher's go."""
     return subprocess.Popen(
         argv,
         env=env,
         stdin=stdin,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
+        stdout=subprocess.PIPE if piped else None,
+        stderr=subprocess.STDOUT if piped else None,
         encoding="utf-8",
         errors="replace",
         start_new_session=True,
@@ -62,12 +62,17 @@ def kill(process: subprocess.Popen[str] | subprocess.Popen[bytes]) -> None:
         os.killpg(process.pid, signal.SIGKILL)
 
 
-def has_exited(process: subprocess.Popen[bytes]) -> bool:
-    """Return whether a process has exited, without reaping it, so that `kill` can still be called."""
-    return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+def discard(*processes: subprocess.Popen[str] | subprocess.Popen[bytes]) -> None:
+    """Kill and reap processes. One that hangs in a GPU's driver survives SIGKILL, so the wait is short."""
+    for process in processes:
+        kill(process)
+    deadline = time.monotonic() + 1.0
+    for process in processes:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(deadline - time.monotonic())
 
 
-def exited(ranks: Container[int]) -> Iterator[int]:
+def exited(ranks: Container[int | None]) -> Iterator[int]:
     """Yield the process id of each rank that has exited.
 
     `ranks` holds the process ids of the ranks. The caller must call `wait()` on each yielded process before

@@ -1,92 +1,289 @@
-"""Decide whether a node restarts its ranks after a replica group on several nodes has ended.
+"""Decide what follows a start of a replica group: an exit, a restart, or a restart with another host.
 
-All nodes decide from the outcome that node 0 has sent them, so they agree. This module performs no I/O.
+All nodes decide from the history and the outcome that node 0 has sent them, so they agree. The table of
+restart rules in docs/schedulers.md describes this module, which performs no I/O.
+
+A host leaves its place in one of two ways. On evidence against it, it is *retired*, and exits with 76. On a
+mere suspicion, it *steps aside* for a spare, and becomes a spare itself.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
-from ftkit.errors import SICK_EXIT
-from ftkit.launcher.group import EARLY_RESTARTS, restart_delay
-from ftkit.launcher.links import Hello
-from ftkit.launcher.outcome import NO_RESTART, Outcome
+from ftkit.core.exits import Kind
+from ftkit.core.failures import MOST_REPEATS
+from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
+from ftkit.keeper.processes import describe_code
+from ftkit.launcher.blame import Blame
+from ftkit.launcher.outcome import NO_RESTART, STOP_CODES, Outcome, shell_code
 from ftkit.launcher.spec import LaunchSpec
 
-MOST_FAILURES = 3
-"""The number of failures in a row that one node may cause. After the last of them, it exits with 76."""
+EARLY_RESTARTS = 2
+"""The most restarts of a script that has never joined the job. Such a failure usually means a bug."""
+MOST_STRIKES = 3
+"""The number of failures in a row after which a group tries another host."""
 FORGIVEN_AFTER_S = 1800.0
-"""How long a group must run until earlier failures no longer count against a node.
+"""How long a group must train until earlier failures no longer count against a host."""
+JITTER = 0.25
+"""The random variation of a restart's delay, so that groups that failed together do not restart together."""
 
-A large model may take minutes to start, so this is much longer than `LaunchSpec.healthy_after_s`.
-"""
+
+class Host(NamedTuple):
+    """One command that can be a node. Several commands may have the same host name."""
+
+    name: str
+    id: str
+    has_trained: bool = False
 
 
-class Exit(NamedTuple):
-    """The decision that this node's command ends."""
+class Trial(NamedTuple):
+    """The replacement of the host at a node, after the failure that `key` stands for."""
 
-    code: int
+    node: int
+    host_id: str
+    key: str
+
+
+class History(msgspec.Struct, frozen=True, kw_only=True):
+    """What a group remembers of its earlier starts. Its nodes pass it on to the hosts that join them."""
+
+    starts: int = 0
+    joined: bool = False
+    directory: str | None = None
+    """The `checkpoint_dir` with which the group has trained."""
+    furthest: tuple[int, int] = (0, 0)
+    """The furthest position that a start has trained to. Only a start that gets further makes *progress*."""
+    restarts: int = 0
+    """The number of restarts since the last progress."""
+    short_runs: int = 0
+    """The number of restarts since a start has run for `healthy_after_s`."""
+    repeats: int = 0
+    """The number of restarts in a row that have raised the same exception, and got no further."""
+    key: str = ""
+    """`Blame.key` of the last failure."""
+    accused: str = ""
+    """The id of the host that has caused the last `strikes` failures."""
+    strikes: int = 0
+    retired_for: tuple[str, ...] = ()
+    """The failures for which a host was retired. If one returns, it is no evidence against another host."""
+    trials: tuple[Trial, ...] = ()
+    """The replacements since the last progress."""
+
+
+class Decision(NamedTuple):
+    """What a group does after a start."""
+
+    history: History
     why: str
-    is_replaced: bool = False
-    """Whether the group continues, once another host has taken this node's place."""
+    code: int | None = None
+    """The group's exit code, or None if it restarts."""
+    delay_s: float = 0.0
+    retired: int | None = None
+    steps_aside: int | None = None
 
 
-class Restart(NamedTuple):
-    """The decision to meet the other nodes again after `delay_s` seconds."""
+class Review:
+    """One ended start of a group, seen against the earlier ones."""
 
-    delay_s: float
-    why: str
-
-
-class Restarts:
-    """The history of a group's failures, as one of its nodes has seen them."""
-
-    def __init__(self, spec: LaunchSpec) -> None:
+    def __init__(
+        self, spec: LaunchSpec, before: History, outcome: Outcome, blame: Blame, hosts: Sequence[Host]
+    ) -> None:
         self._spec = spec
-        self._count = 0
-        """The number of restarts in a row."""
-        self._culprit: int | None = None
-        self._failures = 0
-        """The number of failures in a row that the node `_culprit` has caused."""
-        self.has_joined = False
-        """Whether the group's script has ever contacted the job."""
+        self._before = before
+        self._outcome = outcome
+        self._blame = blame
+        self._hosts = hosts
+        self._history = self._next_history()
+
+    def _next_history(self) -> History:
+        before = self._before
+        view = self._outcome.view
+        if view.trained and view.position > before.furthest:
+            before = replace(before, furthest=view.position, restarts=0, trials=(), directory=view.directory)
+            if self._outcome.ran_s >= FORGIVEN_AFTER_S:
+                before = replace(before, strikes=0, retired_for=())
+        accused = "" if self._blame.accused is None else self._hosts[self._blame.accused].id
+        strikes = before.strikes if accused == before.accused else 0
+        return replace(
+            before,
+            starts=before.starts + 1,
+            joined=before.joined or view.joined,
+            restarts=before.restarts + 1,
+            short_runs=1 if self._outcome.ran_s >= self._spec.healthy_after_s else before.short_runs + 1,
+            # The keeper also counts the starts of earlier commands, after which the script may have changed.
+            repeats=min(view.repeats, before.starts),
+            key=self._blame.key,
+            accused=accused,
+            strikes=strikes + 1 if accused else 0,
+        )
+
+    def decide(self, uniform: float, *, is_stopped: bool) -> Decision:
+        """Return the decision. `uniform` is a random number. A node that `is_stopped` must exit."""
+        code, why = self._verdict(is_stopped)
+        if code == 0 or (code == FINAL_EXIT and self._outcome.view.unsaved):
+            return Decision(self._history, why, code)
+        if is_stopped:
+            return Decision(self._history, f"{why}; not restarted, because the launcher is stopping", code)
+        end = self._give_up(code)
+        decision = self._replace_host(code, why, is_last_chance=end is not None)
+        if end is not None and (decision is None or self._is_spent):
+            decision = decision or Decision(self._history, why)
+            return decision._replace(code=end[0], why="; ".join(filter(None, (decision.why, end[1]))))
+        decision = decision or Decision(self._history, why, delay_s=self._delay(uniform))
+        limit = f" of {self._limit}" if self._limit >= self._history.restarts else ""
+        delay = f"{decision.delay_s:.{2 if decision.delay_s < 0.05 else 1}f}"
+        return decision._replace(why=f"{decision.why}; restart {self._history.restarts}{limit} in {delay} s")
+
+    def _verdict(self, is_stopped: bool) -> tuple[int, str]:
+        """Return the code of this start, and say how it has ended.
+
+        A group that leaves on request is done under `ftkit launch`, whereas a scheduler starts it again.
+        """
+        outcome = self._outcome
+        code, why = outcome.verdict()
+        if self._spec.is_scheduled and (self._spec.nodes > 1 or code in (0, LEFT_EXIT, FINAL_EXIT)):
+            return code, self._blame.cause if outcome.failed and why == outcome.cause else why
+        code = shell_code(outcome.status)
+        how = describe_code(outcome.status) if outcome.symptoms or not outcome.failed else outcome.cause
+        after = f"after {outcome.ran_s:.1f} s"
+        if code in (0, LEFT_EXIT) and outcome.view.unsaved:
+            return 0, f"ended without a checkpoint of its last step {after}"
+        if (code in (0, LEFT_EXIT) and is_stopped) or (code == 0 and outcome.view.asked):
+            return 0, f"left gracefully {after}"
+        if code in STOP_CODES and is_stopped:
+            return 0, f"stopped by {describe_code(128 - code)} as requested {after}"
+        return code, f"{'ended well' if code == 0 and self._history.joined else how} {after}"
 
     @property
-    def is_on_trial(self) -> bool:
-        """Whether the next failure may take a node out of the group."""
-        return self._failures == MOST_FAILURES - 1
+    def _is_spent(self) -> bool:
+        return 0 <= self._spec.max_restarts < self._history.restarts
 
-    def next_count(self, ran_s: float) -> int:
-        """Return the number of the restart that follows a run of `ran_s` seconds."""
-        return 1 if ran_s >= self._spec.healthy_after_s else self._count + 1
+    @property
+    def _limit(self) -> int:
+        """The most restarts without progress. A kill, a lost host or an outage does not point to a bug."""
+        is_own = self._outcome.status > 0 and self._blame.failure.kind not in (Kind.LOST, Kind.OUTSIDE)
+        is_early = is_own and not self._history.joined
+        return min(self._spec.max_restarts, EARLY_RESTARTS) if is_early else self._spec.max_restarts
 
-    def decide(self, outcome: Outcome, me: Hello, ran_s: float) -> Exit | Restart:
-        """Record how the group's ranks have ended, and return what this node does next."""
-        most, culprit = self._spec.max_restarts, outcome.evidence.culprit(me.nproc)
-        code, why = (replace(outcome, repeats=0) if most < 0 else outcome).verdict()
-        if code == 0 or code in NO_RESTART:
-            return Exit(code, why)
-        self._count, self.has_joined = outcome.restarts, outcome.joined
-        before = (
-            self._failures % MOST_FAILURES if culprit == self._culprit and ran_s < FORGIVEN_AFTER_S else 0
+    @property
+    def _has_followed(self) -> bool:
+        """Whether the group has failed in the same way although a host was replaced."""
+        return any(trial.key == self._blame.key for trial in self._history.trials)
+
+    def _give_up(self, code: int) -> tuple[int, str] | None:
+        """Return the exit code and the reason, if a restart on the same hosts is pointless."""
+        history = self._history
+        view = self._outcome.view
+        if code in NO_RESTART:
+            return code, f"exit code {code} marks {NO_RESTART[code]}"
+        if self._spec.max_restarts < 0:
+            return None
+        repeats = view.repeats if self._is_spent else history.repeats
+        if repeats >= MOST_REPEATS and not (view.asked or self._outcome.stopped):
+            return (
+                FINAL_EXIT if self._spec.is_scheduled else code,
+                f"the script has failed {repeats + 1} times in a row with the same exception, and got no "
+                "further",
+            )
+        is_same_place = view.joined and view.position == history.furthest and self._blame.node is not None
+        if self._has_followed and is_same_place:
+            return FINAL_EXIT, (
+                f"the same failure has returned at step {view.position[1]} with another host, so the data or "
+                "the script has caused it"
+            )
+        if self._spec.max_restarts == 0:
+            return code, "restarts are off (--max-restarts 0)" if self._spec.in_place else ""
+        if self._is_spent:
+            return (
+                code,
+                f"restarted {self._spec.max_restarts} times in a row without progress (--max-restarts)",
+            )
+        if history.restarts > self._limit:
+            is_same = self._blame.failure.error and history.key == self._before.key
+            return code, (
+                f"not restarted, because its script has failed {history.restarts} times before it joined the "
+                f"job{', again with the same exception' if is_same else ''} (see its output above)"
+            )
+        return None
+
+    def _replace_host(self, code: int, why: str, *, is_last_chance: bool) -> Decision | None:
+        """Return the decision to go on with another host, if that may help."""
+        if len(self._hosts) == 1 or not self._spec.in_place or code == LEFT_EXIT:
+            return None
+        history = self._history
+        if (node := self._blame.node) is not None and (evidence := self._evidence_against(node, code)):
+            history = replace(self._with_trial(node), retired_for=(*history.retired_for, history.key))
+            return Decision(history, f"{why}; node {node} {evidence} and must be replaced", retired=node)
+        is_due = (
+            is_last_chance
+            or max(history.restarts, history.strikes) >= MOST_STRIKES
+            or history.restarts == self._spec.max_restarts
         )
-        self._culprit, self._failures = culprit, 0 if culprit is None else before + 1
-        is_spent = 0 <= most < self._count
-        if self._failures == MOST_FAILURES:
-            why += f"; node {culprit} has caused {MOST_FAILURES} failures in a row and must be replaced"
-            if culprit == me.node:
-                return Exit(SICK_EXIT, why, is_replaced=not is_spent)
-        if is_spent:
-            return Exit(code, f"{why}; not restarted again, because of --max-restarts {most}")
-        # No node is to blame, and none was lost, so the script itself cannot start.
-        is_bug = (
-            not outcome.joined and culprit is None and outcome.evidence.first is None and not outcome.asked
-        )
-        if is_bug and most >= 0 and self._count > EARLY_RESTARTS:
-            return Exit(code, f"{why}; the script has failed {self._count} times before it joined the job")
-        # The whole group waits for the delay, which only has to slow down starts that get nowhere.
-        delay_s = 0.0 if self._count == 1 or outcome.trained else restart_delay(self._spec, self._count, 0.5)
-        limit = "" if most < 0 else f" of {most}"
-        return Restart(delay_s, f"{why}; restart {self._count}{limit} in {delay_s:.1f} s")
+        if is_due and self._outcome.has_spare and not self._is_spent and (suspects := self._suspects(code)):
+            why += f"; a spare takes the place of node {suspects[0]}, whose host may be the cause"
+            return Decision(self._with_trial(suspects[0]), why, steps_aside=suspects[0])
+        return None
+
+    def _with_trial(self, node: int) -> History:
+        trial = Trial(node, self._hosts[node].id, self._blame.key)
+        return replace(self._history, strikes=0, trials=(*self._history.trials, trial))
+
+    def _newcomers(self) -> list[int]:
+        """Return the nodes whose hosts have never trained, in a group that has trained before."""
+        is_blocked = any(host.has_trained for host in self._hosts) and not self._outcome.view.trained
+        return [node for node, host in enumerate(self._hosts) if is_blocked and not host.has_trained]
+
+    def _evidence_against(self, node: int, code: int) -> str:
+        """Say why the only node that has failed must be retired, or return an empty string."""
+        if self._history.trials or self._blame.key in self._history.retired_for:
+            return ""
+        if code == SICK_EXIT:
+            return "has reported a broken device"
+        if code == FINAL_EXIT:
+            is_unfit = node in self._newcomers() and not self._is_spent
+            return "cannot start where its predecessor has trained" if is_unfit else ""
+        return f"has caused {MOST_STRIKES} failures in a row" if self._history.strikes >= MOST_STRIKES else ""
+
+    def _suspects(self, code: int) -> list[int]:
+        """Return the nodes whose hosts may have caused the failure, beginning with the most likely one."""
+        view = self._outcome.view
+        kind = self._blame.failure.kind
+        trials = self._history.trials
+        if kind is Kind.LOST or (code == FINAL_EXIT and view.trained):
+            return []
+        nodes = [] if self._has_followed or self._blame.node is None else [self._blame.node]
+        # Several spares may lack the same mount. An error at the start says nothing about the data.
+        if not self._has_followed or code == FINAL_EXIT or kind is Kind.OUTSIDE or not view.joined:
+            nodes += self._newcomers()
+        # A hang or a bad link shows on several nodes, and so does a directory that one host cannot see.
+        is_hidden = kind in (Kind.HANG, Kind.HARDWARE, Kind.OUTSIDE) or (code == FINAL_EXIT and view.joined)
+        if is_hidden and (self._blame.node is None or kind is Kind.HARDWARE):
+            nodes += sorted({*range(len(self._hosts))} - {trial.node for trial in trials})
+        return [node for node in nodes if all(trial.host_id != self._hosts[node].id for trial in trials)]
+
+    def _delay(self, uniform: float) -> float:
+        """Return the seconds until the restart, which only have to slow down a crash loop.
+
+        A group that has trained without peers does not wait, because the whole job would stand still.
+        """
+        is_first = self._history.short_runs == 1 and self._history.joined
+        is_whole_job = self._outcome.view.trained and not self._outcome.view.has_peers
+        if self._spec.restarts_healthy_at_once and (is_first or is_whole_job):
+            return 0.0
+        return restart_delay(self._spec, self._history.short_runs, uniform)
+
+
+def restart_delay(spec: LaunchSpec, restarts: int, uniform: float) -> float:
+    """Return how many seconds to wait before restarting a replica group.
+
+    `restarts` counts the restarts in a row, starting at 1. The delay doubles with each of them, up to a
+    limit. `uniform` is a random number in [0, 1) that varies the delay.
+    """
+    # The exponent is capped: 2 ** 2000 would overflow for a group that never stops failing.
+    base = min(spec.max_restart_delay_s, spec.restart_delay_s * 2.0 ** min(restarts - 1, 64))
+    return base * (1.0 + JITTER * (2.0 * uniform - 1.0))

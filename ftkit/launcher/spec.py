@@ -49,13 +49,24 @@ class LaunchSpec:
     """The index of the first group within the job, or None if that is unknown."""
     is_scheduled: bool = False
     """Whether the groups run under `ftkit run`, as one node of a job that a scheduler manages."""
+    in_place: bool = True
+    """Whether the command restarts its groups itself, and therefore labels their output."""
+    nodes: int = 1
+    """The number of nodes per group. `nproc` counts the ranks of one node."""
+    node: int | None = 0
+    """This node's rank. With spares, it is only the preferred one, and None if there is no preference."""
+    first_host: str = "127.0.0.1"
+    """The address of node 0."""
+    has_spares: bool = False
+    """Whether the hosts take their node ranks from etcd."""
+    health_check: str | None = None
     devices_per_group: int = 0
     """The GPUs per group, assigned through CUDA_VISIBLE_DEVICES. 0 leaves that variable unchanged."""
     max_restarts: int = 10
     """How many times in a row a failing replica group is restarted.
 
-    The count starts over once the group has run for `healthy_after_s` seconds. -1 means no limit, and 0
-    disables restarts.
+    The count starts over when the group trains further than ever before. -1 means no limit, and 0 disables
+    restarts.
     """
     restart_delay_s: float = 1.0
     """The delay before the first restart. It doubles with each consecutive restart."""
@@ -63,10 +74,11 @@ class LaunchSpec:
     """Whether a group that has joined the job skips that delay, unless it fails again and again."""
     max_restart_delay_s: float = 60.0
     healthy_after_s: float = 60.0
-    """How many seconds a replica group must run to count as healthy.
-
-    If the group fails after that, its earlier restarts no longer count toward `max_restarts`.
-    """
+    """How long a group must run until the delay of its restarts starts over."""
+    setup_timeout_s: float = 6 * 3600.0
+    """How long a script may run without training or waiting for the job."""
+    exit_timeout_s: float = 6 * 3600.0
+    """How long a script may run after it has left the job."""
     grace_s: float = 30.0
     """The time between SIGTERM and SIGKILL."""
     log_dir: Path | None = None
@@ -99,6 +111,17 @@ class LaunchSpec:
     def least_ranks(self) -> int:
         """The minimum number of ranks with which a group may continue."""
         return self.num_ranks if self.min_nproc is None else self.min_nproc
+
+    @property
+    def restarts_across_nodes(self) -> bool:
+        """Whether other nodes wait while this one ends its ranks."""
+        return self.in_place and self.nodes > 1
+
+    @property
+    def flags(self) -> str:
+        """The flags on which all nodes of a group must agree."""
+        restarts = f" --max-restarts {self.max_restarts}" if self.in_place else ""
+        return f"--nnodes {self.nodes} --nproc-per-node {self.num_ranks}{restarts}"
 
     def replica_ids(self) -> list[str]:
         """Return the names of the groups in order."""
@@ -168,11 +191,13 @@ def rank_environment(
     rank: int,
     port: int,
     kept_ranks: Sequence[int],
+    node: int = 0,
+    address: str = LaunchSpec.first_host,
 ) -> dict[str, str]:
     """Return the environment variables for one training process.
 
-    `index` selects the replica group, and `rank` selects the process within the group. `port` is the group's
-    rendezvous port.
+    `index` selects the replica group, and `rank` selects the process on the group's node `node`. The ranks
+    rendezvous at `address` and `port`.
 
     `kept_ranks` holds the original rank numbers of the processes that the group still runs. For example,
     `[0, 1, 3]` means that rank 2 was dropped after failures.
@@ -183,7 +208,7 @@ def rank_environment(
         base, spec.replica_ids()[index], number, None if spec.is_scheduled else spec.num_groups
     )
     if spec.nproc is not None:
-        env |= torchrun_variables(rank, count, "127.0.0.1", port)
+        env |= torchrun_variables(rank, count, address, port, node=node, nodes=spec.nodes)
     # Otherwise each process starts one thread per core, and groups on one machine compete for the cores.
     if not spec.is_scheduled:  # `ftkit run` sets the variable itself, if it starts several processes.
         env.setdefault("OMP_NUM_THREADS", "1")

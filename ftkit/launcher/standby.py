@@ -13,7 +13,7 @@ import os
 import subprocess
 from collections.abc import Mapping, Sequence
 
-from ftkit.launcher.processes import kill, start_rank
+from ftkit.launcher.processes import discard, start_rank
 from ftkit.launcher.spec import LaunchSpec
 
 _CODE = "from ftkit.launcher.standby_rank import main; main()"
@@ -33,11 +33,8 @@ class Standbys:
 
         The value is 0 if no standbys were started since the group's last restart.
         """
-        self.fit_any_node = False
-        """Whether the standbys belong to a spare host, which does not know its ranks yet.
-
-        They leave out the user's modules, because some read `RANK` when they are imported.
-        """
+        self._node: str | None = None
+        """The node rank with which the standbys have imported the user's modules, if that matters."""
 
     @property
     def are_due(self) -> bool:
@@ -49,10 +46,14 @@ class Standbys:
         return self._spec.standby is not None and not self._num_ranks
 
     def start(self, environments: Sequence[Mapping[str, str]], *, fit_any_node: bool = False) -> list[str]:
-        """Start a standby process for each rank, and return any error messages for the user."""
+        """Start a standby process for each rank, and return any error messages for the user.
+
+        A spare host does not know its ranks yet, so its standbys `fit_any_node`. They leave out the user's
+        modules, because some read `RANK` when they are imported.
+        """
         python, *script = self._spec.argv
         argv = [python, "-c", _CODE, "" if fit_any_node else ",".join(self._spec.standby or ()), *script]
-        self.fit_any_node = fit_any_node
+        self._node = None if fit_any_node else environments[0].get("GROUP_RANK")
         self._num_ranks = len(environments)
         try:
             for rank, env in enumerate(environments):
@@ -82,7 +83,8 @@ class Standbys:
         """
         released = {}
         # If the group has lost a rank, the standbys have imported torch with the wrong GPUs visible.
-        for rank in list(self._waiting) if len(environments) == self._num_ranks else ():
+        fit = len(environments) == self._num_ranks and self._node in (None, environments[0].get("GROUP_RANK"))
+        for rank in list(self._waiting) if fit else ():
             pipe = self._waiting[rank].stdin
             assert pipe is not None, "it reads from a pipe"
             with contextlib.suppress(BrokenPipeError):
@@ -94,8 +96,5 @@ class Standbys:
 
     def stop(self) -> None:
         """Kill the standbys."""
-        for process in self._waiting.values():
-            with process:
-                if process.poll() is None:
-                    kill(process)
+        discard(*(process for process in self._waiting.values() if process.poll() is None))
         self._waiting, self._num_ranks = {}, 0

@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import builtins
 import importlib
+import inspect
 import json
 import os
 import runpy
 import sys
+import time
 import types
 from pathlib import Path
 
@@ -32,6 +34,7 @@ def main() -> None:
     """Run the script as `python SCRIPT...` would, once the launcher says so."""
     modules, *sys.argv = sys.argv[1:]
     use_script_path()
+    began = time.time()
     for name in (*PRELOADED, *filter(None, modules.split(","))):
         importlib.import_module(name)
         if sys.modules["torch"].cuda.is_initialized():
@@ -39,6 +42,10 @@ def main() -> None:
                 f"importing {name} initializes CUDA, but a standby process must not use the GPU of the "
                 "running rank; remove that module from --standby"
             )
+    # Asking a lazy module for an attribute could start further imports.
+    files = [inspect.getattr_static(module, "__file__", None) for module in [*sys.modules.values()]]
+    imported = {file: _changed_at(file) for file in files if isinstance(file, str)}
+    unsure = {file for file, changed_at in imported.items() if began <= changed_at <= time.time()}
     if os.environ.get("RANK", "0") == "0":
         spawn_ahead()
     variables = sys.stdin.read()
@@ -47,7 +54,21 @@ def main() -> None:
     os.environ.update(json.loads(variables))
     with open(os.devnull) as nothing:
         os.dup2(nothing.fileno(), sys.stdin.fileno())
+    # A rank that starts without a standby, as on a spare host, would import the new code.
+    if changed := [file for file in imported if file in unsure or _changed_at(file) != imported[file]]:
+        print(
+            f"ftkit: {changed[0]} has changed since the standby imported it, so this rank starts anew",
+            flush=True,
+        )
+        os.execv(sys.executable, [sys.executable, *sys.argv])
     run_script()
+
+
+def _changed_at(file: str) -> float:
+    try:
+        return Path(file).stat().st_mtime
+    except OSError:
+        return 0.0
 
 
 def use_script_path() -> None:

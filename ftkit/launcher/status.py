@@ -10,13 +10,22 @@ import math
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from ftkit.core.exits import Kind
 from ftkit.core.goodput import Totals, describe
-from ftkit.errors import LEFT_EXIT
-from ftkit.keeper.status_pipe import EtcdProbe, Exiting, QuorumFormed, Saved, StatusMessage, Training
-from ftkit.launcher.blame import NOBODY
-from ftkit.launcher.outcome import Outcome
+from ftkit.keeper.status_pipe import (
+    EtcdProbe,
+    Exiting,
+    KeeperMessage,
+    Position,
+    QuorumFormed,
+    Saved,
+    Training,
+    Waiting,
+)
+from ftkit.launcher.outcome import KeeperView, Stage
 from ftkit.launcher.saving import Saving
 
 REPORT_AFTER_S = 2.0
@@ -50,11 +59,10 @@ class GroupStatus:
     of its first start.
     """
     runs: bool = False
-    joined: bool = False
-    """Whether the group's script has contacted the job since the group was last started.
-
-    Any status message from the group's helper process (keeper) counts as contact.
-    """
+    view: KeeperView = field(default_factory=KeeperView)
+    """What the keeper has said since the group's last start."""
+    replaced: str = ""
+    """The incarnation of an earlier start, whose keeper may still be sending messages."""
     trains: bool = False
     """Whether the group has committed a step since it last started or had to wait, and still runs."""
     missed: bool = False
@@ -62,16 +70,8 @@ class GroupStatus:
     step: int | None = None
     """The last known step, or None if the group has never trained."""
     unit: str = "step"
-    end: Exiting | None = None
-    """The group's exit message, or None if the group has not sent one since its last start.
-
-    Until this message arrives, the field `step` holds the step at which the group began training. The message
-    then updates that field.
-    """
     was_in_quorum: bool = False
     """Whether the group has been in a quorum since its last start."""
-    incarnation: str = ""
-    """The id under which the group has been in that quorum, or an empty string."""
     is_writer: bool = False
     """Whether the group is the first member of its latest quorum, whose script saves the result."""
     overdue_at: float = math.inf
@@ -86,16 +86,6 @@ class GroupStatus:
 
     They are remembered so that each is printed only once. The set is cleared when the group trains again.
     """
-
-
-class LateFailure(NamedTuple):
-    """The failure of a script after its group has finished the training."""
-
-    end: Exiting
-    incarnation: str
-    code: int
-    error: str
-    """The last line of the traceback, if it is known."""
 
 
 class StatusTracker:
@@ -120,9 +110,10 @@ class StatusTracker:
         group = self.groups[name]
         if not group.missed:  # A spare host may have waited for days before its first start.
             group.out_since = now
-        group.runs, group.joined, group.why, group.why_since = True, False, "", now
-        group.end, group.was_in_quorum, group.overdue_at = None, False, math.inf
-        group.incarnation = ""
+        group.runs, group.why, group.why_since = True, "", now
+        group.was_in_quorum, group.overdue_at = False, math.inf
+        group.replaced = group.view.incarnation or group.replaced
+        group.view = KeeperView()
 
     def ended(self, name: str, now: float) -> None:
         """Record that a process of the group has exited, which means that the whole group will exit."""
@@ -132,29 +123,11 @@ class StatusTracker:
         group.runs = group.trains = False
         group.missed = True
 
-    def failed_rank(self, name: str) -> int | None:
-        """Return the rank that has failed first, `NOBODY`, or None if the keeper has not reported an exit."""
-        end = self.groups[name].end
-        return None if end is None else NOBODY if end.failed_rank is None else end.failed_rank
+    def view(self, name: str) -> KeeperView:
+        """Return what the group's keeper has said since the group's last start."""
+        return replace(self.groups[name].view, unsaved=self.has_failed_to_save(name))
 
-    def late_failure(self, name: str, code: int, error: str = "") -> LateFailure | None:
-        """Describe an exit with `code` if it is a failure after the group has finished the training."""
-        group = self.groups[name]
-        if code in (0, LEFT_EXIT) or group.end is None or not group.end.finished:
-            return None
-        return LateFailure(group.end, group.incarnation, code, error)
-
-    def outcome(self, name: str) -> Outcome:
-        """Return what the group has reported about its exit since its last start."""
-        joined, end = self.groups[name].joined, self.groups[name].end
-        if end is None:
-            return Outcome(joined=joined)
-        unsaved = self.has_failed_to_save(name)
-        return Outcome(
-            joined=joined, asked=end.asked, finished=end.finished, unsaved=unsaved, repeats=end.repeats
-        )
-
-    def receive(self, message: StatusMessage, now: float) -> list[str]:
+    def receive(self, message: KeeperMessage | EtcdProbe, now: float) -> list[str]:
         """Process one status message, and return the lines to print immediately."""
         if isinstance(message, EtcdProbe):
             before, self._etcd = self._etcd, message.error
@@ -164,22 +137,25 @@ class StatusTracker:
         group = self.groups.get(message.group)
         if group is None:
             return []
-        group.joined = True
+        if not group.replaced or getattr(message, "incarnation", "") != group.replaced:
+            group.view = _updated(group.view, message)
+        if isinstance(message, Position):
+            return []
         if isinstance(message, Saved):
             self._saving.receive(message)
             return []
         if isinstance(message, QuorumFormed):
-            group.why, group.was_in_quorum, group.incarnation = "", True, message.incarnation
+            group.why, group.was_in_quorum = "", True
             group.is_writer = message.members[:1] == (message.group,)
             return self._formed(group, message)
         if isinstance(message, Training):
             group.unit = message.unit
             return self._trains(message.group, group, message.step, now)
         if isinstance(message, Exiting):
-            group.step, group.end = message.step or group.step, message
+            group.step = message.step or group.step
             known = [totals for totals in (self._totals, message.totals) if totals is not None]
             self._totals = max(known, key=lambda totals: totals.time, default=None)
-            group.overdue_at = now + LEFT_S if message.asked else math.inf
+            group.overdue_at = now + LEFT_S if group.view.asked else math.inf
             return []
         if group.trains:
             group.trains, group.out_since = False, now
@@ -228,17 +204,17 @@ class StatusTracker:
                     f"{name} has left the job, but has not exited: a thread of its script may still be "
                     "running"
                 )
-            if self._etcd or not group.runs or group.trains or (group.joined and not group.why):
+            if self._etcd or not group.runs or group.trains or (group.view.joined and not group.why):
                 continue  # An etcd problem has already been reported.
             if now < max(group.out_since + REPORT_AFTER_S, group.why_since + SETTLED_S):
                 continue
-            if not group.joined and group.missed:
+            if not group.view.joined and group.missed:
                 continue  # The group was restarted, and the user already knows how long its startup takes.
             why = group.why or (
                 f"waiting for the script to join job {self._job} (it may still be importing or building "
                 "its model)"
             )
-            is_silent = not any(other.joined for other in self.groups.values())
+            is_silent = not any(other.view.joined for other in self.groups.values())
             if is_silent and group.reported and now >= group.out_since + UNPORTED_S:
                 why = _UNPORTED
             if _kind(why) not in group.reported:
@@ -248,15 +224,15 @@ class StatusTracker:
 
     def have_all_left(self) -> bool:
         """Return True if every replica group has left on request without completing training."""
-        return all(outcome.asked and not outcome.finished for outcome in map(self.outcome, self.groups))
+        return all(group.view.asked and not group.view.finished for group in self.groups.values())
 
     def has_failed_to_save(self, name: str) -> bool:
         """Return True if the group exited at the job's latest step, and saving that step has failed.
 
         The result is False if no group has tried to save that step.
         """
-        end, last = self.groups[name].end, max(group.step or 0 for group in self.groups.values())
-        return end is not None and end.step == last and self._saving.has_failed(last)
+        view, last = self.groups[name].view, max(group.step or 0 for group in self.groups.values())
+        return view.stage is Stage.AFTER and view.position[1] == last and self._saving.has_failed(last)
 
     def saved(self, *, is_complete: bool) -> list[str]:
         """Return the final messages that tell the user whether the last step was saved to a checkpoint."""
@@ -271,10 +247,49 @@ class StatusTracker:
         """Describe how far training had progressed, for the launcher's final message."""
         trained = [group for group in self.groups.values() if group.step is not None]
         if trained:
-            last = max(trained, key=lambda group: (group.step, group.end is not None))
-            return f"at {last.unit} {last.step}" + ("" if last.end is not None else " or later")
-        joined = any(group.joined for group in self.groups.values())
+            last = max(trained, key=lambda group: (group.step, group.view.stage is Stage.AFTER))
+            return f"at {last.unit} {last.step}" + ("" if last.view.stage is Stage.AFTER else " or later")
+        joined = any(group.view.joined for group in self.groups.values())
         return "before any step was trained" if joined else f"before any group had joined job {self._job}"
+
+
+def _updated(view: KeeperView, message: KeeperMessage) -> KeeperView:
+    """Return what is known about a start after one more message of its keeper."""
+    view = replace(view, joined=True)
+    training, step = view.position
+    match message:
+        case Position():
+            if view.stage is Stage.AFTER:  # The script has begun another training.
+                view = KeeperView(joined=True, trained=view.trained)
+            position = message.training, message.step
+            return replace(
+                view, incarnation=message.incarnation, position=position, directory=message.directory
+            )
+        case _ if view.stage is Stage.AFTER:
+            return view
+        case Waiting():
+            return replace(view, stage=Stage.IN_JOB if message.why or view.trained else Stage.SETUP)
+        case QuorumFormed():
+            stage = Stage.IN_JOB if view.trained else Stage.SETUP
+            return replace(
+                view, stage=stage, incarnation=message.incarnation, has_peers=message.num_members > 1
+            )
+        case Training():
+            return replace(view, stage=Stage.IN_JOB, trained=True, position=(training, message.step))
+        case Exiting():
+            return replace(
+                view,
+                stage=Stage.AFTER,
+                position=(training, message.step or step),
+                directory=message.directory or view.directory,
+                asked=message.asked,
+                finished=message.finished,
+                repeats=message.repeats,
+                failure=message.failure
+                if message.failure and message.failure.kind is not Kind.LEFT
+                else None,
+            )
+    return view
 
 
 def _kind(why: str) -> str:

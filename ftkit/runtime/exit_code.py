@@ -20,9 +20,11 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from types import FrameType, TracebackType
 
+from ftkit.config import launch_pipe
 from ftkit.config.scrub import scrub
 from ftkit.core.exits import Failure, Kind, kind_of_exception
 from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, LEFT_EXIT, SICK_EXIT, ConfigError, Overtaken, ReplicaSick
+from ftkit.keeper.status_pipe import Raised, StatusWriter
 
 _GRACEFUL = (None, 0, LEFT_EXIT, 128 + signal.SIGTERM)
 """The exit codes that do not mean a failure. Many SIGTERM handlers use the last one."""
@@ -40,7 +42,7 @@ def install_exit_code() -> None:
     report = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        is_final = isinstance(error, (*FINAL_ERRORS, ReplicaSick))
+        is_final = _code_of(error) != 1
         if is_final and isinstance(sys.stderr, io.StringIO):
             # torch.distributed's hook collects the report, and would print it only if this hook returned.
             sys.stderr = sys.__stderr__
@@ -49,10 +51,23 @@ def install_exit_code() -> None:
         else:
             report(kind, error, trace)
         if is_final:  # This replaces the exit code 1.
-            raise SystemExit(SICK_EXIT if isinstance(error, ReplicaSick) else FINAL_EXIT)
+            raise SystemExit(_code_of(error))
 
     sys.excepthook = hook
     atexit.register(_fail_if_unsaved)
+    before_thread_pools_close(_tell_launcher)
+
+
+def _code_of(error: BaseException) -> int:
+    if isinstance(error, ReplicaSick):
+        return SICK_EXIT
+    return FINAL_EXIT if isinstance(error, FINAL_ERRORS) else 1
+
+
+def _tell_launcher() -> None:
+    """Report an uncaught exception before Python waits for the script's threads, which may never end."""
+    if (error := getattr(sys, "last_value", None)) is not None:
+        StatusWriter(*launch_pipe()).send(Raised(os.getpid(), _code_of(error)))
 
 
 def note_final_save(directory: str, code: int) -> None:

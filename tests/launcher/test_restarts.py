@@ -2,83 +2,182 @@
 
 import functools
 import itertools
+import json
+import re
+from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from ftkit.launcher.blame import NOBODY, Evidence, evidence_of
-from ftkit.launcher.links import Hello
-from ftkit.launcher.outcome import Outcome
-from ftkit.launcher.restarts import FORGIVEN_AFTER_S, Exit, Restart, Restarts
+from ftkit.core.exits import Failure, Kind
+from ftkit.launcher.blame import find_blame, symptom_of
+from ftkit.launcher.outcome import KeeperView, Outcome
+from ftkit.launcher.restarts import FORGIVEN_AFTER_S, restart_delay
 from ftkit.launcher.spec import LaunchSpec
+from tests.launcher.group import RUN, Group
+from tests.launcher.histories import BUG, CASES, DEVICE, EXITS, MOST_STARTS, VICTIM
 
-BUG = ("Traceback", '  File "train.py", line 9, in step', "KeyError: 'loss'")
-DEVICE = ("Traceback", '  File "linear.py", line 1, in forward', "RuntimeError: CUDA error")
-VICTIM = ("Traceback", '  File "c10d.py", line 5, in all_gather', "RuntimeError: Connection closed by peer")
+KILLED = [(0, -9, ())]
 
 
-def evidence(first, *failures):
-    return functools.reduce(Evidence.merge, (evidence_of(*one) for one in failures), Evidence(first=first))
+def accused(reported, *exits):
+    outcomes = (Outcome(symptoms=symptom_of("", *one)) for one in exits)
+    return find_blame(
+        functools.reduce(Outcome.merge, outcomes, Outcome(view=KeeperView(failure=reported))), 2
+    ).accused
 
 
 @pytest.mark.parametrize(
-    ("first", "failures", "node"),
+    ("kind", "first", "exits", "node"),
     [
-        (3, [(3, -11, ()), (0, 1, VICTIM), (2, 1, VICTIM)], 1),
-        (3, [(3, 1, DEVICE), (2, 1, DEVICE), (0, 1, VICTIM), (1, 1, VICTIM)], 1),
-        (0, [(0, -9, BUG), (2, 1, VICTIM)], 0),
-        (3, [(3, 1, BUG), (1, 1, (*BUG[:2], "KeyError: 1")), (2, 1, VICTIM)], None),
-        (0, [(0, 1, BUG), (2, 1, VICTIM), (3, 1, VICTIM)], None),
-        (NOBODY, [(0, -9, ()), (1, -9, ()), (2, 1, VICTIM)], None),
-        (2, [(0, 1, VICTIM), (1, 1, VICTIM)], None),
+        (Kind.CRASH, 3, [(3, -11, ()), (0, 1, VICTIM), (2, 1, VICTIM)], 1),
+        (Kind.CRASH, 3, [(3, -11, ()), (0, -6, ()), (5, -6, ())], 1),
+        (Kind.HARDWARE, 3, [(3, 1, DEVICE), (2, 1, DEVICE), (0, 1, VICTIM), (1, 1, VICTIM)], 1),
+        (Kind.HARDWARE, 0, [(0, 1, DEVICE), (2, 1, VICTIM)], 0),
+        (Kind.CRASH, 0, [(0, -9, BUG), (2, 1, VICTIM)], 0),
+        (Kind.SCRIPT, 3, [(3, 1, BUG), (1, 1, (*BUG[:2], "KeyError: 1")), (2, 1, VICTIM)], None),
+        (Kind.SCRIPT, 0, [(0, 1, BUG), (2, 1, VICTIM), (3, 1, VICTIM)], None),
+        (Kind.HANG, None, [(0, -9, ()), (1, -9, ()), (2, 1, VICTIM)], None),
+        (Kind.CRASH, 2, [(0, 1, VICTIM), (1, 1, VICTIM)], None),
     ],
-    ids=["crash", "device", "crash of rank 0", "bug", "bug of rank 0", "hang", "lost"],
 )
-def test_the_keepers_account_decides_in_any_order_of_exits(first, failures, node):
-    assert {evidence(first, *order).culprit(2) for order in itertools.permutations(failures)} == {node}
+def test_the_keepers_account_decides_in_any_order_of_exits(kind, first, exits, node):
+    assert {accused(Failure(kind, rank=first), *order) for order in itertools.permutations(exits)} == {node}
 
 
 def test_before_the_join_only_the_first_exit_can_blame_a_node():
-    assert evidence(None, (2, 1, DEVICE), (0, 1, VICTIM)).culprit(2) == 1
-    assert evidence(None, (2, 1, BUG), (1, 1, BUG), (3, 1, VICTIM)).culprit(2) is None
+    assert accused(None, (2, 1, DEVICE), (0, 1, VICTIM)) == 1
+    assert accused(None, (2, 1, BUG), (1, 1, BUG), (3, 1, VICTIM)) is None
 
 
-def play(failures, *, most=10, ran_s=10.0, joined=True, **more):
-    """Return the last decisions of two nodes, after failures that are given by their culprits."""
-    nodes = [Restarts(LaunchSpec(argv=("x",), num_groups=1, max_restarts=most)) for _ in range(2)]
-    for culprit in failures:
-        found = evidence(None, *((rank, -9, ()) for rank in ((0, 1) if culprit is None else (culprit,))))
-        restarts = max(node.next_count(ran_s) for node in nodes)
-        outcome = Outcome(code=137, cause="why", joined=joined, restarts=restarts, evidence=found, **more)
-        decisions = [node.decide(outcome, Hello(n, 2, 1), ran_s) for n, node in enumerate(nodes)]
-    return [decision.code if isinstance(decision, Exit) else Restart for decision in decisions]
+CHANGES = {
+    # A final code wins on one node too.
+    r"(launch|one node), 1 before 2, .*": (1, 2),
+    # A CUDA error counts against its host, even on rank 0, and never as a bug in the script.
+    r"two nodes, device of rank 0, .*": (3, 76),
+    r".*, device of rank 0, same step, .*": (11, 1),
+    # Progress resets the count, however short the run was.
+    r".*, later step, 10": (MOST_STARTS, None),
+    # A long run does not reset it. Before the join, a kill or a request to restart is no sign of a bug.
+    r".*, (bug.*|device.*), setup, 90": (3, 1),
+    r".*, code 75, (setup|same step), .*": (11, 75),
+    r".*, segfault, (setup|same step), 90": (11, 139),
+    r".*, all killed, (setup|same step), .*": (11, 137),
+}
+"""The intended differences from the recorded decisions: the number of starts, and the code of node 0."""
+
+
+def test_the_decisions_are_those_of_the_last_release_except_for_the_intended_changes():
+    recorded = json.loads(Path(__file__).with_name("decisions-c038b4f.json").read_text())
+    used = set()
+    for case in CASES:
+        size = 2 if case.command == "two nodes" else 1
+        group = Group(size, 2 // size, **({} if case.command == "launch" else RUN))
+        for start in range(MOST_STARTS):
+            step = {"setup": None, "same step": 5, "later step": 5 + start}[case.reaches]
+            group.run(EXITS[case.exits], case.ran_s, step, repeats=start * (case.reaches == "same step"))
+            if set(group.codes()) != {None}:
+                break
+        if [start + 1, group.codes()] != recorded[str(case)]:
+            used.add(change := next((one for one in CHANGES if re.fullmatch(one, str(case))), None))
+            assert (start + 1, group.codes()[0]) == CHANGES.get(change), case
+    assert used == set(CHANGES)
 
 
 @pytest.mark.parametrize(
-    ("failures", "options", "expected"),
+    ("culprits", "ran_s", "codes"),
     [
-        ([1, 1], {}, [Restart, Restart]),
-        ([1, 1, 1], {}, [Restart, 76]),
-        ([0, 0, 0], {"joined": False}, [76, Restart]),
-        ([1, 1, 1], {"ran_s": 300.0}, [Restart, 76]),
-        ([1, 1, 1], {"ran_s": FORGIVEN_AFTER_S}, [Restart, Restart]),
-        ([1, 1, 0, 1, 1, None, 1], {}, [Restart, Restart]),
-        ([1, 1, 1, 1], {}, [Restart, Restart]),
-        ([None] * 3, {"joined": False}, [137, 137]),
-        ([None] * 2, {"most": 2}, [Restart, Restart]),
-        ([None] * 3, {"most": 2}, [137, 137]),
-        ([None] * 3, {"most": 2, "ran_s": 60.0}, [Restart, Restart]),
-        ([1], {"most": 0}, [137, 137]),
-        ([None], {"repeats": 3}, [2, 2]),
-        ([None] * 20, {"repeats": 3, "most": -1}, [Restart, Restart]),
+        ([1, 1], 10, [None, None]),
+        ([1, 1, 1], 10, [None, 76]),
+        ([0, 0, 0], 300, [76, None]),
+        ([1, 1, 1], FORGIVEN_AFTER_S, [None, None]),
+        ([1, 1, 0, 1, 1, None, 1], 10, [None, None]),
     ],
 )
-def test_only_a_node_that_keeps_causing_failures_exits_alone(failures, options, expected):
-    assert play(failures, **options) == expected
+def test_only_a_node_that_keeps_causing_failures_exits_alone(culprits, ran_s, codes):
+    group = Group(2, **RUN)
+    for step, node in enumerate(culprits, 1):
+        group.run(
+            EXITS["all killed"] if node is None else [(node, -9, ()), (1 - node, 1, VICTIM)], ran_s, step
+        )
+    assert group.codes() == codes
 
 
-@pytest.mark.parametrize("trained", [False, True])
-def test_only_starts_that_get_nowhere_are_slowed_down(trained):
-    """The whole job stands still during the delay, which would grow to a minute in a burst of preemptions."""
-    restarts = Restarts(LaunchSpec(argv=("x",), num_groups=1))
-    outcome = Outcome(code=137, joined=True, restarts=8).merge(Outcome(trained=trained))
-    assert (restarts.decide(outcome, Hello(0, 2, 1), 10.0).delay_s == 0) is trained
+def test_a_crash_loop_whose_step_varies_still_ends():
+    """A process that runs out of memory after ten minutes dies at about the same step each time."""
+    group = Group(max_restarts=3)
+    for step in (100, 97, 98, 99):
+        assert group.codes() == [None]
+        group.run(KILLED, 600, step)
+    assert (group.codes(), "--max-restarts" in group.first.exit.why) == ([137], True)
+
+
+def test_the_steps_of_a_second_training_are_progress_although_they_begin_at_zero():
+    group = Group(max_restarts=1)
+    for position in ((0, 1000), (1, 5), (1, 6)):
+        assert group.run(KILLED, step=0, position=position).codes() == [None]
+
+
+def test_a_heal_to_a_later_step_is_no_progress():
+    group = Group(max_restarts=1).run(KILLED, step=5, trained=False).run(KILLED, step=9, trained=False)
+    assert group.codes() == [137]
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_max_restarts_of_zero_means_never_and_minus_one_means_unlimited(size):
+    assert Group(size, 2 // size, **RUN, max_restarts=0).run(EXITS["bug"]).codes() == [1] * size
+    group = Group(size, 2 // size, **RUN, max_restarts=-1)
+    for repeats in range(50):
+        assert group.run(EXITS["bug"], step=5, repeats=repeats).codes() == [None] * size
+
+
+def test_a_script_that_never_joins_gets_fewer_restarts_unless_a_signal_killed_it():
+    group = Group().run([(0, 1, ())]).run(KILLED).run([(0, 1, ())])
+    assert "failed 3 times before it joined the job" in group.first.exit.why
+
+
+def test_an_excluded_group_is_not_restarted_even_if_another_rank_exits_first():
+    group = Group(nproc=2, max_restarts=-1).run([(0, 1, ()), (1, 76, ())])
+    assert (group.codes(), "bad gradients" in group.first.exit.why) == ([76], True)
+
+
+def test_a_rank_that_fails_repeatedly_is_dropped():
+    """The rank's GPU may be broken, and the remaining ranks can hold the whole model."""
+    group, left = Group(nproc=3, min_nproc=2), []
+    for _ in range(4):
+        left.append([*group.first.kept_ranks])
+        group.run([(1, 1, ()), *((rank, -15, ()) for rank in group.first.ranks if rank != 1)], step=5)
+    assert left == [[0, 1, 2], [0, 1, 2], [0, 2], [0, 2]]
+
+
+def test_a_message_says_what_happened_and_what_follows():
+    assert Group().run(KILLED, 2.0).said == ["SIGKILL after 2.0 s; restart 1 of 10 in 1.0 s"]
+
+
+@pytest.mark.parametrize(
+    ("start", "delays"),
+    [
+        ({}, [1, 2, 4]),
+        ({"step": 5, "has_peers": True}, [0, 2, 4]),
+        ({"step": 5, "has_peers": True, "ran_s": 60}, [0, 0, 0]),
+        ({"step": 5, "trained": False}, [0, 2, 4]),
+        ({"step": 5}, [0, 0, 0]),
+    ],
+)
+def test_only_a_crash_loop_has_to_wait_for_its_restart(start, delays):
+    """Each join pauses the peers. Without peers, the whole job would stand still during the delay."""
+    group = Group(**RUN)
+    assert [float(group.run(KILLED, **start).said[-1].split()[-2]) for _ in delays] == delays
+
+
+def test_delays_double_up_to_the_limit():
+    spec = LaunchSpec(argv=("true",), num_groups=1, max_restart_delay_s=8.0)
+    assert [restart_delay(spec, n, 0.5) for n in range(1, 7)] == [1, 2, 4, 8, 8, 8]
+
+
+@given(st.integers(1, 10**6), st.floats(0, 1, exclude_max=True))
+@pytest.mark.slow
+def test_the_delay_with_jitter_is_bounded(restarts, uniform):
+    spec = LaunchSpec(argv=("true",), num_groups=1, max_restart_delay_s=8.0)
+    assert 0.75 <= restart_delay(spec, restarts, uniform) <= 8.0 * 1.25

@@ -138,7 +138,8 @@ class Connections:
     def connect_group(self, store: str) -> None:
         """Connect to this replica group's other ranks through `store`, if not connected yet.
 
-        Raise GroupError if that takes longer than the setting `timeout`.
+        A rank may need much longer than the others for its setup, for example with a cold cache. Raise
+        GroupError if one has not arrived within `quorum_timeout`.
         """
         settings = self._settings
         if settings.group_world_size == 1 or self.group_votes is not None:
@@ -147,7 +148,14 @@ class Connections:
         self.group_votes = BallotBox(timeout_s=settings.quorum_timeout, hostname=host)
         self._group_store = store
         place = (settings.group_rank, settings.group_world_size)
-        self.group_votes.configure(store, f"{settings.job}/group_votes", *place, timeout_s=settings.timeout)
+        limit_s = settings.quorum_timeout
+        try:
+            self.group_votes.configure(store, f"{settings.job}/group_votes", *place, timeout_s=limit_s)
+        except GroupError as error:
+            raise type(error)(
+                f"a rank of {settings.replica_id} has exited, or has not finished its setup within "
+                f"{limit_s:g} s (quorum_timeout): {error}"
+            ) from None
 
     def agree(self, numbers: list[int], *, timeout_s: float | None = None) -> list[int]:
         """All-reduce `numbers` with MAX within this replica group. Raise GroupError if a rank has exited."""

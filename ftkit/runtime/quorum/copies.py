@@ -77,6 +77,7 @@ class Copies:
 
     def settle(self) -> None:
         """Decide for good, just before the group joins the job. All ranks must call this method."""
+        self._connect()  # The time limit of the join begins only when the slowest rank is here.
         if self._num_ranks > 1 and self._declared is not False and not self._is_final:
             self._compare()
         self._is_final, self._connections.copies = True, self.number

@@ -1,0 +1,40 @@
+"""Warn about processes that an earlier start has left on this host, where they may hold memory or a GPU.
+
+Such a process has outlived a killed launcher and its guardian, or has left its rank's process group. It is
+not killed, because a script may have started it on purpose.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from ftkit.keeper.processes import parent_of
+from ftkit.launcher.guardian import contains, processes
+from transport.threads import start_daemon
+
+_PREFIX = "ftkit-launch-"
+
+
+def folder_prefix(launcher: int | None = None) -> str:
+    """Return how the name of a launcher's folder begins. All its descendants have that in a variable."""
+    return f"{_PREFIX}{launcher or os.getpid()}_"
+
+
+def warn_about_leftovers(say: Callable[[str], None]) -> None:
+    """Search on a thread, because reading the variables of a process that hangs in a driver may block."""
+    start_daemon("ftkit-leftovers", _search, say).join(0.2)
+
+
+def _search(say: Callable[[str], None]) -> None:
+    launched = processes("environ", f"/{_PREFIX}")
+    orphans = [
+        str(pid)
+        for pid in launched
+        if (parent := parent_of(pid)) not in launched
+        and not contains(pid, "environ", folder_prefix(parent))
+        and not contains(pid, "cmdline", "ftkit.keeper")  # A keeper outlives its rank to record the death.
+        and contains(pid, "environ", _PREFIX)  # The process may have exited during these checks.
+    ]
+    if orphans:
+        say(f"processes of an earlier start are left, and may hold memory or a GPU: {' '.join(orphans)}")

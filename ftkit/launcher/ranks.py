@@ -1,0 +1,110 @@
+"""Start the ranks that one replica group has on this node, and forward their output."""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+from collections.abc import Mapping
+from typing import IO
+
+from ftkit.launcher.node import NodeMachine, Phase
+from ftkit.launcher.output import Console, forward_output
+from ftkit.launcher.processes import NOT_STARTED, discard, start_rank, with_early_keeper
+from ftkit.launcher.spec import LaunchSpec, rank_environment
+from ftkit.launcher.standby import Standbys
+from ftkit.launcher.tracebacks import LastTraceback
+from transport.threads import start_daemon
+
+_LAST_OUTPUT_S = 0.05
+"""How long to wait for the last output of a rank. Its keeper may hold the pipe open for longer."""
+
+
+class Ranks:
+    """The processes of one `NodeMachine`."""
+
+    def __init__(
+        self, machine: NodeMachine, spec: LaunchSpec, env: Mapping[str, str], console: Console
+    ) -> None:
+        self.machine = machine
+        self._spec = spec
+        self._env = env
+        self._console = console
+        self._index = spec.replica_ids().index(machine.name)
+        self._standbys = Standbys(spec)
+        self.running: dict[int, subprocess.Popen[str]] = {}
+        self._outputs: dict[int, tuple[threading.Thread, LastTraceback]] = {}
+
+    def spawn(self, now: float) -> list[str]:
+        """Start all ranks, in their standbys if possible, and return the messages for the user."""
+        environments = self._environments()
+        released = self._standbys.release(environments)
+        messages = []
+        for local_rank, rank in enumerate(self.machine.ranks):
+            env = with_early_keeper(environments[local_rank])
+            try:
+                process = released.get(local_rank) or start_rank(
+                    self._spec.argv, env, piped=self._spec.in_place
+                )
+            except OSError as error:
+                messages.append(f"could not start {self._spec.argv[0]}: {error}")
+                self.machine.attempt.rank_exited(rank, NOT_STARTED, (), now)
+            else:
+                self.running[rank] = process
+                if process.stdout is not None:  # Otherwise the scheduler collects the output.
+                    self._forward(rank, process.stdout)
+        return messages
+
+    def _environments(self) -> list[dict[str, str]]:
+        machine = self.machine
+        return [
+            rank_environment(
+                self._spec,
+                self._env,
+                index=self._index,
+                rank=local_rank,
+                port=machine.start.port,
+                kept_ranks=machine.kept_ranks,
+                node=machine.node,
+                address=machine.first_host,
+            )
+            for local_rank in range(len(machine.kept_ranks))
+        ]
+
+    def _forward(self, rank: int, output: IO[str]) -> None:
+        spec = self._spec
+        label = self.machine.name if spec.num_ranks * spec.nodes == 1 else f"{self.machine.name}/{rank}"
+        log = None if spec.log_dir is None else spec.log_dir / f"{label.replace('/', '.rank')}.log"
+        traceback = LastTraceback()
+        arguments = output, self._console, label, self._index, log, traceback.read
+        self._outputs[rank] = start_daemon("ftkit-output", forward_output, *arguments), traceback
+
+    def traceback(self, rank: int) -> tuple[str, ...]:
+        """Return the last traceback that a rank has printed."""
+        if rank not in self._outputs:
+            return ()
+        thread, traceback = self._outputs[rank]
+        thread.join(_LAST_OUTPUT_S)
+        return traceback.lines
+
+    def keep_standbys(self) -> list[str]:
+        """Start the standbys once the group trains or this host is a spare. Return messages for the user."""
+        machine = self.machine
+        is_spare = machine.phase is Phase.SPARE and bool(
+            machine.election and machine.election.roster.is_spare
+        )
+        trains = machine.phase is Phase.RUNNING and machine.attempt.outcome.view.trained
+        if machine.phase is Phase.OVER:
+            self._standbys.stop()
+        elif self._standbys.are_due and (trains or is_spare):
+            return self._standbys.start(self._environments(), fit_any_node=is_spare)
+        return self._standbys.check()
+
+    def kill(self) -> None:
+        """Kill all remaining processes."""
+        self._standbys.stop()
+        discard(*self.running.values())
+
+    def flush(self) -> None:
+        """Wait briefly for the ranks' last output."""
+        for thread, _ in self._outputs.values():
+            thread.join(1.0)

@@ -1,0 +1,128 @@
+"""Combine the ends of a command's replica groups into its last lines and its exit code, without I/O."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Mapping, Sequence
+
+from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
+from ftkit.launcher.messages import Exit
+from ftkit.launcher.outcome import Outcome, shell_code
+from ftkit.launcher.status import StatusTracker
+
+_LATE = "training has finished, but the rest of the script has failed"
+
+
+def has_failed_late(outcome: Outcome) -> bool:
+    """Return whether a script has failed after its group has finished the training."""
+    return outcome.view.finished and outcome.status not in (0, LEFT_EXIT) and not outcome.stopped
+
+
+def combine(verdicts: Mapping[str, tuple[int, str]]) -> tuple[int, str]:
+    """Return one exit code and its explanation, given the verdict of each replica group of a node by name.
+
+    The scheduler can only restart the whole node, so the node asks for a restart if any group needs one. A
+    group with a broken GPU then cannot keep the node's other groups from returning. The code is 0 only if
+    all groups have succeeded.
+    """
+    priority = {LEFT_EXIT: 0, FINAL_EXIT: 2, SICK_EXIT: 3, 0: 4}
+    verdict = min(verdicts.values(), key=lambda verdict: priority.get(verdict[0], 1))
+    names = ", ".join(name for name in verdicts if verdicts[name] == verdict)
+    return verdict[0], f"{names}: {verdict[1]}"
+
+
+class Summary:
+    """What has become of the replica groups of one command."""
+
+    def __init__(self, job: str, status: StatusTracker, signals: Sequence[signal.Signals]) -> None:
+        self._job = job
+        self._status = status
+        self._signals = signals
+        self.exits: dict[str, Exit] = {}
+        """The groups that have ended, in the order of their ends."""
+        self._raised: dict[str, Sequence[str]] = {}
+        """The traceback of each group's latest failure."""
+        self._late: tuple[str, Outcome] | None = None
+        self._has_result = False
+        """Whether the script of any group has trained and then exited successfully."""
+        self._unsaved_by = ""
+        """The group that should have saved the result, if its script has failed after the training."""
+
+    def first_failure(self, name: str, status: int, traceback: Sequence[str]) -> None:
+        """Keep the traceback of the rank that has failed first in a start."""
+        if status != FINAL_EXIT:  # That code may only report an earlier failure.
+            self._raised[name] = traceback if 0 < status != SICK_EXIT else ()
+
+    def start_ended(self, name: str, outcome: Outcome) -> None:
+        """Take the end of a start of a group that has one node."""
+        group = self._status.groups[name]
+        if has_failed_late(outcome):
+            self._late = name, outcome
+            if outcome.status > 0 and group.is_writer:
+                self._unsaved_by = name
+                self._has_result = False
+        elif not outcome.status and group.was_in_quorum and not outcome.view.asked:
+            self._has_result |= self._unsaved_by in ("", name)
+
+    @property
+    def late_failure(self) -> tuple[str, Outcome] | None:
+        """The group and the start that have failed after the training, if the result may be missing."""
+        return None if self._signals or self._has_result else self._late
+
+    def _last_exception(self) -> list[str]:
+        """Repeat the traceback of the first group that was given up, because later output has buried it."""
+        for name, end in self.exits.items():
+            if end.code not in (0, LEFT_EXIT) and (lines := self._raised.get(name)):
+                return [f"the last exception of {name} was:", *lines]
+        return []
+
+    def of_run(self) -> tuple[int, list[str]]:
+        """Return the exit code and the last lines of `ftkit run`."""
+        views = {name: self._status.view(name) for name in self._status.groups}
+        # Only one group of the job reports that training has finished, but that holds for all of them.
+        has_finished = len(views) > 1 and any(view.finished for view in views.values())
+        verdicts = {name: (self.exits[name].code, self.exits[name].why) for name in views}
+        for name, (code, _) in verdicts.items():
+            if code == LEFT_EXIT and has_finished and not views[name].finished:
+                verdicts[name] = 0, "the script has finished"
+            elif code not in (0, LEFT_EXIT) and len(views) > 1:  # An earlier line has the reason.
+                verdicts[name] = code, f"its last start failed (exit {code})"
+        if late := self.late_failure:
+            verdicts[late[0]] = shell_code(late[1].status), _LATE
+        of_host = {name: (end.code, end.why) for name, end in self.exits.items() if end.ends_host}
+        code, why = combine(of_host or verdicts)
+        saved = self._status.saved(is_complete=not code)
+        return code, [*saved, *self._last_exception(), f"{why}; exiting with code {code}"]
+
+    def of_launch(self) -> tuple[int, list[str]]:
+        """Return the exit code and the last lines of `ftkit launch`."""
+        stop = []
+        if self._signals:
+            stop = [f"stopped by {self._signals[0].name} {self._status.at_end()}"]
+        elif self._status.have_all_left():
+            stop = [f"all replica groups have left on request {self._status.at_end()}"]
+        failed = {name: end.code for name, end in self.exits.items() if end.code}
+        code, last = self._verdict_of_launch(failed, is_stopped=bool(stop))
+        return code, [*stop, *self._status.saved(is_complete=not (stop or failed)), *last]
+
+    def _verdict_of_launch(self, failed: Mapping[str, int], *, is_stopped: bool) -> tuple[int, list[str]]:
+        num = len(self.exits)
+        if failed:
+            names = ", ".join(f"{name} (exit {code})" for name, code in failed.items())
+            text = f"{len(failed)} of {num} replica groups failed: {names}"
+            return next(iter(failed.values())), [*self._last_exception(), text]
+        if late := self.late_failure:
+            code = shell_code(late[1].status)
+            return code, [f"{_LATE} on {late[0]} (exit {code}), so its result may be missing"]
+        if any(map(self._status.has_failed_to_save, self.exits)):
+            code = 1 if is_stopped else FINAL_EXIT  # A scheduler must not restart a finished job.
+            return code, [f"the last checkpoint could not be saved; exiting with code {code}"]
+        if is_stopped:
+            return 0, []
+        if absent := [name for name, group in self._status.groups.items() if not group.view.joined]:
+            lines = [f"{name}: its script exited without joining job {self._job}" for name in absent]
+            return 0, [
+                *lines,
+                f"{len(absent)} of {num} replica groups exited without ever joining job {self._job}",
+            ]
+        return 0, [f"{f'all {num} replica groups' if num > 1 else 'the replica group'} ended well"]
