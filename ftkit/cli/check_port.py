@@ -49,7 +49,8 @@ from ftkit.config.settings import given
 from ftkit.config.values import seconds, whole
 from ftkit.errors import ConfigError
 from ftkit.etcd.embedded import EtcdServer
-from ftkit.lab.port.compare import MIN_UPDATES, Finding, Verdict
+from ftkit.lab.port.compare import MIN_UPDATES
+from ftkit.lab.port.findings import Finding, Verdict
 from ftkit.lab.port.records import Run
 from ftkit.lab.port.runs import LOG, Check
 from ftkit.launcher.gpus import need_gpus

@@ -8,8 +8,20 @@ import pytest
 from ftkit.config import Settings
 from ftkit.config.settings import FORCED
 from ftkit.lab.port import advice
-from ftkit.lab.port.compare import Verdict, choose_fault, judge
-from ftkit.lab.port.records import COMPLETE, GRADIENTS, LEFT, UNREGISTERED, WEIGHTS, Kind, Plan, Run, Update
+from ftkit.lab.port.compare import choose_fault, judge
+from ftkit.lab.port.findings import Verdict
+from ftkit.lab.port.records import (
+    COMPLETE,
+    GRADIENTS,
+    LEFT,
+    UNREGISTERED,
+    WEIGHTS,
+    Fingerprint,
+    Kind,
+    Plan,
+    Run,
+    Update,
+)
 
 FAULT = 9
 
@@ -32,7 +44,7 @@ def tensor(error=0.0, noise=0.0, seed=None):
     """Return the record of a tensor of length 1, with a relative error and random noise."""
     draw = random.Random(repr(seed)).gauss
     sketch = [half + error / 2 + noise / 2 * draw(0, 1) for half in (0.5, -0.5, 0.5, -0.5)]
-    return " ".join([f"#{hash(tuple(sketch)):x}", *map(repr, sketch)])
+    return Fingerprint(repr(sketch), tuple(sketch))
 
 
 def noisy(kind, noise, seed=0, gradient=lambda s: 0, ema=lambda s: 0):

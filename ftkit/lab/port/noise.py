@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 
-from ftkit.lab.port.records import GRADIENTS, WEIGHTS, Values
+from ftkit.lab.port.records import GRADIENTS, WEIGHTS, Fingerprint, Value, Values
 
 LIMIT = 0.01
 """The largest relative tolerance with which a value counts as compared."""
@@ -14,26 +14,26 @@ _FACTOR = 30
 _EPSILON = 1e-7
 
 
-def numbers(value: str) -> list[float]:
+def numbers(value: Value) -> list[float]:
     """Return a number, or the sketch of a tensor. Only tensors of floating-point numbers have one."""
-    return [float(word) for word in value.split() if not word.startswith("#")]
+    return [*value.sketch] if isinstance(value, Fingerprint) else [*map(float, value.split())]
 
 
-def size(value: str) -> float:
+def size(value: Value) -> float:
     """Return the length of a value's numbers."""
     return math.hypot(*numbers(value))
 
 
-def distance(one: str, other: str) -> float:
+def distance(one: Value, other: Value) -> float:
     """Return the distance between two values, which is infinite if they differ in no measurable way."""
-    if one.split()[:1] == other.split()[:1]:
+    if len({value.checksum if isinstance(value, Fingerprint) else value for value in (one, other)}) == 1:
         return 0.0
     ours, theirs = numbers(one), numbers(other)
     found = math.dist(ours, theirs) if ours and len(ours) == len(theirs) else math.inf
     return found if math.isfinite(found) else math.inf
 
 
-def error(one: str, other: str) -> float:
+def error(one: Value, other: Value) -> float:
     """Return the distance between two values, relative to the larger one."""
     found = distance(one, other)
     return found / (max(size(one), size(other)) or 1) if 0 < found < math.inf else found
@@ -65,12 +65,12 @@ class Noise:
         limit = LIMIT / _FACTOR if self.of_training else 0
         self.too_large = {name for name, noise in self._relative.items() if noise > limit}
 
-    def allows(self, name: str, usual: str, value: str) -> bool:
+    def allows(self, name: str, usual: Value, value: Value) -> bool:
         """Return whether noise can explain a difference.
 
         A tensor that is too noisy for an "ok" can still differ by far more than its noise.
         """
-        is_tensor = usual.startswith("#")
+        is_tensor = isinstance(usual, Fingerprint)
         if name in self.too_large and not (is_tensor and self.of_training):
             return True
         # A value may have been equal by chance. Tensors follow the weights, and numbers such as a loss vary

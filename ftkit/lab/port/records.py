@@ -25,8 +25,18 @@ BATCH, GRADIENTS, WEIGHTS = "the batch", "the gradient", "the optimizer's result
 UNREGISTERED = "a copy of the weights that is not in the state"
 SAVES = "the number of calls of torch.save"
 
-Values: TypeAlias = dict[str, str]
-"""Numbers by name, as text so that NaN equals NaN. A tensor is `#`, its checksum, and its sketch if any."""
+
+class Fingerprint(msgspec.Struct, frozen=True, array_like=True):
+    """What the check keeps of a tensor, or of several tensors."""
+
+    checksum: str
+    sketch: tuple[float, ...] = ()
+    """The projections on a few fixed random directions. Only floating-point tensors have them."""
+
+
+Value: TypeAlias = str | Fingerprint
+"""A number or a tensor. A number is text, so that NaN equals NaN."""
+Values: TypeAlias = dict[str, Value]
 
 
 class Kind(enum.Enum):
@@ -78,7 +88,7 @@ class Update(msgspec.Struct, kw_only=True):
     epoch: int = 0
     is_within_iteration: bool = False
     """Whether earlier updates belong to the same iteration of the loop, so that no replica can join here."""
-    rates: Values = {}
+    rates: dict[str, str] = {}
     batch: list[int] = []
     """The hashes of the data that has entered the layers."""
     samples: list[int] = []

@@ -26,7 +26,9 @@ from ftkit.errors import ConfigError
 from ftkit.etcd.ports import free_port
 from ftkit.lab.job import END_S, Command, environment
 from ftkit.lab.port import files
-from ftkit.lab.port.compare import MIN_UPDATES, Finding, Verdict, choose_fault, judge, survivor_has_ended
+from ftkit.lab.port.compare import MIN_UPDATES, choose_fault, judge
+from ftkit.lab.port.comparisons.absence import survivor_has_ended
+from ftkit.lab.port.findings import Finding, Verdict
 from ftkit.lab.port.records import CHECKPOINTS, PLAN, STOP, Kind, Plan, Run, Update, checkpoint_of
 from ftkit.launcher.gpus import visible_gpus
 from ftkit.launcher.guardian import die_with_parent

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
-from ftkit.lab.port.records import Update
+from ftkit.lab.port.records import Fingerprint, Update
 from ftkit.lab.port.torch_inside import without_modes
 from ftkit.runtime.state.digest import checksums, plain_tensors
 from ftkit.runtime.state.objects import PlainDict
@@ -27,7 +27,7 @@ _AVERAGING = re.compile(r"(_foreach_|__[ir]?)?(add|sub|lerp)_*")
 _CHUNK, _DIRECTIONS = 1 << 18, 4
 
 
-def describe(tensors: Iterable[torch.Tensor]) -> str:
+def describe(tensors: Iterable[torch.Tensor]) -> Fingerprint:
     """Return a checksum and a *sketch* of tensors, which do not depend on their order.
 
     The sketch holds the projections on a few fixed random directions. The distance between two sketches
@@ -41,7 +41,8 @@ def describe(tensors: Iterable[torch.Tensor]) -> str:
                 flat = (torch.view_as_real(tensor) if tensor.is_complex() else tensor).reshape(-1)
                 chunks = (chunk.double().nan_to_num(0, 0, 0) for chunk in torch.split(flat, _CHUNK))
                 rows += torch.stack([one @ _directions(one.device)[: len(one)] for one in chunks]).tolist()
-    return " ".join([f"#{total:x}", *(f"{math.fsum(column):.10g}" for column in zip(*rows, strict=True))])
+    sketch = map(math.fsum, zip(*rows, strict=True))
+    return Fingerprint(f"{total:x}", tuple(filter(math.isfinite, sketch)))  # JSON has no infinity.
 
 
 @functools.cache

@@ -1,0 +1,106 @@
+"""Compare the run in which the first writer is absent with the undisturbed run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import groupby
+
+from ftkit.lab.port import advice
+from ftkit.lab.port.comparisons.common import (
+    NUMBER,
+    compare_lengths,
+    data_fix,
+    files_of,
+)
+from ftkit.lab.port.findings import Finding, Verdict, difference, failure
+from ftkit.lab.port.records import (
+    COMPLETE,
+    LEFT,
+    Run,
+    Update,
+)
+
+
+def check_absence(base: Run, run: Run) -> Iterator[Finding]:
+    """Compare the schedule of a run with smaller steps, and check the script's own seeds."""
+    victim = run.of_process(0)
+    survivor = run.of_process(run.plan.ranks)
+    usual = base.of_process(run.plan.ranks)
+    first = usual[0]
+    before = [tuple(update.batch) for update in victim if not update.is_restart]
+    if len(set(before)) > 1 and before == [tuple(update.batch) for update in survivor[: len(before)]]:
+        yield failure(victim[0], "all replicas train on the same batches", data_fix(first))
+    repeats = [update for update in victim if update.is_restart and tuple(update.batch) in before]
+    batches = [batch for batch, _ in groupby(tuple(update.batch) for update in usual)]
+    has_new_batches = len(set(batches)) == len(batches) and not first.has_loader
+    if has_new_batches and len({tuple(update.batch) for update in repeats}) > 1:
+        yield failure(repeats[0], "the restarted replica repeats its earlier batches", data_fix(first))
+    is_planned = first.has_planned_epochs or not first.has_loader
+    fix = advice.WORLD_SIZE if is_planned else advice.PLANNED
+    if any("num_bad_epochs" in name for name in usual[-1].state):
+        yield Finding(Verdict.NOT_COMPARED, "the rates without a replica, because they follow the loss")
+    else:
+        yield from _schedules(usual, survivor, fix)
+        yield Finding(Verdict.COMPARED, "absent replica: the rates")
+    may_stop_early = not (COMPLETE in base.signals and (COMPLETE in run.signals or run.length > base.length))
+    # If an iteration has several updates, ftkit undoes and repeats those of an interrupted one.
+    has_turns = len({tuple(one.rates) for one in usual}) > 1 or any(one.is_within_iteration for one in usual)
+    may_repeat = run.length > base.length and has_turns
+    if is_planned and not (may_stop_early or may_repeat):
+        yield from compare_lengths(base, run, fix)
+    elif run.length != base.length:
+        has_longer_epochs = not (is_planned or may_repeat) and run.length > base.length
+        hint = " (planned_epochs=True keeps it)" if has_longer_epochs else ""
+        yield Finding(Verdict.NOT_COMPARED, f"the number of steps without a replica{hint}")
+    if len(victim) < len(before) + 2 and not first.has_loader:
+        text = "the replica has returned too late to show whether it repeats its batches; use more steps"
+        yield Finding(Verdict.INCONCLUSIVE, text)
+    if survivor_has_ended(run):
+        yield from _idle_writer(base, run)
+        yield Finding(
+            Verdict.COMPARED, "absent replica: a survivor as the writer at the end of an epoch and of the job"
+        )
+    elif base.has_ended:
+        yield Finding(Verdict.INCONCLUSIVE, "the job has not ended with a survivor as the writer")
+
+
+def _idle_writer(base: Run, run: Run) -> Iterator[Finding]:
+    """Check that the survivor has taken over the writer's files.
+
+    A model that is saved whenever it has improved proves nothing, but a log or a final model does.
+    """
+    updates = base.of_process(0)
+    written = files_of(base, 0, since=1)
+    # The names of a script's best models may differ in their numbers.
+    earlier = {NUMBER.sub("", path) for update in updates for path in update.written}
+    has_final = any(NUMBER.sub("", path) not in earlier for path in written)
+    asks_once = updates[0].num_writer_queries and not (
+        updates[0].framework or any(one.num_writer_queries for one in (*updates[1:], *base.ends.values()))
+    )
+    if (
+        written
+        and (has_final or asks_once or any(written.values()))
+        and not files_of(run, base.plan.ranks, 1)
+    ):
+        text = f"the survivor has become the writer, but has written no file such as {min(written)}"
+        yield Finding(Verdict.FAILED, text, advice.ASK)
+
+
+def survivor_has_ended(run: Run) -> bool:
+    """Return whether the job has ended while its first writer was absent."""
+    has_returned = any(update.is_restart for update in run.updates.values())
+    return run.has_ended and "killed" in run.signals and (LEFT in run.signals or not has_returned)
+
+
+def _schedules(usual: list[Update], updates: list[Update], fix: str) -> Iterator[Finding]:
+    """Check that the rates take the planned values in order. A longer epoch may keep one for longer."""
+    for name in dict.fromkeys(name for update in usual for name in update.rates):
+        planned = [rate for rate, _ in groupby(one.rates[name] for one in usual if name in one.rates)]
+        rates = [(one.rates[name], one) for one in updates if name in one.rates]
+        for number, (rate, pairs) in enumerate(groupby(rates, lambda pair: pair[0])):
+            update = next(pairs)[1]
+            expected = planned[min(number, len(planned) - 1)]
+            # A scheduler sets one more rate after the last planned step.
+            is_final = number == len(planned) and update.step > usual[-1].step and float(rate) >= 0
+            if rate != expected and not is_final:
+                yield failure(update, difference(name, expected, rate), fix)

@@ -1,0 +1,134 @@
+"""Read from the records what the comparisons of several kinds of runs need."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator
+from itertools import groupby
+
+from ftkit.lab.port import advice
+from ftkit.lab.port.findings import Finding, Verdict, failure, listed
+from ftkit.lab.port.noise import Noise, distance
+from ftkit.lab.port.records import (
+    BATCH,
+    SAVES,
+    UNREGISTERED,
+    Fingerprint,
+    Run,
+    Update,
+    Values,
+)
+
+GROSS = 0.1
+"""Noise that crosses a threshold, as in a ReLU, causes a sudden error, but rarely one of this size."""
+SOON = 3
+"""A difference within this many updates after a fault is not taken for such an accident."""
+_OVERLAP = 6
+"""How many samples two replicas must share before chance is ruled out."""
+LATER = "the input of a later layer"
+NUMBER = re.compile(r"[-\d.]+")
+STATISTICS = re.compile(r".*\b(running_mean|running_var|num_batches_tracked)")
+
+
+def values_of(update: Update) -> Values:
+    """Return all values of an update, with likely causes before their effects."""
+    inputs = {BATCH: Fingerprint(str(update.batch[:1])), LATER: Fingerprint(str(update.batch[1:]))}
+    return {**update.rates, **update.state, **update.own, **inputs, **update.trained}
+
+
+def private_values(base: Run, until: float = math.inf) -> set[str]:
+    """Return the names of the registered values that differ between the replicas of the undisturbed run."""
+    return {
+        name
+        for one, other in zip(base.of_process(0), base.of_process(base.plan.ranks), strict=False)
+        for name, value in (one.state | one.own if one.index <= until else {}).items()
+        if distance(value, (other.state | other.own).get(name, value)) and name not in (SAVES, UNREGISTERED)
+    }
+
+
+def lost_average(base: Run, update: Update, text: str, noise: Noise) -> Iterator[Finding]:
+    """Blame the values that the replicas did not share. BatchNorm's statistics do not affect training."""
+    private = private_values(base, update.index) - noise.too_large
+    if names := {name for name in private if not STATISTICS.fullmatch(name)}:
+        is_tensor = any(
+            isinstance(base.updates[update.index, 0].state.get(name), Fingerprint) for name in names
+        )
+        text = f"the replicas differ in {listed(names)}, and then {text}"
+        yield failure(update, text, advice.ALL_REDUCE if is_tensor else advice.METRIC)
+
+
+def files_of(run: Run, process: int, since: int = 0) -> dict[str, bool]:
+    """Return `Update.written` for all updates of a process from an index on, and for its end."""
+    updates = [*run.of_process(process), run.ends.get(process, Update())]
+    return {path: keeps for one in updates if one.index >= since for path, keeps in one.written.items()}
+
+
+def compare_lengths(usual: Run, run: Run, fix: str, verdict: Verdict = Verdict.FAILED) -> Iterator[Finding]:
+    """Compare the numbers of updates of two runs."""
+    if run.length != usual.length and not (run.error or usual.error) and (run.has_ended or usual.has_ended):
+        ours, theirs = (one.length if one.has_ended else f"{one.length} or more" for one in (run, usual))
+        yield Finding(verdict, f"the number of optimizer steps is {ours} instead of {theirs}", fix)
+
+
+def samples_by_epoch(base: Run, run: Run) -> Iterator[list[set[int]]]:
+    """Yield the samples of two replicas in each epoch, unless a replica repeats its own samples."""
+    replicas = [run.of_process(process) for process in (0, base.plan.ranks)]
+    for _, updates in groupby(base.of_process(0), lambda update: update.epoch):
+        indices = {update.index for update in [*updates][:-2]}  # The last steps may hold padding.
+        pair = [
+            [one for update in own if update.index in indices for one in update.samples] for own in replicas
+        ]
+        if all(len(set(own)) == len(own) >= _OVERLAP for own in pair):
+            yield [*map(set, pair)]
+
+
+def overlap(base: Run, run: Run) -> int:
+    """Return how many samples two replicas share in an epoch."""
+    shared = max((len(first & second) for first, second in samples_by_epoch(base, run)), default=0)
+    return shared if shared >= _OVERLAP else 0
+
+
+def shared_samples(base: Run) -> Iterator[Finding]:
+    """Check that the replicas divide the samples of each epoch."""
+    if count := overlap(base, base):
+        text = f"two replicas train on {count} equal samples in one epoch"
+        yield Finding(
+            Verdict.FAILED, text, advice.SAME_DATA if base.updates[0, 0].num_draws else advice.LOADER
+        )
+
+
+def equal_streams(run: Run, *, are_equal: bool = True) -> set[str]:
+    """Return the generators from which many steps draw, and that are equal on two replicas, or differ."""
+    first, second = run.of_process(0), run.of_process(run.plan.ranks)
+    # The check's own seeds soon hide the script's.
+    return {
+        name
+        for one, other in zip(first[1:2], second[1:2], strict=False)
+        for name, stream in one.streams.items()
+        if (stream == other.streams.get(name)) == are_equal
+        and 3 * sum(name in update.drawn for update in first) > len(first)
+    }
+
+
+def walk(base: Run, run: Run, repeated: Run, noise: Noise) -> Iterator[list[tuple[Update, Update]]]:
+    """Yield the pairs of updates of all processes, index by index, and measure the noise on the way."""
+    for _, keys in groupby(sorted(base.updates), lambda key: key[0]):
+        pairs = []
+        for key in keys:
+            usual, update = base.updates[key], run.updates.get(key)
+            is_early = update is not None and update.step < run.plan.fault_step
+            for other in (repeated.updates.get(key), update if is_early else None):
+                noise.add(values_of(usual), values_of(other or usual))
+            pairs += [(usual, update)] if update else []
+        yield pairs
+
+
+def lacks_scheduler(update: Update) -> bool:
+    """Return whether the script has a scheduler that is not in the state."""
+    return update.has_scheduler and not any("last_epoch" in name for name in update.state)
+
+
+def data_fix(update: Update) -> str:
+    """Return the fix for the batches of a script that has no prepared loader."""
+    return advice.LOADER if update.is_indexed else advice.STEP_SEED if update.drawn else advice.ITERATOR

@@ -1,0 +1,166 @@
+"""Compare a run that has recovered from a kill or a total loss with the undisturbed run."""
+
+from __future__ import annotations
+
+import os.path
+import re
+from collections.abc import Iterator
+
+from ftkit.lab.port import advice
+from ftkit.lab.port.comparisons.common import (
+    GROSS,
+    LATER,
+    NUMBER,
+    SOON,
+    STATISTICS,
+    compare_lengths,
+    data_fix,
+    lacks_scheduler,
+    lost_average,
+    private_values,
+    values_of,
+    walk,
+)
+from ftkit.lab.port.findings import Finding, Verdict, difference, failure, listed, percent
+from ftkit.lab.port.noise import Noise, error
+from ftkit.lab.port.records import (
+    BATCH,
+    COMPLETE,
+    GRADIENTS,
+    SAVES,
+    UNREGISTERED,
+    WEIGHTS,
+    Kind,
+    Run,
+    Update,
+    Value,
+)
+
+
+def check_recovery(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
+    """Compare a run in which all replicas take part in every step, so that only noise may differ."""
+    if run.plan.kind is Kind.KILL and not run.error and _start(run) != _start(base):
+        text = "the script's own resume has loaded files of an earlier run that the check cannot undo"
+        yield Finding(Verdict.INCONCLUSIVE, text)
+        return
+    noise, private = Noise(), private_values(base)
+    # A heal replaces the tensors that each replica has of its own, such as BatchNorm's statistics.
+    replaced = {name for name in private if not any(name in one.own for one in base.updates.values())}
+    # A script that draws its own batches may skip some, but must not repeat any.
+    wrong = (one for one in base.updates.values() if one.has_loader or one.step < run.plan.fault_step)
+    known = {tuple(update.batch[:1]) for update in wrong}
+    fault = run.plan.updates_before.get(run.plan.fault_step, 0)
+    only_rates = False
+    for pairs in walk(base, run, repeated, noise):
+        found = [
+            (place, name, usual, update)
+            for usual, update in pairs
+            for values in [values_of(usual)]
+            for place, (name, value) in enumerate((update.rates if only_rates else values_of(update)).items())
+            if name not in replaced and values.get(name, value) != value
+            if not noise.allows(name, values[name], value)
+        ]
+        if not found:
+            continue
+        _, name, usual, update = min(found, key=lambda one: (one[1] in one[3].trained, one[0]))
+        before, value = values_of(usual)[name], values_of(update)[name]
+        text = difference(name, before, value)
+        if name == BATCH and not usual.is_indexed and tuple(update.batch[:1]) not in known:
+            text = "the script draws new batches after the fault, so its state is not compared"
+        elif (
+            noise.of_training and update.index >= fault + SOON and _may_be_noise(name, before, value, update)
+        ):
+            text = f"step {update.step}: {text}, which the noise of the gradients may have caused"
+        else:
+            if name in (*update.trained, LATER):
+                yield from lost_average(base, update, text, noise)
+            # In a run with survivors, their values show whether the failed step has changed this one.
+            in_survivor = run.plan.kind is Kind.KILL and any(
+                one[1] == name and not one[3].is_restart for one in found
+            )
+            yield failure(update, text, _cause(name, usual, update, in_survivor, name in private))
+            return
+        only_rates = True
+        yield Finding(Verdict.INCONCLUSIVE, text)
+    last = base.of_process(0)[-1]
+    early_stop = "" if COMPLETE in base.signals else advice.PATIENCE
+    fix = advice.LOOP if _is_uncounted(last) else early_stop
+    yield from compare_lengths(
+        base, run, fix, Verdict.FAILED if repeated.length == base.length else Verdict.INCONCLUSIVE
+    )
+    yield from _too_noisy(noise)
+    if own := {name for name in replaced if not STATISTICS.fullmatch(name)}:
+        yield Finding(Verdict.NOT_COMPARED, f"values that differ between the replicas: {listed(own)}")
+    has_batches = any(one.step >= run.plan.fault_step and one.batch for one in run.updates.values())
+    if not has_batches:
+        yield Finding(Verdict.NOT_COMPARED, "the batches, which reach no layer as a positional argument")
+    if not (only_rates or noise.too_large & {BATCH, GRADIENTS}):
+        if run.plan.kind is Kind.LOSS and run.has_ended:
+            yield from _missing_files(base, run, repeated, fault)
+        how = f"within {percent(noise.tolerance)}" if noise.of_training else "exactly"
+        inputs = "rates, batches" if has_batches else "rates"
+        text = f"{run.plan.kind.value}: the {inputs}, gradients, state and hidden EMAs, {how}"
+        yield Finding(Verdict.COMPARED, text)
+
+
+def _too_noisy(noise: Noise) -> Iterator[Finding]:
+    important = noise.too_large & {BATCH, GRADIENTS, UNREGISTERED}
+    if names := important or noise.too_large:
+        verdict = Verdict.INCONCLUSIVE if important else Verdict.NOT_COMPARED
+        yield Finding(verdict, f"values that vary too much without a fault: {listed(names)}")
+
+
+def _missing_files(base: Run, run: Run, repeated: Run, fault: int) -> Iterator[Finding]:
+    """Check that a resumed job writes the files that both undisturbed runs have written after that step.
+
+    A folder that was in use before the fault may get a new number, as Lightning's `version_0` does.
+    """
+    usual, again, found = (
+        {
+            path
+            for update in (*one.updates.values(), *one.ends.values())
+            if update.index > since
+            for path in (*update.written, *update.renamed)
+        }
+        for one, since in ((base, fault), (repeated, fault), (run, -1))
+    )
+    early = {
+        os.path.dirname(path) for one in base.updates.values() if one.index <= fault for path in one.written
+    }
+    missing = (usual & again) - found
+    for folder in early:
+        renumbered = re.compile("^" + re.sub(r"\d+", r"\\d+", re.escape(folder)) + "/")
+        missing -= {folder + path[same.end() - 1 :] for path in found if (same := renumbered.match(path))}
+    if missing:
+        fix = advice.COUNTER if any(NUMBER.search(path) for path in missing) else ""
+        yield Finding(Verdict.FAILED, f"the resumed job has not written {listed(missing)}", fix)
+
+
+def _start(run: Run) -> list[tuple[int, int]]:
+    return [(update.step, update.epoch) for update in run.of_process(0)[:1]]
+
+
+def _may_be_noise(name: str, usual: Value, value: Value, update: Update) -> bool:
+    return name == LATER or (name not in update.rates and error(usual, value) < GROSS)
+
+
+def _is_uncounted(update: Update) -> bool:
+    """Return whether a script has a loop of its own that the job does not count."""
+    return not update.is_counted and update.framework not in ("lightning", "transformers")
+
+
+def _cause(name: str, usual: Update, update: Update, in_survivor: bool, is_private: bool) -> str:
+    """Return the fix for the value that has differed first after a fault."""
+    is_rate = name in update.rates
+    causes = (
+        (is_rate and lacks_scheduler(update), advice.SCHEDULER),
+        (name == BATCH and not update.has_loader, data_fix(usual)),
+        (name == UNREGISTERED, advice.AVERAGE),
+        (is_private, advice.METRIC),
+        (_is_uncounted(update), advice.LOOP),
+        (name in update.state and in_survivor, advice.COMMITTED),
+        (is_rate, advice.COUNTER),
+        (name == SAVES, advice.BEST),
+        (name == WEIGHTS and not any(".state." in one for one in update.state), advice.OPTIMIZER),
+    )
+    return next((fix for applies, fix in causes if applies), advice.HIDDEN)

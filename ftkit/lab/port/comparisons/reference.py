@@ -1,0 +1,143 @@
+"""Compare the undisturbed run of a port with the run of the unported script."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ftkit.lab.port import advice
+from ftkit.lab.port.comparisons.common import (
+    GROSS,
+    NUMBER,
+    SOON,
+    compare_lengths,
+    equal_streams,
+    files_of,
+    lacks_scheduler,
+    lost_average,
+    overlap,
+    shared_samples,
+    walk,
+)
+from ftkit.lab.port.findings import Finding, Verdict, difference, failure, listed, percent
+from ftkit.lab.port.noise import LIMIT, Noise, distance, error, size
+from ftkit.lab.port.records import (
+    BATCH,
+    GRADIENTS,
+    WEIGHTS,
+    Run,
+    Update,
+)
+
+_ROUNDING = 1e-3
+"""The tolerance against the reference, whose sums may have another order even if both scripts are exact."""
+
+
+def check_reference(base: Run, reference: Run, repeated: Run) -> Iterator[Finding]:
+    """Compare the undisturbed port with the unported script."""
+    size_of_job = base.plan.groups * base.plan.ranks
+    if any(update.world_size != size_of_job for update in reference.updates.values()):
+        text = f"the reference has not run distributed: it has no process group of {size_of_job} processes"
+        yield Finding(Verdict.INCONCLUSIVE, text)
+        return
+    ranks = base.plan.ranks
+    ours, theirs = (files_of(run, ranks) for run in (base, reference))
+    is_shared = theirs.keys() & files_of(reference, 0).keys()
+    first = files_of(base, 0)
+    paths = ours.keys() & first.keys()
+    if not theirs:  # A file of the setup that only one replica writes may be a cache, built under a lock.
+        alike = {NUMBER.sub("", path) for path in first}
+        paths |= {path for path in ours if NUMBER.sub("", path) in alike} | files_of(base, ranks, 1).keys()
+    if paths and not is_shared:
+        text = f"every replica writes files such as {min(paths)}, unlike the reference's ranks"
+        yield Finding(Verdict.FAILED, text, advice.WRITER)
+    if not overlap(base, reference):
+        yield from shared_samples(base)
+    if names := equal_streams(base) & equal_streams(reference, are_equal=False):
+        text = f"all replicas draw the same random numbers from {listed(names)}, unlike the reference"
+        yield Finding(Verdict.FAILED, text, advice.SEED)
+    yield from _evaluation(base, reference)
+    noise, worst, num_rounded, is_comparable = Noise(), 0.0, 0, True
+    for pairs in walk(base, reference, repeated, noise):
+        for update, usual in pairs:
+            yield from _inputs(base, usual, update, noise)
+            if is_comparable and update.batch[:1] != usual.batch[:1]:
+                is_comparable = False
+                yield Finding(
+                    Verdict.INCONCLUSIVE, "the scripts draw different batches, so the weights differ"
+                )
+        for update, usual in pairs[:1] if is_comparable else ():
+            for name, value in update.trained.items():
+                found = error(usual.trained[name], value)
+                num_rounded += name == GRADIENTS and 0 < found < _ROUNDING / 100
+                if found <= _ROUNDING or noise.allows(name, value, usual.trained[name]):
+                    worst = max(worst, found)
+                elif num_rounded <= SOON or found >= GROSS:
+                    yield from _other_gradient(base, reference, usual, update, name, noise)
+                elif is_comparable:
+                    is_comparable = False
+                    text = f"step {update.step}: {difference(name, usual.trained[name], value)}"
+                    yield Finding(Verdict.INCONCLUSIVE, f"{text}, which rounding errors may have caused")
+    verdict = Verdict.FAILED if repeated.length == base.length else Verdict.INCONCLUSIVE
+    yield from compare_lengths(
+        reference, base, advice.SIZE if base.updates[0, 0].has_loader else advice.LOADER, verdict
+    )
+    if noise.too_large & {BATCH, GRADIENTS} or worst > LIMIT:
+        yield Finding(Verdict.INCONCLUSIVE, "the gradients vary too much between two undisturbed runs")
+    elif is_comparable and not reference.error:
+        text = (
+            f"reference: the rates, batches, random streams, gradients and weights, within {percent(worst)}"
+        )
+        yield Finding(Verdict.COMPARED, text)
+
+
+def _evaluation(base: Run, reference: Run) -> Iterator[Finding]:
+    """Check that the replicas do not all evaluate the part of the data that the reference gives to rank 0."""
+    runs = [
+        [*run.of_process(at), run.ends.get(at, Update())]
+        for run in (base, reference)
+        for at in (0, base.plan.ranks)
+    ]
+    for ours, other, first, second in zip(*runs, strict=False):
+        shared = ours.evaluated & other.evaluated
+        if shared and shared <= first.evaluated - second.evaluated and second.evaluated - other.evaluated:
+            text = "all replicas evaluate only the data of the reference's first rank"
+            yield failure(ours, text, advice.EVALUATION)
+
+
+def _inputs(base: Run, usual: Update, update: Update, noise: Noise) -> Iterator[Finding]:
+    """Compare the rates and batches of the reference's update `usual` with the port's."""
+    if update.batch[:1] != usual.batch[:1] and update.is_indexed and BATCH not in noise.too_large:
+        yield failure(update, f"{BATCH} differs", advice.SAMPLER if update.has_loader else advice.LOADER)
+    for name, rate in update.rates.items():
+        if (expected := usual.rates.get(name, "absent")) != rate:
+            yield from lost_average(base, update, text := difference(name, expected, rate), noise)
+            fix = advice.SCHEDULER if update.index and lacks_scheduler(update) else advice.SIZE
+            yield failure(update, text, fix if name in usual.rates else "")
+    if len(update.batch) != len(usual.batch) and update.index == 0:
+        text = f"the number of inputs is {len(update.batch)} instead of {len(usual.batch)}"
+        yield failure(update, text, advice.WORLD_SIZE)
+
+
+def _other_gradient(
+    base: Run, reference: Run, usual: Update, update: Update, name: str, noise: Noise
+) -> Iterator[Finding]:
+    """Explain why the port computes another gradient than the reference does from the same batch."""
+    ours, theirs = update.trained[name], usual.trained[name]
+    text = difference(name, theirs, ours)
+    if update.index == 0 and error(usual.trained[WEIGHTS], update.trained[WEIGHTS]) > 5 * GROSS:
+        yield failure(update, "the initial weights differ", advice.MODEL_SEED)
+    yield from lost_average(base, update, text, noise)
+    if abs(size(ours) - size(theirs)) > 0.9999 * distance(ours, theirs) and update.index == 0:
+        yield failure(
+            update,
+            f"{name} is {size(ours) / (size(theirs) or 1):.3g} times the reference's",
+            advice.WORLD_SIZE,
+        )
+    # The first update includes the collectives of the setup.
+    in_reference, in_port = (
+        any(one.num_collectives for one in run.of_process(0)[1:3]) for run in (reference, base)
+    )
+    if name != GRADIENTS or (in_reference and in_port):
+        yield failure(update, text)
+    else:
+        yield failure(update, text, advice.ALL_REDUCE if in_reference else advice.SIZE)

@@ -1,0 +1,77 @@
+"""Check the runs without a fault, by comparing their replicas with each other."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from ftkit.lab.port import advice
+from ftkit.lab.port.comparisons.common import (
+    equal_streams,
+    private_values,
+    samples_by_epoch,
+    shared_samples,
+)
+from ftkit.lab.port.findings import Finding, Verdict, failure, listed
+from ftkit.lab.port.noise import distance
+from ftkit.lab.port.records import (
+    AGAIN,
+    WEIGHTS,
+    Run,
+    Update,
+)
+
+
+def check_alone(base: Run) -> Iterator[Finding]:
+    """Check the undisturbed run by itself."""
+    ranks = base.plan.ranks
+    first, second = ([*base.of_process(at), base.ends.get(at, Update())] for at in (0, ranks))
+    is_shared = False
+    for one, other in zip(first, second, strict=False):
+        for path in one.written.keys() & other.written.keys():
+            # A shared log, or a file of the setup, may be meant for all. Only the reference can tell.
+            if one.index and not one.written[path]:
+                yield failure(one, f"several replicas write {path}", advice.WRITER)
+        differs = distance(one.trained.get(WEIGHTS, ""), other.trained.get(WEIGHTS, ""))
+        if is_shared and differs and one.trained and other.trained:
+            yield failure(one, "the weights begin to differ between the replicas", advice.ALL_CHANGE)
+        is_shared = not differs
+        if one.num_plateau_steps and one.state and not any("num_bad_epochs" in name for name in one.state):
+            yield failure(one, "a ReduceLROnPlateau is not in the state", advice.SCHEDULER)
+    if own := (_changed(first) - _changed(second)) & private_values(base):
+        yield Finding(Verdict.FAILED, f"only the writer changes {listed(own)}", advice.ALL_CHANGE)
+    if first[0].has_loader and not base.plan.has_reference:
+        yield from shared_samples(base)
+    if not base.has_ended:
+        text = f"the script has not ended within {base.plan.limit} steps; use less data or more --steps"
+        yield Finding(Verdict.INCONCLUSIVE, text)
+    if names := ", ".join(sorted({name for update in first for name in update.harmful})):
+        text = f"if you train with {names}, see 'Data and loss libraries' in docs/porting.md"
+        yield Finding(Verdict.NOT_COMPARED, text)
+    if AGAIN in base.signals:
+        yield Finding(Verdict.NOT_COMPARED, "the trainings after the first one")
+    if not base.plan.has_reference:
+        equal = ", although the replicas draw equal random numbers" if equal_streams(base) else ""
+        yield Finding(Verdict.NOT_COMPARED, f"the port with its original (--reference){equal}")
+    # Only samples that return in another epoch prove that augmentation or padding does not disguise them.
+    seen = [one | other for one, other in samples_by_epoch(base, base)]
+    if first[0].has_loader and len(seen) > 1 and 3 * len(seen[0] & seen[1]) > min(map(len, seen[:2])):
+        yield Finding(Verdict.COMPARED, "undisturbed: the replicas' samples in an epoch")
+    elif first[0].has_loader and base.plan.groups > 1:
+        text = "the replicas' samples in an epoch, because they do not return unchanged, once per epoch"
+        yield Finding(Verdict.NOT_COMPARED, text)
+
+
+def _changed(updates: list[Update]) -> set[str]:
+    """Return the names of the registered values that have changed in one process since its first update."""
+    counts = Counter(
+        name for name, _ in {item for one in updates[1:] for item in (one.state | one.own).items()}
+    )
+    return {name for name, count in counts.items() if count > 1}
+
+
+def check_repeat(base: Run, run: Run) -> Iterator[Finding]:
+    """Check that a second undisturbed run can measure the noise. The other runs report that noise."""
+    if run.length != base.length and not run.error:
+        text = f"the script has made {base.length} steps before, so its seeds or files are not under control"
+        yield Finding(Verdict.INCONCLUSIVE, text)
