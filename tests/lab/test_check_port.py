@@ -9,9 +9,11 @@ import pytest
 import torch
 
 from ftkit.cli.main import main
+from tests.generated.job import IMPORTS
 from tests.runtime import warm
 
 SCRIPT = str(Path(__file__).with_name("ported_script.py"))
+LOOPS = str(Path(__file__).with_name("ported_loops.py"))
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 REFERENCE = ("--reference", f"{SCRIPT} original")
 slow, extended = pytest.mark.slow, pytest.mark.extended
@@ -140,6 +142,49 @@ def test_a_planted_mistake_is_reported_with_its_step_value_and_fix(check, mistak
     assert code == 1
     assert output.count("usual fix") == 1
     assert Path(found[1]).is_file()
+
+
+LOOP_MISTAKES = {
+    "validated prepared-validation": "undisturbed .* a pass without training.*validation loader unprepared",
+    "validated first-writers-log": "absent replica +FAILED .* has not continued log.txt.*become the writer",
+    "rounds counts-updates": 'kill and rejoin +FAILED.*fix: .*count="iterations" to',
+    "rounds counts-updates compared": 'reference +FAILED .* 16 instead of 32.*count="iterations" to',
+    "unwrapped loss-scale compared": "reference +FAILED  step .: the optimizer's result differs",
+    "accelerated own-counter stops": "FAILED.*count with accelerator.manager.current_step",
+    "accelerated own-counter saves": "FAILED.*count with accelerator.manager.current_step",
+    "accelerated own-best": "total loss +FAILED .* saves is 1 instead of 0.*keep the best metric",
+}
+
+
+def check_loop(check, variant):
+    words = variant.split()
+    flags = ("--reference", f"{LOOPS} {words[0]} original") if "compared" in words else ()
+    with warm.forking(IMPORTS["accelerate" if "accelerated" in words else "plain"]):
+        return check(*flags, "--", LOOPS, *words)
+
+
+@pytest.mark.parametrize(
+    "mistake", [pytest.param(name, marks=extended if at else slow) for at, name in enumerate(LOOP_MISTAKES)]
+)
+def test_a_mistake_in_another_kind_of_loop_is_named(check, mistake):
+    code, output = check_loop(check, mistake)
+    assert code == 1, output
+    assert re.search(LOOP_MISTAKES[mistake], output, re.DOTALL), output
+
+
+@extended
+@pytest.mark.parametrize(
+    ("variant", "remark"),
+    [
+        ("rounds", "a survivor as the writer"),
+        ("unwrapped compared", "changes of the weights"),
+        ("accelerated saves stops", "a best score outside the state"),
+    ],
+)
+def test_a_correct_port_with_another_kind_of_loop_passes(check, variant, remark):
+    code, output = check_loop(check, variant)
+    assert code == 0, output
+    assert remark in output
 
 
 @extended

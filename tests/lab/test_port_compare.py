@@ -14,6 +14,7 @@ from ftkit.lab.port.records import (
     COMPLETE,
     GRADIENTS,
     LEFT,
+    SAVES,
     UNREGISTERED,
     WEIGHTS,
     Fingerprint,
@@ -375,6 +376,125 @@ def test_another_result_from_the_same_gradient_is_blamed_on_an_optimizer_that_is
 def test_batches_that_the_check_cannot_see_are_not_listed_as_compared():
     findings = judge(make(batch=lambda s: []), make(Kind.KILL, batch=lambda s: []))
     assert [one.verdict for one in findings if "batches" in one.text] == [Verdict.NOT_COMPARED]
+
+
+def absence(of_first, of_survivor):
+    """Return a run whose first writer is absent from the fault on. The arguments give each step's fields."""
+    run = make(Kind.ABSENCE, each=lambda s, p: of_survivor(s) if p else of_first(s))
+    for step in range(FAULT, 20):
+        del run.updates[step, 0]
+    return run
+
+
+def with_writer(fields, kind=Kind.UNDISTURBED):
+    return make(kind, each=lambda s, p: {} if p else fields(s))
+
+
+def log(name, *steps):
+    return lambda s: {"written": {} if s else {name: False}, "extended": {name} if s in steps else set()}
+
+
+@pytest.mark.parametrize(
+    ("of_survivor", "fails"),
+    [
+        ({}, True),
+        ({"written": {"model.pt": False, "other.log": True}}, True),
+        ({"written": {"run-7f/train.log": True}}, False),
+        ({"extended": {"run-2b/train.log"}}, False),
+    ],
+)
+def test_a_survivor_must_continue_each_log_of_the_setup(of_survivor, fails):
+    run = absence(log("run-2b/train.log", 5), lambda s: of_survivor if s == 15 else {})
+    found = alarms(with_writer(log("run-a1/train.log", 5, 15)), run)
+    assert ["run-a1/train.log" in text for text in found] == [True] * fails
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [log("notes"), log("notes", 5), lambda s: log("notes", 5, 15)(s) | {"num_saves": s in (5, 15)}],
+    ids=["written once", "no line is due", "lists the best models"],
+)
+def test_a_file_that_the_survivor_had_no_reason_to_continue_is_named_without_an_alarm(fields):
+    findings = judge(with_writer(fields), absence(fields, lambda s: {}))
+    assert [one.verdict for one in findings if "notes" in one.text] == [Verdict.NOT_COMPARED]
+
+
+def test_a_log_that_was_opened_in_a_repeated_update_is_not_forgotten():
+    def opens(step):
+        return lambda s: {"written": {"log.txt": True} if s == step else {}}
+
+    run = absence(opens(1), opens(12))
+    run.add(Update(index=12, step=12, process=1))
+    assert not alarms(with_writer(opens(1)), run)
+
+
+@pytest.mark.parametrize(("speed", "expected"), [(1, "OK"), (1.00001, "OK"), (1.1, "FAILED")])
+@pytest.mark.parametrize("rate", [1e-6, 1e-2])
+@pytest.mark.parametrize("sums", [False, True])
+def test_a_reference_that_averages_in_its_optimizer_is_compared_by_its_updates(sums, rate, speed, expected):
+    base = make(
+        trained=lambda s: {GRADIENTS: tensor(), WEIGHTS: tensor(speed * rate * s)},
+        rates=lambda s: {"the rate of Muon's group 0": "1"},
+    )
+    reference = make(
+        Kind.REFERENCE,
+        each=lambda s, p: {"trained": {GRADIENTS: tensor(1 if sums else 1 + p), WEIGHTS: tensor(rate * s)}},
+        rates=lambda s: {"the rate of DistributedMuon's group 0": "1"},
+        reduces_in_optimizer=lambda s: sums,
+    )
+    assert verdict(base, reference) == expected
+
+
+def saving(*steps):
+    """Return the fields of a writer that runs a frozen model in each step, and evaluates in every fourth."""
+    return lambda s: {
+        "evaluated": {s} if s % 4 else {s, -1},
+        "num_saves": int(s in steps),
+        "own": {SAVES: str(int(s in steps))},
+    }
+
+
+@pytest.mark.parametrize(("steps", "is_tested"), [((4, 8, 12), False), ((), False), ((4, 16), True)])
+def test_a_best_score_is_untested_if_the_first_evaluation_after_the_fault_saves_anyway(steps, is_tested):
+    findings = judge(with_writer(saving(*steps)), with_writer(saving(*steps), Kind.LOSS))
+    assert any("best score" in one.text for one in findings) != is_tested
+
+
+@pytest.mark.parametrize(
+    ("usual", "resumed", "words"),
+    [((4,), (4, 12), "best metric"), ((6, 12), (6, 15), "counters"), ((1,), (1, 10), "counters")],
+)
+def test_only_a_further_save_after_an_evaluation_is_blamed_on_a_best_score(usual, resumed, words):
+    assert words in fix(with_writer(saving(*usual)), with_writer(saving(*resumed), Kind.LOSS))
+
+
+@pytest.mark.parametrize(("epoch_length", "words"), [(8, "counters"), (10, "patience")])
+def test_a_missed_stop_within_an_epoch_is_blamed_on_a_counter(epoch_length, words):
+    base = make(epoch=lambda s: s // epoch_length)
+    base.signals.remove(COMPLETE)
+    assert words in fix(base, make(Kind.LOSS, length=30))
+
+
+@pytest.mark.parametrize("error", ["", "no optimizer has stepped"])
+def test_a_survivor_that_ends_one_step_early_has_counted_the_failed_step(error):
+    run = make(Kind.KILL, length=19)
+    run.add(Update(index=19, is_end=True))
+    run.error = error
+    assert "counters" in fix(make(), run)
+
+
+@pytest.mark.parametrize("has_other_loader", [False, True])
+def test_a_divided_pass_without_training_fails_unless_it_may_collect_the_training_data(has_other_loader):
+    base = make(divides_evaluation=lambda s: s == 10, num_draws=lambda s: s == 10 or has_other_loader)
+    assert bool(alarms(base, base)) == has_other_loader
+    assert "a pass without training" in judge(base, base)[0].text
+
+
+@pytest.mark.parametrize("gathers", [False, True])
+def test_a_shape_that_fails_with_a_smaller_global_batch_is_blamed_on_a_queue(gathers):
+    run = make(Kind.ABSENCE, num_collectives=lambda s: gathers)
+    run.error = "replica 1 has failed with RuntimeError: The expanded size of the tensor (4) must match"
+    assert ("queue" in fix(make(), run)) == gathers
 
 
 def test_forced_settings_override_arguments_and_variables():

@@ -7,6 +7,7 @@ import textwrap
 import pytest
 
 from ftkit.lab.port import files
+from ftkit.lab.port.logs import OpenFiles
 
 HEAD = """
 import os, shutil, sys, tempfile
@@ -94,3 +95,18 @@ def test_a_resumed_run_finds_the_files_from_the_time_of_the_fault(home):
         assert (home / name).read_text() == "new"
     files.undo(second)
     assert contents(home) == before
+
+
+@pytest.mark.parametrize(("mode", "line"), [("a", "1"), ("w", "1"), ("ab", b"1")])
+def test_only_later_writes_through_the_watched_file_extend_a_log(tmp_path, mode, line):
+    """A line may stay in the buffer until the exit, and another replica may have the same file open."""
+    path, watched = tmp_path / "log", OpenFiles()
+    with path.open(mode) as file:
+        watched.add(file)
+        file.write(line)
+        assert not watched.extended()
+        path.write_text("from another replica")
+        assert not watched.extended()
+        file.write(line)
+        assert watched.extended() == {str(path)}
+    assert not watched.extended()

@@ -15,6 +15,12 @@ SCHEDULER = "pass the scheduler to {prepare}"
 OPTIMIZER = "pass the optimizer to {prepare}"
 LOOP = "replace range() with {epochs}"
 COUNTER = "a restart resets your own counters, so count with {counters}"
+ITERATIONS = 'not every iteration makes exactly one update, so pass count="iterations" to {manager}.steps()'
+VALIDATION = "leave the validation loader unprepared, or put the whole loop over it under torch.no_grad()"
+QUEUE = (
+    "the global batch shrinks while a replica is absent, so take sizes from the gathered tensors, and let "
+    "a queue wrap around (docs/loops.md)"
+)
 LOADER = "pass the loader to {loader}, and use the loader that it returns"
 SAMPLER = "keep the original's sampler, seed and set_epoch call, and give the prepared loader all data"
 SAME_DATA = "build the dataset and the sampler from the same seed on all replicas"

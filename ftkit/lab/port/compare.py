@@ -24,6 +24,7 @@ from ftkit.lab.port.records import (
 
 MIN_UPDATES = 8
 _MISSING = re.compile(r"with (Name|UnboundLocal|Attribute|Key|Index|Type|FileNotFound)Error")
+_MISFIT = re.compile(r"AssertionError|size of (the )?tensor|shape mismatch|invalid for input|batch_size \(")
 _CRASHES = {
     r"variable (RANK|WORLD_SIZE)|group has not been init|KeyError: '\w*(RANK|WORLD_SIZE)": advice.UNPORTED,
     r"OutOfMemoryError": advice.MEMORY,
@@ -77,6 +78,9 @@ def _crash(run: Run) -> Iterator[Finding]:
         return
     step = max((update.step + 1 for update in run.updates.values()), default=max(run.plan.fault_step, 0))
     fix = next((fix for pattern, fix in _CRASHES.items() if re.search(pattern, run.error)), "")
+    communicates = any(update.num_collectives for update in run.of_process(run.plan.ranks)[1:3])
+    if not fix and run.plan.kind is Kind.ABSENCE and communicates and _MISFIT.search(run.error):
+        fix = advice.QUEUE
     if not fix and _MISSING.search(run.error):
         # Only the run with an absence changes the writer, and the earlier runs have tested a restart.
         if run.plan.kind is Kind.ABSENCE:

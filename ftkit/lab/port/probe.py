@@ -5,7 +5,9 @@ python -m ftkit.lab.port.probe FOLDER train.py --lr 0.1
 
 from __future__ import annotations
 
+import builtins
 import gc
+import io
 import os
 import re
 import signal
@@ -16,7 +18,7 @@ import time
 import traceback
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import msgspec
 import safetensors.torch
@@ -28,6 +30,7 @@ from ftkit.data.batches import Batches
 from ftkit.data.loader import DataLoader
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.lab.port import files
+from ftkit.lab.port.loops import watch_loops
 from ftkit.lab.port.recorder import Recorder
 from ftkit.lab.port.records import (
     AGAIN,
@@ -36,6 +39,7 @@ from ftkit.lab.port.records import (
     PLAN,
     SAVES,
     STOP,
+    TRAINERS,
     UNREGISTERED,
     Kind,
     Plan,
@@ -91,7 +95,6 @@ class Probe(Recorder, Feature):
         surround(Manager, "__init__", self._create)
         surround(StepDriver, "join_job", self._join)
         for owner, name, field in (
-            (torch, "save", "num_saves"),
             (Batches, "__next__", "num_draws"),
             (DataLoader, "__next__", "num_draws"),
             (Manager, "allreduce", "num_collectives"),
@@ -102,6 +105,7 @@ class Probe(Recorder, Feature):
             self.count(owner, name, field)
         if self.plan.kind is Kind.UNDISTURBED:
             surround(LibraryCheck, "harmful", self._check_all_objects)
+            watch_loops(self)
 
     def _create(self, original: Callable[..., None], manager: Manager, *args: Any, **kwargs: Any) -> None:
         if self.update.index:  # The check covers the first training of a script.
@@ -143,9 +147,9 @@ class Probe(Recorder, Feature):
         step = loader_interface(self._manager).current_step()
         if 0 <= self.plan.fault_step <= step:
             self._is_after_fault = True
-            written = {} if self._is_restart else self.update.written
+            attempt = self.update
             self.begin(self.plan.updates_before.get(step, self.update.index))
-            self.update.written = written  # A survivor does not open its log a second time.
+            self.update.inherit_files(attempt)
 
     def on_vote(self) -> None:
         """Kill the victim at the end of its step, so that the survivors see that step fail."""
@@ -201,7 +205,7 @@ class Probe(Recorder, Feature):
         if runtime.in_state_callback():
             return False
         self._num_updates += self._is_restart
-        saves = {} if self._framework else {SAVES: str(self.update.num_saves)}
+        saves = {} if self._framework in TRAINERS else {SAVES: str(self.update.num_saves)}
         self.update = msgspec.structs.replace(
             self.update,
             is_restart=self._is_restart,
@@ -240,13 +244,22 @@ def _watch_files(folder: Path, recorder: Recorder) -> None:
 
     def save(original: Callable[..., None], obj: object, f: object, *args: Any, **kwargs: Any) -> None:
         recorder.update.written |= files.remember(folder, f)
+        recorder.update.num_saves += 1
         original(obj, f, *args, **kwargs)
+
+    def open_file(original: Callable[..., IO[Any]], *args: Any, **kwargs: Any) -> IO[Any]:
+        file = original(*args, **kwargs)
+        if file.name in recorder.update.written and file.writable():
+            recorder.open_files.add(file)
+        return file
 
     def audit(event: str, args: tuple[Any, ...]) -> None:
         if found := files.audit(folder, event, args):
             (recorder.update.renamed if event == "os.rename" else recorder.update.written).update(found)
 
     sys.addaudithook(audit)
+    surround(io, "open", open_file)
+    builtins.open = io.open
     surround(torch, "save", save)
     surround(safetensors.torch, "serialize_file", save)
 

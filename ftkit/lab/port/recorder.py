@@ -24,12 +24,16 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from ftkit.lab.port.generators import GENERATORS
+from ftkit.lab.port.logs import OpenFiles
 from ftkit.lab.port.records import GRADIENTS, WEIGHTS, Kind, Plan, Update
 from ftkit.lab.port.state import describe
 from ftkit.lab.port.torch_inside import control_loaders, surround
 from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.tree import tensors_in
+
+_COLLECTIVES = ("all_reduce", "all_gather", "reduce")
+"""The beginnings of the names of torch's collectives that combine the values of all ranks."""
 
 
 class Recorder:
@@ -39,13 +43,14 @@ class Recorder:
         self.plan = plan
         self.update = Update(process=process)
         """The record of the next update."""
+        self.open_files = OpenFiles()
         self._log = log
         self._depth = 0
         """How many `step` calls are running. An optimizer may contain other optimizers."""
         self._delivered: list[torch.Tensor] = []
         """The latest batch of any loader, until a training forward pass follows."""
         self._first_evaluated: torch.nn.Module | None = None
-        self._has_optimizer = False
+        self._has_optimizer = self._has_scheduler = False
         self._group: object = None
         """Keeps the process group alive. DDP can deadlock if it drops the last reference to a gloo group."""
         self._seeded: dict[ModuleType, object] = {}
@@ -57,6 +62,7 @@ class Recorder:
         register_module_forward_pre_hook(self._before_forward)
         register_optimizer_step_pre_hook(self._before_update)
         register_optimizer_step_post_hook(self._after_update)
+        surround(torch.optim.lr_scheduler.LRScheduler, "__init__", self._create_scheduler)
         if self.plan.kind is not Kind.ABSENCE:
             GENERATORS.seed(self.update.process)  # Without a seed of the script, the processes differ.
             control_loaders(self._on_batch)
@@ -66,8 +72,9 @@ class Recorder:
                 np.random, lambda: np.random.get_state(legacy=False)["state"]["key"].tolist(), "set_state"
             )
         if self.plan.kind is Kind.REFERENCE:
-            for name in ("all_reduce", "all_gather", "all_gather_into_tensor", "all_gather_object"):
-                self.count(dist, name, "num_collectives")
+            for name, function in vars(dist).copy().items():
+                if name.startswith(_COLLECTIVES) and callable(function):
+                    surround(dist, name, self._communicate)
         if self.plan.seeds:
             surround(torch.optim.Optimizer, "__init__", self._replay_seed)
             for module, name in ((torch, "manual_seed"), (random, "seed"), (np.random, "seed")):
@@ -81,6 +88,15 @@ class Recorder:
             return original(*args, **kwargs)
 
         surround(owner, name, call)
+
+    def _communicate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self.update.reduces_in_optimizer |= self._depth > 0
+        self.update.num_collectives += 1
+        return original(*args, **kwargs)
+
+    def _create_scheduler(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        self._has_scheduler = True
+        original(*args, **kwargs)
 
     def _replay_seed(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Let the reference draw the port's batches. The seeds before the optimizer are for the model."""
@@ -118,6 +134,7 @@ class Recorder:
         self._write()
 
     def _write(self) -> None:
+        self.update.extended |= self.open_files.extended()
         with self._log.open("ab") as file:
             file.write(msgspec.json.encode(self.update) + b"\n")
 
@@ -138,6 +155,7 @@ class Recorder:
         # Only layers count, because the wrappers around a model differ between a script and its port.
         if not (weights := [*module.parameters(recurse=False)]):
             return
+        self.update.num_layers += 1
         if not torch.is_grad_enabled():
             if not self.update.evaluated or module is self._first_evaluated:
                 self._first_evaluated = module
@@ -168,7 +186,7 @@ class Recorder:
             size = sum(parameter.numel() for parameter in group["params"])
             name = f"the learning rate of {type(optimizer).__name__}'s group {number} ({size:,} weights)"
             update.rates[name] = f"{float(group.get('lr') or 0):.9g}"
-            update.has_scheduler |= "initial_lr" in group
+            update.has_scheduler |= self._has_scheduler and "initial_lr" in group
         weights = parameters_of(optimizer)
         gradients = (weight.grad for weight in weights if weight.grad is not None)
         update.trained = {GRADIENTS: describe(_whole(gradients)), WEIGHTS: describe(_whole(weights))}

@@ -21,9 +21,12 @@ LEFT, AGAIN, COMPLETE = "left", "again", "complete"
 """The files that report that a replica has left for good, that the script has begun a second training, and
 that `manager.epochs` or `manager.steps` has run to its end."""
 
+TRAINERS = ("lightning", "transformers")
+"""The adapters whose frameworks own the loop."""
+
 BATCH, GRADIENTS, WEIGHTS = "the batch", "the gradient", "the optimizer's result"
 UNREGISTERED = "a copy of the weights that is not in the state"
-SAVES = "the number of calls of torch.save"
+SAVES = "the number of saves"
 
 
 class Fingerprint(msgspec.Struct, frozen=True, array_like=True):
@@ -103,7 +106,17 @@ class Update(msgspec.Struct, kw_only=True):
     """The files that the script has opened for writing, and whether it has kept their contents."""
     renamed: set[str] = set()
     """The paths to which it has renamed files or folders, as an atomic save does."""
+    extended: set[str] = set()
+    """The files that it has written to while they were open from an earlier update."""
     num_saves: int = 0
+    """How often it has saved tensors, with torch or safetensors."""
+    num_layers: int = 0
+    """How many forward passes of layers it has run."""
+    num_backwards: int = 0
+    miscounts: bool = False
+    """Whether `manager.steps` has skipped or repeated a number, unlike `range`."""
+    divides_evaluation: bool = False
+    """Whether a prepared loader has divided the batches of a pass in which the script has not trained."""
     num_draws: int = 0
     """How many batches the script has taken from ftkit's loaders."""
     num_writer_queries: int = 0
@@ -119,6 +132,8 @@ class Update(msgspec.Struct, kw_only=True):
     """The seed that the script has given torch before the forward pass."""
     num_collectives: int = 0
     """How often the script has communicated, apart from the averaging of gradients."""
+    reduces_in_optimizer: bool = False
+    """Whether the reference has communicated within `optimizer.step()`."""
     world_size: int = 1
     """The size of torch's default process group."""
     is_on_gpu: bool = False
@@ -133,6 +148,12 @@ class Update(msgspec.Struct, kw_only=True):
     has_loader: bool = False
     """Whether ftkit assigns the batches."""
     has_planned_epochs: bool = False
+
+    def inherit_files(self, attempt: Update) -> None:
+        """Add the files of an earlier attempt. Undoing an update closes no log and deletes no file."""
+        self.written = attempt.written | self.written
+        self.renamed |= attempt.renamed
+        self.extended |= attempt.extended
 
 
 class Run(msgspec.Struct, kw_only=True):
@@ -153,6 +174,19 @@ class Run(msgspec.Struct, kw_only=True):
     def length(self) -> int:
         """The number of updates that the job has reached."""
         return max((index + 1 for index, _ in self.updates), default=0)
+
+    def add(self, update: Update) -> None:
+        """Add the next record of a process."""
+        if update.is_end:
+            self.ends[update.process] = update
+        else:
+            key = update.index, update.process
+            update.inherit_files(self.updates.get(key, Update()))
+            self.updates[key] = update
+
+    def with_end(self, process: int) -> list[Update]:
+        """Return the updates of one process, and the record of its end, which may be empty."""
+        return [*self.of_process(process), self.ends.get(process, Update())]
 
     def of_process(self, process: int) -> list[Update]:
         """Return the updates of one process in order."""

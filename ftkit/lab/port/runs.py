@@ -215,10 +215,7 @@ class Check:
             code = command.exit_code
             errors = [path.read_text() for path in sorted(folder.glob("*.error"), key=os.path.getmtime)]
             for update in _read(folder, offsets):
-                if update.is_end:
-                    run.ends[update.process] = update
-                else:
-                    run.updates[update.index, update.process] = update
+                run.add(update)
                 deadline = time.monotonic() + self.patience_s
             self.on_progress(run)
             if any(errors):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from itertools import groupby
 
 from ftkit.lab.port import advice
@@ -12,13 +13,16 @@ from ftkit.lab.port.comparisons.common import (
     data_fix,
     files_of,
 )
-from ftkit.lab.port.findings import Finding, Verdict, difference, failure
+from ftkit.lab.port.findings import Finding, Verdict, difference, failure, listed
 from ftkit.lab.port.records import (
     COMPLETE,
     LEFT,
     Run,
     Update,
 )
+
+_VARYING = re.compile(r"[^\W_]*\d[^\W_]*")
+"""The words of a path that may differ between two writers, such as a time, a process id or a version."""
 
 
 def check_absence(base: Run, run: Run) -> Iterator[Finding]:
@@ -57,6 +61,7 @@ def check_absence(base: Run, run: Run) -> Iterator[Finding]:
         yield Finding(Verdict.INCONCLUSIVE, text)
     if survivor_has_ended(run):
         yield from _idle_writer(base, run)
+        yield from _abandoned_logs(base, run)
         yield Finding(
             Verdict.COMPARED, "absent replica: a survivor as the writer at the end of an epoch and of the job"
         )
@@ -74,16 +79,59 @@ def _idle_writer(base: Run, run: Run) -> Iterator[Finding]:
     # The names of a script's best models may differ in their numbers.
     earlier = {NUMBER.sub("", path) for update in updates for path in update.written}
     has_final = any(NUMBER.sub("", path) not in earlier for path in written)
-    asks_once = updates[0].num_writer_queries and not (
-        updates[0].framework or any(one.num_writer_queries for one in (*updates[1:], *base.ends.values()))
-    )
     if (
         written
-        and (has_final or asks_once or any(written.values()))
-        and not files_of(run, base.plan.ranks, 1)
+        and (has_final or _asks_once(base) or any(written.values()))
+        and not _touched(run.with_end(base.plan.ranks)[1:])
     ):
         text = f"the survivor has become the writer, but has written no file such as {min(written)}"
         yield Finding(Verdict.FAILED, text, advice.ASK)
+
+
+def _asks_once(base: Run) -> bool:
+    first, *later = base.with_end(0)
+    return first.num_writer_queries > 0 and not (
+        first.framework or any(one.num_writer_queries for one in later)
+    )
+
+
+def _touched(updates: Iterable[Update]) -> dict[str, str]:
+    """Return the files that some updates have changed, by their paths without the varying words."""
+    return {
+        _VARYING.sub("#", path): path
+        for one in updates
+        for path in (*one.written, *one.renamed, *one.extended)
+    }
+
+
+def _abandoned_logs(base: Run, run: Run) -> Iterator[Finding]:
+    """Check that the survivor has continued each log of the first writer, or has begun a similar one."""
+    usual, survivor = base.with_end(0), run.with_end(base.plan.ranks)
+    # A name that is not alike in the two runs is random, as that of a temporary file is.
+    left = _touched(run.of_process(0)).keys() - _touched(survivor[1:]).keys()
+    pairs = [(usual[-1], survivor[-1])]
+    if [update.epoch for update in usual] == [update.epoch for update in survivor]:
+        # A record begins with the code after the previous update, so the survivor must have made both alone.
+        pairs += [
+            (one, other)
+            for one, other in zip(usual, survivor, strict=True)
+            if run.updates.keys().isdisjoint({(one.index - 1, 0), (one.index, 0)})
+        ]
+    for one, other in pairs:
+        logs = one.extended | {path for path, keeps in one.written.items() if keeps}
+        missing = {path for path in logs if _VARYING.sub("#", path) in left}
+        if other.num_saves < one.num_saves:  # A log may list only the best models.
+            missing &= {path for update in usual if not update.num_saves for path in update.extended}
+        if missing:
+            text = f"the survivor has become the writer, but has not continued {listed(missing)}"
+            yield Finding(Verdict.FAILED, text, advice.ASK if _asks_once(base) else advice.NEW_WRITER)
+    # Another process may write the log, as with wandb, or no line was due while the survivor was the writer.
+    opened = _touched(survivor)
+    if paths := {path for name, path in _touched(usual[:1]).items() if name not in opened}:
+        text = (
+            f"files of the setup that no later writer has opened, which is wrong for a log: {listed(paths)}"
+        )
+        yield Finding(Verdict.NOT_COMPARED, text)
 
 
 def survivor_has_ended(run: Run) -> bool:

@@ -60,7 +60,7 @@ def lost_average(base: Run, update: Update, text: str, noise: Noise) -> Iterator
 
 def files_of(run: Run, process: int, since: int = 0) -> dict[str, bool]:
     """Return `Update.written` for all updates of a process from an index on, and for its end."""
-    updates = [*run.of_process(process), run.ends.get(process, Update())]
+    updates = run.with_end(process)
     return {path: keeps for one in updates if one.index >= since for path, keeps in one.written.items()}
 
 
@@ -132,3 +132,8 @@ def lacks_scheduler(update: Update) -> bool:
 def data_fix(update: Update) -> str:
     """Return the fix for the batches of a script that has no prepared loader."""
     return advice.LOADER if update.is_indexed else advice.STEP_SEED if update.drawn else advice.ITERATOR
+
+
+def miscounts(base: Run) -> bool:
+    """Return whether `manager.steps` has counted other numbers than `range` would."""
+    return any(update.miscounts for update in base.updates.values())

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os.path
 import re
+from collections import Counter
 from collections.abc import Iterator
+from itertools import pairwise
 
 from ftkit.lab.port import advice
 from ftkit.lab.port.comparisons.common import (
@@ -17,6 +19,7 @@ from ftkit.lab.port.comparisons.common import (
     data_fix,
     lacks_scheduler,
     lost_average,
+    miscounts,
     private_values,
     values_of,
     walk,
@@ -28,6 +31,7 @@ from ftkit.lab.port.records import (
     COMPLETE,
     GRADIENTS,
     SAVES,
+    TRAINERS,
     UNREGISTERED,
     WEIGHTS,
     Kind,
@@ -78,16 +82,11 @@ def check_recovery(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
             in_survivor = run.plan.kind is Kind.KILL and any(
                 one[1] == name and not one[3].is_restart for one in found
             )
-            yield failure(update, text, _cause(name, usual, update, in_survivor, name in private))
+            yield failure(update, text, _cause(base, name, usual, update, in_survivor, name in private))
             return
         only_rates = True
         yield Finding(Verdict.INCONCLUSIVE, text)
-    last = base.of_process(0)[-1]
-    early_stop = "" if COMPLETE in base.signals else advice.PATIENCE
-    fix = advice.LOOP if _is_uncounted(last) else early_stop
-    yield from compare_lengths(
-        base, run, fix, Verdict.FAILED if repeated.length == base.length else Verdict.INCONCLUSIVE
-    )
+    yield from _end(base, run, Verdict.FAILED if repeated.length == base.length else Verdict.INCONCLUSIVE)
     yield from _too_noisy(noise)
     if own := {name for name in replaced if not STATISTICS.fullmatch(name)}:
         yield Finding(Verdict.NOT_COMPARED, f"values that differ between the replicas: {listed(own)}")
@@ -97,10 +96,58 @@ def check_recovery(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
     if not (only_rates or noise.too_large & {BATCH, GRADIENTS}):
         if run.plan.kind is Kind.LOSS and run.has_ended:
             yield from _missing_files(base, run, repeated, fault)
+            yield from _best_score(base, fault)
         how = f"within {percent(noise.tolerance)}" if noise.of_training else "exactly"
         inputs = "rates, batches" if has_batches else "rates"
         text = f"{run.plan.kind.value}: the {inputs}, gradients, state and hidden EMAs, {how}"
         yield Finding(Verdict.COMPARED, text)
+
+
+def _end(base: Run, run: Run, verdict: Verdict) -> Iterator[Finding]:
+    """Check that the run has ended after the usual number of updates."""
+    *_, last, end = base.with_end(0)
+    lengths = [*Counter(update.epoch for update in base.of_process(0)).values()]
+    stops_in_epoch = base.has_ended and lengths[-1] < lengths[0] and not end.evaluated
+    # A survivor's own counter includes the failed step. Its peer may then train on, or wait for it in vain.
+    is_one_short = run.plan.kind is Kind.KILL and 0 in run.ends and run.ends[0].index == last.index
+    causes = (
+        (_is_uncounted(last), advice.LOOP),
+        (miscounts(base), advice.ITERATIONS),
+        (is_one_short or stops_in_epoch, advice.COUNTER),
+        (COMPLETE not in base.signals, advice.PATIENCE),
+    )
+    fix = next((fix for applies, fix in causes if applies), "")
+    yield from compare_lengths(base, run, fix, verdict)
+    if is_one_short:
+        yield Finding(verdict, "the survivor has ended one optimizer step early", fix)
+
+
+def _evaluations(base: Run) -> list[Update]:
+    """Return the writer's records in which it may have compared a score with the best one.
+
+    These have an evaluation. If the check has seen none, they end an epoch, or else any step.
+    """
+    updates = base.of_process(0)
+    least = min(len(update.evaluated) for update in updates)  # A frozen model may run in every step.
+    return (
+        [update for update in updates[1:] if len(update.evaluated) > least]
+        or [update for before, update in pairwise(updates) if update.epoch != before.epoch]
+        or updates[1:]
+    )
+
+
+def _best_score(base: Run, fault: int) -> Iterator[Finding]:
+    """Say so if a resumed job would have behaved the same after it had forgotten its best score."""
+    evaluations = _evaluations(base)
+    most = max((update.num_saves for update in evaluations), default=0)
+    following = next((update for update in evaluations if update.index > fault), Update())
+    is_tested = SAVES in following.own and following.num_saves < most
+    if not is_tested and (most or any(update.evaluated for update in evaluations)):
+        text = (
+            "a best score outside the state, which shows only if "
+            "the first evaluation after the fault skips a save"
+        )
+        yield Finding(Verdict.NOT_COMPARED, text)
 
 
 def _too_noisy(noise: Noise) -> Iterator[Finding]:
@@ -146,21 +193,24 @@ def _may_be_noise(name: str, usual: Value, value: Value, update: Update) -> bool
 
 def _is_uncounted(update: Update) -> bool:
     """Return whether a script has a loop of its own that the job does not count."""
-    return not update.is_counted and update.framework not in ("lightning", "transformers")
+    return not update.is_counted and update.framework not in TRAINERS
 
 
-def _cause(name: str, usual: Update, update: Update, in_survivor: bool, is_private: bool) -> str:
+def _cause(base: Run, name: str, usual: Update, update: Update, in_survivor: bool, is_private: bool) -> str:
     """Return the fix for the value that has differed first after a fault."""
     is_rate = name in update.rates
+    # A lost best score only adds saves, whereas a counter also moves them.
+    saves_best = update.num_saves > usual.num_saves and usual in _evaluations(base)
     causes = (
         (is_rate and lacks_scheduler(update), advice.SCHEDULER),
+        (miscounts(base) and (is_rate or name in (BATCH, LATER)), advice.ITERATIONS),
         (name == BATCH and not update.has_loader, data_fix(usual)),
         (name == UNREGISTERED, advice.AVERAGE),
         (is_private, advice.METRIC),
         (_is_uncounted(update), advice.LOOP),
         (name in update.state and in_survivor, advice.COMMITTED),
         (is_rate, advice.COUNTER),
-        (name == SAVES, advice.BEST),
+        (name == SAVES, advice.BEST if saves_best else advice.COUNTER),
         (name == WEIGHTS and not any(".state." in one for one in update.state), advice.OPTIMIZER),
     )
     return next((fix for applies, fix in causes if applies), advice.HIDDEN)

@@ -14,6 +14,7 @@ from ftkit.lab.port.comparisons.common import (
     files_of,
     lacks_scheduler,
     lost_average,
+    miscounts,
     overlap,
     shared_samples,
     walk,
@@ -30,6 +31,8 @@ from ftkit.lab.port.records import (
 
 _ROUNDING = 1e-3
 """The tolerance against the reference, whose sums may have another order even if both scripts are exact."""
+_LEAST_CHANGE = 3e-4
+"""Below this relative change of the weights, the rounding of float32 would exceed that tolerance."""
 
 
 def check_reference(base: Run, reference: Run, repeated: Run) -> Iterator[Finding]:
@@ -56,7 +59,16 @@ def check_reference(base: Run, reference: Run, repeated: Run) -> Iterator[Findin
         text = f"all replicas draw the same random numbers from {listed(names)}, unlike the reference"
         yield Finding(Verdict.FAILED, text, advice.SEED)
     yield from _evaluation(base, reference)
+    if miscounts(base):
+        yield from compare_lengths(reference, base, advice.ITERATIONS)
+    yield from _training(base, reference, repeated)
+
+
+def _training(base: Run, reference: Run, repeated: Run) -> Iterator[Finding]:
+    """Compare the two scripts update by update."""
     noise, worst, num_rounded, is_comparable = Noise(), 0.0, 0, True
+    has_gradients = _has_averaged_gradients(reference)
+    leading = GRADIENTS if has_gradients else WEIGHTS
     for pairs in walk(base, reference, repeated, noise):
         for update, usual in pairs:
             yield from _inputs(base, usual, update, noise)
@@ -66,9 +78,13 @@ def check_reference(base: Run, reference: Run, repeated: Run) -> Iterator[Findin
                     Verdict.INCONCLUSIVE, "the scripts draw different batches, so the weights differ"
                 )
         for update, usual in pairs[:1] if is_comparable else ():
-            for name, value in update.trained.items():
-                found = error(usual.trained[name], value)
-                num_rounded += name == GRADIENTS and 0 < found < _ROUNDING / 100
+            if has_gradients:
+                errors = {name: error(usual.trained[name], value) for name, value in update.trained.items()}
+            else:
+                errors = {WEIGHTS: _error_of_change(reference, usual, update)}
+            for name, found in errors.items():
+                value = update.trained[name]
+                num_rounded += name == leading and 0 < found < _ROUNDING / 100
                 if found <= _ROUNDING or noise.allows(name, value, usual.trained[name]):
                     worst = max(worst, found)
                 elif num_rounded <= SOON or found >= GROSS:
@@ -78,25 +94,43 @@ def check_reference(base: Run, reference: Run, repeated: Run) -> Iterator[Findin
                     text = f"step {update.step}: {difference(name, usual.trained[name], value)}"
                     yield Finding(Verdict.INCONCLUSIVE, f"{text}, which rounding errors may have caused")
     verdict = Verdict.FAILED if repeated.length == base.length else Verdict.INCONCLUSIVE
-    yield from compare_lengths(
-        reference, base, advice.SIZE if base.updates[0, 0].has_loader else advice.LOADER, verdict
-    )
+    fix = advice.SIZE if base.updates[0, 0].has_loader else advice.LOADER
+    yield from compare_lengths(reference, base, fix, verdict)
+    if not has_gradients:
+        yield Finding(Verdict.NOT_COMPARED, "the gradients of the reference, whose optimizer averages them")
     if noise.too_large & {BATCH, GRADIENTS} or worst > LIMIT:
         yield Finding(Verdict.INCONCLUSIVE, "the gradients vary too much between two undisturbed runs")
     elif is_comparable and not reference.error:
-        text = (
-            f"reference: the rates, batches, random streams, gradients and weights, within {percent(worst)}"
-        )
+        results = ", gradients and weights" if has_gradients else " and changes of the weights"
+        text = f"reference: the rates, batches, random streams{results}, within {percent(worst)}"
         yield Finding(Verdict.COMPARED, text)
+
+
+def _has_averaged_gradients(reference: Run) -> bool:
+    """Return whether `.grad` holds the average. An optimizer that averages may leave anything there."""
+    return not any(
+        one.reduces_in_optimizer
+        or error(one.trained.get(GRADIENTS, ""), other.trained.get(GRADIENTS, "")) > _ROUNDING
+        for one, other in zip(reference.of_process(0), reference.of_process(1), strict=False)
+    )
+
+
+def _error_of_change(reference: Run, usual: Update, update: Update) -> float:
+    """Return the error of the weights, relative to their change since their optimizer's first update.
+
+    Relative to the weights themselves, any fine-tuning with a small rate would look right.
+    """
+    first = next(one for one in reference.of_process(0) if one.rates.keys() == usual.rates.keys())
+    ours, theirs = update.trained[WEIGHTS], usual.trained[WEIGHTS]
+    if first is usual:
+        return error(theirs, ours)
+    change = max(distance(first.trained[WEIGHTS], theirs), _LEAST_CHANGE * size(theirs))
+    return distance(theirs, ours) / (change or 1)
 
 
 def _evaluation(base: Run, reference: Run) -> Iterator[Finding]:
     """Check that the replicas do not all evaluate the part of the data that the reference gives to rank 0."""
-    runs = [
-        [*run.of_process(at), run.ends.get(at, Update())]
-        for run in (base, reference)
-        for at in (0, base.plan.ranks)
-    ]
+    runs = [run.with_end(at) for run in (base, reference) for at in (0, base.plan.ranks)]
     for ours, other, first, second in zip(*runs, strict=False):
         shared = ours.evaluated & other.evaluated
         if shared and shared <= first.evaluated - second.evaluated and second.evaluated - other.evaluated:
@@ -108,11 +142,14 @@ def _inputs(base: Run, usual: Update, update: Update, noise: Noise) -> Iterator[
     """Compare the rates and batches of the reference's update `usual` with the port's."""
     if update.batch[:1] != usual.batch[:1] and update.is_indexed and BATCH not in noise.too_large:
         yield failure(update, f"{BATCH} differs", advice.SAMPLER if update.has_loader else advice.LOADER)
+    # The port may use another class of optimizer, if that of the reference communicates.
+    planned = {name.rpartition("'s ")[2]: rate for name, rate in usual.rates.items()}
     for name, rate in update.rates.items():
-        if (expected := usual.rates.get(name, "absent")) != rate:
+        if (expected := planned.get(name.rpartition("'s ")[2], "absent")) != rate:
             yield from lost_average(base, update, text := difference(name, expected, rate), noise)
-            fix = advice.SCHEDULER if update.index and lacks_scheduler(update) else advice.SIZE
-            yield failure(update, text, fix if name in usual.rates else "")
+            other = advice.ITERATIONS if update.miscounts else advice.SIZE
+            fix = advice.SCHEDULER if update.index and lacks_scheduler(update) else other
+            yield failure(update, text, "" if expected == "absent" else fix)
     if len(update.batch) != len(usual.batch) and update.index == 0:
         text = f"the number of inputs is {len(update.batch)} instead of {len(usual.batch)}"
         yield failure(update, text, advice.WORLD_SIZE)
@@ -127,7 +164,8 @@ def _other_gradient(
     if update.index == 0 and error(usual.trained[WEIGHTS], update.trained[WEIGHTS]) > 5 * GROSS:
         yield failure(update, "the initial weights differ", advice.MODEL_SEED)
     yield from lost_average(base, update, text, noise)
-    if abs(size(ours) - size(theirs)) > 0.9999 * distance(ours, theirs) and update.index == 0:
+    is_multiple = abs(size(ours) - size(theirs)) > 0.9999 * distance(ours, theirs)
+    if is_multiple and name == GRADIENTS and update.index == 0:
         yield failure(
             update,
             f"{name} is {size(ours) / (size(theirs) or 1):.3g} times the reference's",

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from ftkit.lab.port import advice
 from ftkit.lab.port.comparisons.common import (
     equal_streams,
+    miscounts,
     private_values,
     samples_by_epoch,
     shared_samples,
@@ -25,7 +26,8 @@ from ftkit.lab.port.records import (
 def check_alone(base: Run) -> Iterator[Finding]:
     """Check the undisturbed run by itself."""
     ranks = base.plan.ranks
-    first, second = ([*base.of_process(at), base.ends.get(at, Update())] for at in (0, ranks))
+    first, second = (base.with_end(at) for at in (0, ranks))
+    yield from _loops(base)
     is_shared = False
     for one, other in zip(first, second, strict=False):
         for path in one.written.keys() & other.written.keys():
@@ -59,6 +61,19 @@ def check_alone(base: Run) -> Iterator[Finding]:
         yield Finding(Verdict.COMPARED, "undisturbed: the replicas' samples in an epoch")
     elif first[0].has_loader and base.plan.groups > 1:
         text = "the replicas' samples in an epoch, because they do not return unchanged, once per epoch"
+        yield Finding(Verdict.NOT_COMPARED, text)
+
+
+def _loops(base: Run) -> Iterator[Finding]:
+    updates = base.with_end(0)
+    if passes := [update for update in updates if update.divides_evaluation]:
+        text = "a prepared loader has divided its batches in a pass without training"
+        # Otherwise that pass may collect the training data, as the rollouts of PPO do.
+        if any(update.num_draws and not update.divides_evaluation for update in updates[1:-1]):
+            yield failure(passes[0], text, advice.VALIDATION)
+        yield Finding(Verdict.NOT_COMPARED, f"{text}; if that pass validates, {advice.VALIDATION}")
+    if miscounts(base):
+        text = 'the number of iterations, because manager.steps() counts updates without count="iterations"'
         yield Finding(Verdict.NOT_COMPARED, text)
 
 
