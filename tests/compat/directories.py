@@ -1,4 +1,4 @@
-"""Record what ftkit itself stores for a job: its `checkpoint_dir`, its journals and its etcd keys.
+"""Record what ftkit itself stores for a job: checkpoints, snapshots, events, journals and etcd keys.
 
 The programs of `programs.py` need no change to use a `checkpoint_dir`, and this file adds two more. Two
 replicas write each directory, and one process resumes from it. `loaders.py` adds each kind of loader. To
@@ -17,12 +17,14 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from unittest import mock
 
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 import ftkit
+from ftkit.checkpoint.parts import Parts
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
 from tests.compat import loaders, programs
@@ -116,6 +118,50 @@ run({kind!r})
 """
 
 
+CRASHING = """
+import itertools, os, sys, time, torch
+from tests.compat.directories import Net, run
+steps = itertools.count()
+def before_forward(module, _):
+    if isinstance(module, Net):
+        time.sleep(0.5)
+        if next(steps) == 5:
+            os.kill(os.getpid(), 9) if sys.argv[1] == "kill" else {}["label"]
+torch.nn.modules.module.register_module_forward_pre_hook(before_forward)
+run("frozen")
+"""
+SNAPSHOTS = {
+    "FTKIT_CHECKPOINT_DIR": "checkpoints",
+    "FTKIT_SNAPSHOT_DIR": "snapshots",
+    "FTKIT_SNAPSHOT_INTERVAL": "0.01",
+    "FTKIT_REPLICA_ID": "a",
+    "FTKIT_LEASE_TTL": "20",
+}
+
+
+def parts_in(folder):
+    """Return where a program in the working directory `folder` keeps its snapshots."""
+    return Parts(str(folder / "snapshots"), str((folder / "checkpoints").resolve()), "a").root
+
+
+def record_crashes(stored, etcd):
+    """Store what a replica leaves after two failures, its report, and the result of resuming from it."""
+    env = SNAPSHOTS | {"FTKIT_ETCD": etcd.url, "FTKIT_JOB": f"{stored.parent.name}-crashes"}
+    with tempfile.TemporaryDirectory() as scratch, mock.patch.dict(os.environ, env, PYTHONPATH=str(ROOT)):
+        os.chdir(scratch)
+        for how in ("raise", "kill"):  # The keeper shares the pipes, so this also waits for its last events.
+            subprocess.run([sys.executable, "-c", CRASHING, how], capture_output=True, check=False)
+        shutil.copytree("checkpoints", stored / "checkpoints")
+        shutil.copytree(parts_in(Path(scratch)), stored / "parts")
+        expected = {
+            "folder": Parts("", "s3://bucket/run", "a").root.name,
+            "report": json.loads(subprocess.check_output([*FTKIT, "report", "--json", "checkpoints"])),
+            "resumed": run("frozen"),
+        }
+        (stored / "expected.json").write_text(json.dumps(expected) + "\n")
+        os.chdir(ROOT)
+
+
 def record_job(release, etcd):
     """Store the journals of a job, and the last value of each etcd key that it has had."""
     keys = {}
@@ -131,7 +177,7 @@ def record_job(release, etcd):
                 found = (
                     item for item in client.list("/ftkit/stored/")[0] if "/timeline-log/" not in item.key
                 )
-                keys |= {item.key: json.loads(item.value) for item in found}
+                keys |= {item.key: json.loads(item.value) for item in found if item.value}
     assert job.returncode == 0
     keys["/ftkit/stored/config"]["token"] = "example"
     (release / "etcd.json").write_text(json.dumps(keys, indent=1, sort_keys=True) + "\n")
@@ -140,8 +186,10 @@ def record_job(release, etcd):
 if __name__ == "__main__":
     release = Path(sys.argv[1]).resolve()
     with tempfile.TemporaryDirectory() as data, EtcdServer(data_dir=Path(data, "etcd")) as server:
-        for name in sys.argv[2:] or ["job", *KINDS]:
+        for name in sys.argv[2:] or ["job", "crashes", *KINDS]:
             if name == "job":
                 record_job(release, server)
+            elif name == "crashes":
+                record_crashes(release / name, server)
             else:
                 record_directory(release / "directories" / name, server)

@@ -232,6 +232,9 @@ def job_outputs():
             stored = str(Path(__file__).parent / "checkpoint_formats/1")
             for action, *more in (("list",), ("verify",), ("export", f"{folder}/model")):
                 yield from fields(f"checkpoint-{action}", output_here("checkpoint", action, stored, *more))
+        if "flag ftkit report --json" in offered:
+            stored = str(Path(__file__).parent / "released/c038b4f/crashes/checkpoints")
+            yield from fields("report", output_here("report", stored))
     yield from fields(
         "verify", output_here("verify", str(Path(__file__).parent / "released/b0f53a6/journal"))
     )

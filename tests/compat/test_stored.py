@@ -1,4 +1,4 @@
-"""Checkpoints, journals and etcd keys that a release has written still open."""
+"""Checkpoints, snapshots, event logs, journals and etcd keys that a release has written still open."""
 
 import json
 import shutil
@@ -8,6 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from ftkit.checkpoint.parts import Parts
 from ftkit.cli.main import main
 from ftkit.etcd.client import Etcd, EtcdSettings
 from tests.compat import directories
@@ -16,6 +17,7 @@ from tests.compat.programs import KINDS
 RELEASES = sorted((Path(__file__).parent / "released").iterdir())
 CHECKPOINTS = sorted(path.parent for release in RELEASES for path in release.glob("*/resumed.json"))
 DIRECTORIES = sorted(path for release in RELEASES for path in release.glob("directories/*"))
+CRASHES = sorted(path for release in RELEASES for path in release.glob("crashes"))
 
 
 def require_recorded_result(found, stored):
@@ -60,7 +62,40 @@ def test_a_checkpoint_dir_is_verified_and_exported_as_in_the_release_that_wrote_
     torch.testing.assert_close(load_file(tmp_path / "model"), expected, rtol=0, atol=0)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("stored", CRASHES, ids=lambda path: path.parent.name)
+def test_a_snapshot_resumes_as_in_the_release_that_wrote_it(stored, tmp_path, monkeypatch, etcd_url):
+    """The stored checkpoint is older, so a resume from it would train on more samples."""
+    expected = json.loads((stored / "expected.json").read_text())
+    assert Parts("", "s3://bucket/run", "a").root.name == expected["folder"]
+    shutil.copytree(stored / "checkpoints", tmp_path / "checkpoints")
+    lock = tmp_path / "checkpoints/owner.json"  # It must have expired, whatever this machine's clock says.
+    lock.write_text(json.dumps(json.loads(lock.read_text()) | {"time": 0.0}))
+    shutil.copytree(stored / "parts", directories.parts_in(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    job = {"FTKIT_ETCD": etcd_url, "FTKIT_JOB": expected["report"]["job"]}
+    for name, value in (directories.SNAPSHOTS | job).items():
+        monkeypatch.setenv(name, value)
+    weights = pytest.approx(expected["resumed"]["weights"], abs=1e-5)
+    assert directories.run("frozen") == expected["resumed"] | {"weights": weights}
+
+
+@pytest.mark.parametrize("stored", CRASHES, ids=lambda path: path.parent.name)
+def test_an_event_log_tells_what_it_told_in_the_release_that_wrote_it(stored, capsys):
+    """The restart of a job's only group was a row of its own, and is now part of its fault's cost."""
+    then = json.loads((stored / "expected.json").read_text())["report"]
+    assert main(["report", "--json", str(stored / "checkpoints")]) == 0
+    now = json.loads(capsys.readouterr().out)
+    for field in then.keys() - {"faults", "hosts"}:
+        assert now[field] == then[field], field
+    assert [fault["kind"] for fault in now["faults"]] == ["exception", "crash"]
+    assert now["faults"][0]["cost_s"] == sum(fault["cost_s"] for fault in then["faults"]) > 0
+    for old, new in zip([f for f in then["faults"] if f["replica"]], now["faults"], strict=True):
+        assert all(new[field] == old[field] for field in old.keys() - {"cost_s"})
+
+
 def test_each_kind_of_checkpoint_is_stored():
+    assert CRASHES
     assert {path.name for path in CHECKPOINTS} == set(KINDS)
     assert {path.name for path in DIRECTORIES} == set(directories.KINDS)
 

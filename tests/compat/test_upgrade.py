@@ -1,6 +1,7 @@
 """Replicas of each recent release and of this checkout meet in one job and one etcd."""
 
 import contextlib
+import json
 import os
 import subprocess
 import sys
@@ -14,10 +15,10 @@ from torch.distributed import TCPStore
 from ftkit.core.model import SCHEMA
 from tests.transport.test_pg import make_groups, member_of, size_of, state
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASES = {"e9cf8c2": 1, "9f824d5": 2, "bb7f926": 3, "ed0db5e": 4}
+RELEASES = {"e9cf8c2": 1, "9f824d5": 2, "bb7f926": 3, "ed0db5e": 4, "c038b4f": 5}
 """The releases that are tested, with their protocol versions."""
 *OLDER, LAST = RELEASES
 
@@ -87,6 +88,7 @@ def start(tmp_path, etcd_url, job, fork_server):
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 text=True,
+                pipesize=1 << 20,  # A replica keeps printing while the test waits for another to start.
             )
             stack.enter_context(process)
             stack.callback(process.kill)
@@ -139,6 +141,20 @@ def upgrade_with_a_full_restart(release, start):
     is_first = RELEASES[release.name] == 1
     assert (f"schema is 1 here and {SCHEMA} in the job" if is_first else "stop all replicas") in error
     assert new.poll() is None
+
+
+@pytest.mark.parametrize("release", ["c038b4f"], indirect=True)
+def test_a_release_reads_the_records_of_a_failure_of_this_checkout(release, start, etcd_url, job):
+    """Its replicas need the proof of death, and its commands may watch a newer job."""
+    start("a", ROOT, TRAINER.replace("time.sleep(0.05)", "raise KeyError")).communicate()
+    env = {**os.environ, "PYTHONPATH": str(release), "FTKIT_ETCD": etcd_url, "FTKIT_JOB": job}
+
+    def output(command):
+        words = [sys.executable, "-m", "ftkit", command, "--json"]
+        return json.loads(subprocess.check_output(words, cwd=release, env=env))
+
+    assert "raised KeyError" in output("status")["departed"][0]
+    assert "exception" in [fault["kind"] for fault in output("report")["faults"]]
 
 
 PEER = """
