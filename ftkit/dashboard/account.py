@@ -287,6 +287,8 @@ class _Story:
         best = self._verdicts.get(who, event)
         failure = Failure(Kind.LEFT) if best.kind == "left" else failure_of(best.failure, best.text)
         has_left = failure.kind is Kind.LEFT
+        if has_left and who in self._failures:  # The launcher has stopped the remaining ranks.
+            return
         exits = self._departures if has_left else self._failures
         if who not in exits:
             kind = "exception" if failure.kind in _EXCEPTIONS else failure.kind.value

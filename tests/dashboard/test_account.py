@@ -105,6 +105,10 @@ def test_departures_and_joiners_that_must_wait_are_no_faults() -> None:
     assert faults(planned, own(12, "exit", "b1"), quorum(13, 3, "a1"), again) == [("b", "crash")]
 
 
+def test_the_ranks_that_are_stopped_after_a_failure_are_no_departure() -> None:
+    assert not told(own(11, "exit", "b1", "raised KeyError"), own(11.1, "left", "b1")).departures
+
+
 def test_an_etcd_outage_is_one_fault_that_blames_no_host() -> None:
     outage = told(own(11, "etcd", "a1"), own(11.5, "etcd", "b1"), own(30, "etcd", "b1"))
     assert [(f.replica, f.others) for f in outage.faults] == [("a", ["b"]), ("b", [])]
