@@ -10,9 +10,13 @@ from ftkit.checkpoint.manifest import step_of
 
 KEEP_EVERY: Final = "keep_every"
 """The key under which a manifest's `info` holds the setting `checkpoint_keep_every`."""
+SPANS_S: Final = (60, 600, 3600)
+"""How far back a job with frequent checkpoints can go, roughly. Each span keeps up to two checkpoints."""
 
 
-def expendable(catalog: Catalog, keep: int, keep_every: int, lineage: Lineage | None) -> dict[str, list[str]]:
+def expendable(
+    catalog: Catalog, keep: int, keep_every: int, lineage: Lineage | None, *, keeps_older: bool = False
+) -> dict[str, list[str]]:
     """Return the files that may be deleted in order to keep only the newest `keep` good checkpoints.
 
     The result maps each folder to a list of file names. With a `lineage`, it names only what that lineage
@@ -29,6 +33,7 @@ def expendable(catalog: Catalog, keep: int, keep_every: int, lineage: Lineage | 
     if newest is None:
         return {}
     surplus, milestones = _surplus(owned, keep) if keep else [], _milestones(owned, keep_every)
+    milestones |= _way_back(owned) if keeps_older else set()
     old = [one.name for one in reversed(surplus) if one.step <= newest and one.name not in milestones]
     abandoned = [
         name
@@ -50,6 +55,15 @@ def _surplus(checkpoints: list[Checkpoint], keep: int) -> list[Checkpoint]:
     end = good[keep - 1] + 1 if keep <= len(good) else len(checkpoints)
     non_finite = [one for one in checkpoints[:end] if one.non_finite]
     return [*non_finite[max(1, keep - len(good)) :], *checkpoints[end:]]
+
+
+def _way_back(checkpoints: list[Checkpoint]) -> set[str]:
+    """Return the first good checkpoint of the last two minutes that have one, and likewise for each span."""
+    names: set[str] = set()
+    for span_s in SPANS_S:
+        first = {one.time // span_s: one.name for one in checkpoints if one.is_good}  # The oldest comes last.
+        names.update([*first.values()][:2])
+    return names
 
 
 def _milestones(checkpoints: list[Checkpoint], keep_every: int) -> set[str]:

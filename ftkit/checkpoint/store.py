@@ -342,6 +342,7 @@ class CheckpointStore:
         keep: int,
         *,
         keep_every: int = 0,
+        keeps_older: bool = False,
         lineage: Lineage | None = None,
         allowed: Callable[[], bool] = lambda: True,
     ) -> None:
@@ -352,11 +353,12 @@ class CheckpointStore:
         did not write are never deleted. With a `lineage`, neither are checkpoints that it does not own.
 
         Milestones remain too. A milestone is the first good checkpoint at or after a multiple of `keep_every`
-        steps.
+        steps. With `keeps_older`, so do up to six that reach back about a minute, ten minutes and an hour.
 
         `allowed` is called before each deletion. If it returns False, nothing more is deleted.
         """
-        self._delete(expendable(Catalog(self._storage, brief=True), keep, keep_every, lineage), allowed)
+        catalog = Catalog(self._storage, brief=True)
+        self._delete(expendable(catalog, keep, keep_every, lineage, keeps_older=keeps_older), allowed)
 
     def discard(self, name: str) -> None:
         """Delete the files of an unfinished checkpoint that has been given up. Storage errors are ignored."""

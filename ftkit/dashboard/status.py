@@ -122,6 +122,8 @@ class CheckpointSummary(msgspec.Struct, frozen=True, kw_only=True):
     """Why the last attempt to write a checkpoint has failed, or an empty string."""
     non_finite: bool = False
     """Whether the checkpoint has NaN or infinite values which show that training has failed."""
+    interval_s: float | None = None
+    """The interval that `checkpoint_interval="auto"` has chosen, or None without that setting."""
     snapshot_step: int | None = None
     """The step of the newest snapshot that a running replica group has taken."""
     snapshot_time: float | None = None
@@ -325,6 +327,7 @@ def _checkpoint(job: Job, members: tuple[Member, ...], wall: float) -> Checkpoin
         age_s=age_s,
         error=error,
         non_finite=newest.non_finite,
+        interval_s=newest.interval_s,
         snapshot_step=snapshot.step,
         snapshot_time=snapshot.time or None,
     )

@@ -147,6 +147,7 @@ def _fault(fault: Fault) -> tuple[str, ...]:
 def newest_checkpoint(checkpoint: CheckpointSummary, now: float, *, local: bool) -> str:
     """Describe the newest checkpoint, and the error if the last attempt to write one has failed."""
     found = f"{'round' if local else 'step'} {checkpoint.step}, {ago(now, checkpoint.time)}"
+    found += f"; automatic interval: {checkpoint.interval_s:.0f} s" if checkpoint.interval_s else ""
     found += "; its state is not finite (NaN or infinity)" if checkpoint.non_finite else ""
     if checkpoint.snapshot_step is not None:
         found += f"; newest snapshot: step {checkpoint.snapshot_step}, {ago(now, checkpoint.snapshot_time)}"

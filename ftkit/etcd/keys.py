@@ -107,6 +107,8 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the checkpoint has NaN or infinite values which show that training has failed."""
     token: int = 0
     """The token with which the job had locked the directory when it wrote this record."""
+    interval_s: float | None = None
+    """The interval that `checkpoint_interval="auto"` has chosen, or None without that setting."""
 
 
 KINDS: dict[str, type] = {

@@ -67,6 +67,7 @@ class CheckpointStatus:
                     directory=report.directory,
                     non_finite=report.non_finite,
                     token=report.token,
+                    interval_s=report.interval_s,
                 )
             )
 

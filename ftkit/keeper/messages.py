@@ -264,6 +264,8 @@ class CheckpointReport(msgspec.Struct, frozen=True, kw_only=True, tag="checkpoin
     """Whether the state in the newest checkpoint is not finite."""
     token: int = 0
     """The token of the job's lock on the directory."""
+    interval_s: float | None = None
+    """The interval that `checkpoint_interval="auto"` has chosen, or None without that setting."""
     failed_step: int | None = None
     """The step whose checkpoint has failed with `error`."""
     publishes: bool = False

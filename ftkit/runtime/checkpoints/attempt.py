@@ -24,6 +24,7 @@ from ftkit.checkpoint.lineage import Lineage
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore, Receipt
 from ftkit.config import Settings
+from ftkit.core.checkpoints import AUTO
 from ftkit.core.model import Quorum, QuorumMember, Version
 from ftkit.errors import CheckpointError
 from ftkit.runtime.checkpoints.claim import Claim
@@ -180,6 +181,8 @@ class Attempt:
             self._store.prune(
                 settings.checkpoint_keep,
                 keep_every=settings.checkpoint_keep_every,
+                # A user who keeps fewer checkpoints than the default is short of space.
+                keeps_older=settings.checkpoint_interval == AUTO and settings.checkpoint_keep >= 3,
                 lineage=lineage,
                 allowed=self._is_allowed,
             )

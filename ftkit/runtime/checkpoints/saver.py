@@ -424,5 +424,6 @@ class Saver:
                 directory=self._directory.store.location,
                 token=self._directory.claim.token,
                 publishes=publishes,
+                interval_s=self._schedule.auto.interval_s if self._schedule.auto else None,
             )
         )

@@ -280,9 +280,11 @@ def test_the_survivor_saves_alone_if_a_writer_dies_during_the_exit(run: Job) -> 
     assert run.steps() == [last_step(groups)]
 
 
-def test_a_job_chooses_its_interval_by_itself(run: Job) -> None:
+def test_a_job_chooses_its_interval_by_itself(run: Job, capsys: pytest.CaptureFixture[str]) -> None:
     groups = run.start(2, *ENDLESS, checkpoint_every=10**6, checkpoint_interval="auto")
     run.cluster.wait(lambda: len(run.steps()) > 1, "two checkpoints", groups)
+    main(["status", "--etcd", run.etcd_url, "--job", run.cluster.env["FTKIT_JOB"]])
+    assert "automatic interval: " in capsys.readouterr().out
 
 
 def test_the_survivors_take_the_next_checkpoint_when_a_writer_dies(run: Job) -> None:
