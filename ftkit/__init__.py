@@ -83,6 +83,8 @@ _install_old_modules()
 # A launcher sets this variable. It is removed, so that the script's child processes start no keeper.
 if os.environ.pop("FTKIT_KEEPER_AHEAD", ""):
     importlib.import_module("ftkit.keeper.spawn").spawn_ahead()
+if "FTKIT_LAUNCH_NEWS" in os.environ:  # A launcher's rank may start loader workers before it has a manager.
+    importlib.import_module("ftkit.runtime.loader_workers").shield_workers()
 
 
 def __getattr__(name: str) -> object:

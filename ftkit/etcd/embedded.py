@@ -352,6 +352,17 @@ class Embedded:
             self._stop()
             shutil.rmtree(self.data_dir / "data", ignore_errors=True)
 
+    def keep_running(self) -> None:
+        """Restart the server with its data whenever it dies, until this context has ended.
+
+        A shutdown signals the server too, but the replicas need it for their last checkpoint.
+        """
+        while self._users is not None:
+            with contextlib.suppress(OSError, EtcdUnavailable), self._locked():
+                if self._users is not None and (known := self._known()) and not self._is_alive(known):
+                    self._start(known)
+            time.sleep(0.5)
+
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:
         """Hold the lock that lets one process at a time start or stop the server."""

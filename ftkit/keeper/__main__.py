@@ -24,6 +24,7 @@ from ftkit.etcd.settings import etcd_settings
 from ftkit.keeper.keeper import Keeper
 from ftkit.keeper.messages import StartReply, StartRequest
 from ftkit.telemetry.logs import Origin, PlainFormatter, use_json
+from transport.threads import start_daemon
 
 logger = logging.getLogger(__name__)
 
@@ -73,6 +74,7 @@ def _reachable(settings: Settings) -> Iterator[Settings]:
         yield settings
         return
     with Embedded() as embedded:
+        start_daemon("ftkit-etcd", embedded.keep_running)
         yield settings.replace(etcd=",".join(embedded.endpoints))
 
 

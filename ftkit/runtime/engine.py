@@ -76,7 +76,7 @@ from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.reporting import start_reporting
 from ftkit.runtime.shared_signals import SharedSignals
-from ftkit.runtime.sigterm import install_sigterm
+from ftkit.runtime.sigterm import discard_unread_output, install_sigterm
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.untrained import mark_untrained
 from ftkit.runtime.step.standing import Standing
@@ -136,10 +136,11 @@ class Engine:
             before_thread_pools_close(_shut_down_early, weakref.ref(self), running_script())
 
     def handle_sigterm(self) -> None:
-        """Leave the job at the next step boundary when SIGTERM arrives."""
+        """Leave the job at the next step boundary when SIGTERM or SIGHUP arrives."""
 
-        def notify() -> None:
-            self.step.signalled = "SIGTERM"
+        def notify(name: str = "SIGTERM") -> None:
+            discard_unread_output()
+            self.step.signalled = self.step.signalled or name
             self.mailbox.wake()
 
         def save() -> None:

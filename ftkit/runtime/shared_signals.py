@@ -19,10 +19,9 @@ from functools import partial
 from types import FrameType
 from typing import NoReturn
 
-Handler = Callable[[int, FrameType | None], object]
+from ftkit.runtime.sigterm import is_second_request
 
-_DUPLICATE_S = 1.0
-"""Signals within this many seconds count as one notice."""
+Handler = Callable[[int, FrameType | None], object]
 
 
 class SharedSignals:
@@ -68,7 +67,7 @@ class SharedSignals:
         """Leave the job before `act` runs. After a second notice, or in a forked child, it runs at once."""
         if self._postponed is None:
             self._postponed, self._asked_at = act, time.monotonic()
-        if os.getpid() == self._pid and self._trains() and time.monotonic() < self._asked_at + _DUPLICATE_S:
+        if os.getpid() == self._pid and self._trains() and not is_second_request(self._asked_at):
             self._leave()
         else:
             self.resume()

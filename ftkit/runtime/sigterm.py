@@ -1,10 +1,10 @@
-"""Turn SIGTERM, such as the preemption notice of a spot instance, into a graceful exit."""
+"""Turn SIGTERM and SIGHUP, such as the preemption notice of a spot instance, into a graceful exit."""
 
 from __future__ import annotations
 
 import atexit
-import math
 import os
+import select
 import signal
 import threading
 import time
@@ -12,39 +12,60 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from types import FrameType
 
+from ftkit.config.settings import launch_pipe
+from ftkit.runtime.loader_workers import SHUTDOWN_SIGNALS, shield_workers
 
-def install_sigterm(notify: Callable[[], None], opened: ExitStack) -> None:
-    """Install a SIGTERM handler that calls `notify`. Closing `opened` removes the handler.
 
-    Nothing is installed if the script already has its own handler.
+def is_second_request(asked_at: float) -> bool:
+    """Return whether a signal asks this process to end at once, given the time of the first one.
+
+    Signals within one second count as one request. Under a launcher all of them do, because both a shutdown
+    and the launcher send one, and the launcher has SIGKILL for a rank that takes too long.
+    """
+    return time.monotonic() > asked_at + 1.0 and not launch_pipe()[0]
+
+
+def install_sigterm(notify: Callable[[str], None], opened: ExitStack) -> None:
+    """Install handlers that call `notify` with the signal's name. Closing `opened` removes them.
+
+    A signal is left alone if the script has its own handler for it, or ignores it, as under `nohup`.
     """
     if threading.current_thread() is not threading.main_thread():
         return
-    if signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
-        return  # The script has installed its own handler.
+    shield_workers()
+    asked_at: dict[int, float] = {}
 
-    asked_at = math.inf
-
-    def leave(signum: int, frame: FrameType | None) -> None:
-        nonlocal asked_at
-        now = time.monotonic()
-        asked_at = min(asked_at, now)
-        # Signals within one second count as one request, because systemd and the launcher may both send it.
-        if now > asked_at + 1.0:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            os.kill(os.getpid(), signal.SIGTERM)  # A second request terminates the process immediately.
+    def leave(number: int, frame: FrameType | None) -> None:
+        if is_second_request(asked_at.setdefault(number, time.monotonic())) and number == signal.SIGTERM:
+            signal.signal(number, signal.SIG_DFL)
+            os.kill(os.getpid(), number)
             return
-        notify()
+        notify(signal.Signals(number).name)
 
-    def forget() -> None:
-        """Restore the default handler, unless this process is already exiting because of SIGTERM."""
+    def forget(number: int) -> None:
+        """Restore the default handler, unless this process is already exiting because of a signal."""
         on_main = threading.current_thread() is threading.main_thread()
-        if not on_main or signal.getsignal(signal.SIGTERM) is not leave:
+        if not on_main or signal.getsignal(number) is not leave:
             return
-        if asked_at == math.inf:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        else:  # Otherwise a duplicate signal during interpreter shutdown would change the exit code.
-            atexit.register(signal.signal, signal.SIGTERM, signal.SIG_IGN)
+        if asked_at:  # Otherwise a duplicate signal during interpreter shutdown would change the exit code.
+            atexit.register(signal.signal, number, signal.SIG_IGN)
+        else:
+            signal.signal(number, signal.SIG_DFL)
 
-    signal.signal(signal.SIGTERM, leave)
-    opened.callback(forget)
+    for number in SHUTDOWN_SIGNALS:
+        if signal.getsignal(number) is signal.SIG_DFL:
+            signal.signal(number, leave)
+            opened.callback(forget, number)
+
+
+def discard_unread_output() -> None:
+    """Redirect each standard stream whose reader has gone, such as a terminal or `tee`, to /dev/null.
+
+    A shutdown ends those readers too, and the script's next `print` would then raise an error.
+    """
+    poll = select.poll()
+    for descriptor in (1, 2):
+        poll.register(descriptor, 0)
+    for descriptor, _ in poll.poll(0):
+        with open(os.devnull, "wb") as nowhere:
+            os.dup2(nowhere.fileno(), descriptor)
