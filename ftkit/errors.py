@@ -109,7 +109,7 @@ class CheckpointTooNew(CheckpointError):
 
 
 class Left(SystemExit):
-    """This replica group has left the job gracefully, after a drain request or SIGTERM.
+    """This replica group has left the job gracefully, after a drain request, SIGTERM or SIGHUP.
 
     This is a SystemExit with code 0, so a script that does not catch it exits successfully.
 
@@ -117,7 +117,10 @@ class Left(SystemExit):
     That checkpoint deletes no older one. If only this replica leaves, its peers may have to wait while it
     writes the whole state. The replica saves only at its next step in these cases:
 
-    * The weights have changed since the last step, for example to a moving average.
+    * Weights of which ftkit has no copy have changed since the last step, for example to a moving average.
+      When the tail of an epoch or a `Trainer`'s validation begins, ftkit copies up to 16 MiB of the trained
+      models and optimizers to host memory, up to 1 GiB of other tensors, and each tensor that an earlier tail
+      or validation of this process has left changed.
     * Some of its ranks do not validate, or they never reach a batch within a second of each other.
     * A step is unfinished, for example because gradients have been accumulated.
     * The script's own loop never calls a model that ftkit wraps or that is in `state`, outside of compiled
@@ -127,7 +130,7 @@ class Left(SystemExit):
     With DiLoCo and LocalSGD, ftkit does not save during a validation. Call `manager.save_checkpoint()` and
     `sync()` before a long one.
 
-    After a resume from such a checkpoint, the random numbers may differ from those of an undisturbed run. A
+    After a resume from such a checkpoint, global random numbers may differ from an undisturbed run's. A
     loop without `manager.epochs` or a `Trainer` may skip the code between the validation and the next step
     once. When Lightning repeats the end of the epoch, ftkit restores the values of `self.log`, but not
     torchmetrics or lists of outputs. It logs a hook that fails for that reason, and continues. Hugging Face

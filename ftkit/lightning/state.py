@@ -17,6 +17,7 @@ from ftkit.frameworks.torch_inside import host_copy, remember_members
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import progress
 from ftkit.lightning.attributes import ChangedAttributes
+from ftkit.manager import adapter_interface
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
 
@@ -97,8 +98,12 @@ class SharedState:
             **save_place(self._trainer, clone=lambda part: part),  # a callback may hold a whole model
             "attributes": self.attributes.save(),
         }
+        runtime = adapter_interface(self._strategy.manager)
         with patched(self, _before_validation=before):
-            return run()
+            self.pause_validation(runtime.begin_validation)
+            found = run()
+        runtime.end_validation()
+        return found
 
     def pause_validation(self, save: Callable[[], None]) -> None:
         """Call `save`, which may write a checkpoint that resumes at the start of the running validation."""

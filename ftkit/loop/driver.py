@@ -173,6 +173,7 @@ class Loops(Feature):
         if self._saved_after_break:  # Until now, the script might have meant to stop within the epoch.
             self.warn(_SAVED_AFTER_BREAK)
         self._before_waiting = self._saved = None
+        self._state.rewind.end()
         self._last_tail_numbers, self._tail_numbers = self._tail_numbers, {}
         self.epoch_loaders.end_epoch()
         for callback in self.on_epoch:
@@ -362,7 +363,12 @@ class Loops(Feature):
 
     def _end_data(self, name: str) -> None:
         self._carry_out(self.script.take_back())
-        self._carry_out(self.script.end_data(name, is_rehearsal=self._is_rehearsal))
+        actions = self.script.end_data(name, is_rehearsal=self._is_rehearsal)
+        self._carry_out(actions)
+        settings = self._step.quorums.settings
+        may_repeat = settings.checkpoint_dir or not (settings.alone or self._step.passes.has_framework)
+        if Do.MARK_TAIL in actions and may_repeat and not (self._is_rehearsal or self._driver.is_local):
+            self._state.rewind.mark(lambda: self.script.has_tail_mark and "stage" in self._position())
 
     def break_out(self) -> None:
         """Record that the script has broken out of a data loop, possibly after a failed step."""
@@ -445,6 +451,7 @@ class Loops(Feature):
         if self.script.iteration is not None:
             self._step.passes.turns.commit(self.script.iteration)
         self._mark = self._tail_mark = Savepoint()  # The copies may be large.
+        self._state.rewind.clear()
         self._saved_after_break = False
         is_outdated = self._read_before_join and self.script.num_commits == 2 < self._driver.current_step()
         if is_outdated and self._watch.is_own() and not self._driver.is_local:
@@ -459,12 +466,18 @@ class Loops(Feature):
 
     # -- the replicated state --------------------------------------------------------------------------
 
+    def _position(self, *, is_replicated: bool = True) -> dict[str, Any]:
+        """Return the job's position. A framework's script repeats only a tail that a notice has interrupted.
+
+        `is_replicated` is False for the script's own checkpoints, which hold its objects as they are.
+        """
+        repeats = not self._step.passes.has_framework or (is_replicated and self._state.rewind.is_interrupted)
+        return self.script.position(has_finished=self._driver.has_finished, skips_tail=not repeats)
+
     def save_entries(self) -> Mapping[str, object]:
         """Return the position in the loops, with what a receiver needs to continue within the epoch."""
         script = self.script
-        found = script.position(
-            has_finished=self._driver.has_finished, skips_tail=self._step.passes.has_framework
-        )
+        found = self._position(is_replicated=self._state.in_callback)
         optional: dict[str, object] = {"last_tail": self._last_tail_numbers}
         optional["renews_loaders"] = self.epoch_loaders.were_used
         optional["updates"] = script.num_iterations and [*self._step.passes.turns.lengths]

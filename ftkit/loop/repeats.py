@@ -62,7 +62,7 @@ def without_new_groups(state: StateRegistry, *, only_known: bool = False) -> Ite
 @contextmanager
 def undone(state: StateRegistry) -> Iterator[None]:
     """Restore the script's objects after the block."""
-    parts = _script_parts(state)
+    parts = state.script_parts()
     tensors = [*plain_tensors(tensors_in(parts))]
     sizes = sorted(tensor.nbytes for tensor in tensors)
     totals = zip(sizes, accumulate(sizes), strict=True)
@@ -71,14 +71,7 @@ def undone(state: StateRegistry) -> Iterator[None]:
     before = Savepoint(on_host=True).add(parts, state.load_parts, below=limit)
     sketches = [*map(sketch, large)]
     yield
-    if not before.equals(_script_parts(state)):
+    if not before.equals(state.script_parts()):
         before.restore()
     if not all(map(torch.equal, map(sketch, large), sketches)):
         logger.warning(_TOO_LARGE)
-
-
-def _script_parts(state: StateRegistry) -> dict[str, object]:
-    """Return the state without the position in the loops and the data, which the script does not change."""
-    return {
-        name: part for name, part in state.save().items() if name != "ftkit" and name not in state.positions
-    }

@@ -145,6 +145,9 @@ class Feature:
 
     # -- at any time, and at the exit --------------------------------------------------------------------
 
+    def on_validation(self) -> None:
+        """Act before a validation that an adapter repeats after a resume."""
+
     def on_validation_batch(self) -> None:
         """Act before a validation batch that an adapter reports, outside of any forward pass."""
 

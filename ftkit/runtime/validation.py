@@ -25,6 +25,7 @@ from torch.utils.hooks import RemovableHandle
 
 from ftkit.config import Settings
 from ftkit.core.model import BROKEN
+from ftkit.core.role import Role
 from ftkit.errors import GroupError
 from ftkit.groups.link import StoreLink
 from ftkit.runtime.checkpoints.checkpointer import Checkpointer
@@ -89,7 +90,9 @@ class ValidationSave(Feature):
     def on_commit(self) -> None:
         """Remember the norms of the weights. This does not wait for the GPU."""
         if not self._watched or self._step.rank.compares():  # The script may unfreeze parameters.
-            self._watched = [one for one in self._state.stored_parameters() if one.requires_grad]
+            trainable = [one for one in self._state.stored_parameters() if one.requires_grad]
+            optimized = set(self._state.optimized())  # A moving average may require gradients too.
+            self._watched = [one for one in trainable if one in optimized] or trainable
         self._trained = [*norms(plain_tensors(self._watched))]
         self.stop()
 
@@ -146,6 +149,12 @@ class ValidationSave(Feature):
         if not any(id(part) in callers for model in self._state.models() for part in model.modules()):
             self.on_validation_batch()
 
+    def on_validation(self) -> None:
+        """Remember the state, and whether it holds the trained weights."""
+        if self._watched and self._is_idle and self._step.rank.role is Role.MEMBER:
+            rewind, is_trained = self._state.rewind, not self._are_weights_replaced()
+            rewind.mark(lambda: rewind.is_interrupted and is_trained)
+
     def on_validation_batch(self) -> None:
         """Save if the replica has been kept from leaving. Call this outside of any forward pass."""
         quorums = self._step.quorums
@@ -166,7 +175,11 @@ class ValidationSave(Feature):
             quorums.driving.release()
 
     def _save(self) -> None:
-        if self._step.quorums.connections.agree([self._are_weights_replaced()])[0]:
+        rewind = self._state.rewind
+        rewind.is_interrupted = True
+        is_lost = bool(rewind.lost()) if rewind.is_repeated() else self._are_weights_replaced()
+        if self._step.quorums.connections.agree([is_lost])[0]:
+            rewind.is_interrupted = False
             logger.warning(
                 "cannot save during the validation, because the weights have changed since the last step, "
                 "for example to a moving average. The checkpoint is written when the next step begins"

@@ -325,8 +325,13 @@ class Run:
                 "ignore_keys": kwargs.get("ignore_keys"),
             }
             before = {**self._parts.counters(), "evaluation": todo}
+            with patched(self._parts, unfinished=before):
+                self._runtime.begin_validation()
         with patched(self, _before_evaluation=before):
-            return self.in_group(method, *args, **kwargs)
+            found = self.in_group(method, *args, **kwargs)
+        if not self._before_evaluation:
+            self._runtime.end_validation()
+        return found
 
     def pause_evaluation(self) -> None:
         """Let a replica that has been asked to leave write a checkpoint between two evaluation batches."""

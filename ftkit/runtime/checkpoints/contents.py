@@ -131,7 +131,7 @@ class Contents:
         (invariant H5).
         """
         if self.local is None:
-            state: dict[str, Any] = self._registry.save()
+            state: dict[str, Any] = self._registry.rewind.applied(self._registry.save())
             if self.edits is not None and STRUCTURE in state:
                 state[STRUCTURE] |= self.edits.record
             yield state

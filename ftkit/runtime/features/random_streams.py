@@ -56,7 +56,9 @@ class RandomStreams(Feature):
         """The states from a checkpoint, until the next step begins."""
         self._replaced: States = {}
         """The states that those from a checkpoint have replaced, until a step is committed."""
+        self._before_tail: States = {}
         self._has_trained = False
+        state.rewind.before_mark = self._begin_tail
         state.before_save.append(self._remember)  # Every load follows a save.
         state.replaying = self.replaying
 
@@ -117,7 +119,14 @@ class RandomStreams(Feature):
 
     def save(self) -> bytes:
         """Return this rank's states for a checkpoint."""
-        return json.dumps(self._pending or self._get()).encode()
+        earlier = self._before_tail if self._state.rewind.is_repeated() else {}
+        return json.dumps(self._get() | self._pending | earlier).encode()
+
+    def _begin_tail(self) -> None:
+        """Remember the generators in `state`. After a resume, the repeated tail draws from them again."""
+        states = self._get() | self._pending
+        self._before_tail = {name: state for name, state in states.items() if name.startswith("state.")}
+        self._set({name: self._pending.pop(name) for name in self._before_tail if name in self._pending})
 
     def load(self, saved: Mapping[str, bytes], *, is_new_rank: bool) -> None:
         """Choose this rank's states from a checkpoint's results of `save`, which are keyed by `owner`.

@@ -39,6 +39,7 @@ class AdapterInterface(StepInterface):
         self.restart_turns = step.passes.turns.restart
         self.follow_scaler = step.passes.norms.follow
         self.declare_position = state.positions.add
+        self.end_validation = state.rewind.end
 
     @property
     def role(self) -> Role:
@@ -72,6 +73,10 @@ class AdapterInterface(StepInterface):
     def declare_validation(self) -> None:
         """Promise to report all validation batches, and to repeat the validation after a resume."""
         self.reports_validation = True
+
+    def begin_validation(self) -> None:
+        """Remember the state from which a resume repeats the validation, until `end_validation`."""
+        self._step.quorums.features.call(Feature.on_validation)
 
     def before_validation_batch(self) -> None:
         """Let a replica that wants to leave save now. Call this outside of any forward pass."""

@@ -26,6 +26,7 @@ from ftkit.runtime.state.hyperparameters import Hyperparameters
 from ftkit.runtime.state.layers import loading_all_entries
 from ftkit.runtime.state.objects import Stateful, StateObjects
 from ftkit.runtime.state.optimizer_state import parameters_of, prepare_optimizer_state
+from ftkit.runtime.state.rewind import Rewind
 from ftkit.runtime.state.sharding import boxes_of, is_elementwise, sharding_of
 from ftkit.runtime.state.structure.describe import Declared, Description
 from ftkit.runtime.state.structure.layout import layout_of
@@ -109,6 +110,7 @@ class StateRegistry:
         """
         self.boxes: list[Box] = []
         """The offset and shape of this rank's shard of each parameter, in the order of `_numbers`."""
+        self.rewind = Rewind(self.script_parts, self._of_trained_models)
         self.divergence = Divergence()
         self.hyperparameters = Hyperparameters()
         self.compared_in_slices: Callable[[], list[torch.Tensor]] = list
@@ -222,6 +224,16 @@ class StateRegistry:
             self._look_for_schedules(state)
         return state | structure
 
+    def script_parts(self) -> dict[str, object]:
+        """Return the state without the position in the loops and data, which the script does not change."""
+        return {name: part for name, part in self.save().items() if name not in ("ftkit", *self.positions)}
+
+    def _of_trained_models(self) -> list[torch.Tensor]:
+        """Return the optimizers' tensors, and the frozen parameters of the models that they train."""
+        found = {tensor for tensors in self.with_optimizer_state() for tensor in tensors}
+        models = [model for model in self.models() if not found.isdisjoint(model.parameters())]
+        return [*found, *(p for model in models for p in model.parameters() if not p.requires_grad)]
+
     def structure(self) -> dict[str, Any]:
         """Return the description of the models and optimizers that `save` adds to the state."""
         return Description(self._declared, self._optimizers).as_state()
@@ -278,6 +290,7 @@ class StateRegistry:
         if self.is_rebuild(state) if is_rebuild is None else is_rebuild:
             state = self._detached(state)
             self._let_script_rebuild(state, edits)
+        self.rewind.clear()
         self.load_parts(state, edits)
         for callback in self.after_load:
             callback()
