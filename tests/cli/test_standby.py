@@ -95,3 +95,18 @@ def test_a_standby_that_cannot_work_is_refused(capsys, words, text):
         code = error.code
     assert code == 2
     assert text in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fork_server")
+def test_a_standby_never_runs_a_module_that_has_changed_since_its_import(start, tmp_path):
+    """A spare host would import the new code, and the ranks of one model would then differ."""
+    (tmp_path / "slow.py").write_text(SLOW + "import recipe")
+    (tmp_path / "recipe.py").write_text("RATE = 1")
+    (tmp_path / "train.py").write_text("import recipe; print('rate', recipe.RATE)\n" + TRAIN)
+    run = start("launch", "--groups", 1, "--standby", "slow", "--", "train.py")
+    eventually(lambda: any(map(keepers_of, standbys(tmp_path))), "the standby's imports", PATIENCE_S)
+    (tmp_path / "recipe.py").write_text("RATE = 200")
+    os.kill(pids(run, "start")[0], signal.SIGKILL)
+    run.says("rate 200", PATIENCE_S)
+    assert "recipe.py has changed" in run.text
