@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import socket
-import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -16,12 +17,22 @@ from ftkit.core.exits import Failure, Kind
 from ftkit.core.failures import missing_proof
 from ftkit.core.model import Departed
 from ftkit.core.quorum import View
-from ftkit.errors import FtkitError
+from ftkit.errors import FtkitError, StorageError
 from ftkit.etcd.keys import JobKeys, decode, encode, read
 from ftkit.etcd.settings import etcd_settings
 from ftkit.launcher.outcome import Outcome, shell_code
-from ftkit.telemetry.event_log import ETCD_BYTES, FOLDER, ID_LENGTH, Event, tidy, write
-from transport.threads import start_daemon
+from ftkit.telemetry.event_log import (
+    DIRECTORY_BYTES,
+    ETCD_BYTES,
+    FOLDER,
+    ID_LENGTH,
+    Event,
+    Folder,
+    LogWriter,
+)
+
+if TYPE_CHECKING:
+    from ftkit.etcd.client import Etcd
 
 _POLL_S = 0.5
 _WRITE_S = 3.0
@@ -61,25 +72,25 @@ def prove_death(settings: Settings, incarnation: str) -> None:
 
 
 class Records:
-    """The launcher's part of the job's event log. Each write has a thread, and only `close` waits."""
+    """The launcher's part of the job's event log. Threads write it, and retry after a failure."""
 
     def __init__(self, settings: Settings, say: Callable[[str], None]) -> None:
         self._settings = settings
         self._say = say
-        self._threads: list[threading.Thread] = []
+        self._directory = ""
+        self._has_etcd = not (settings.embedded or settings.alone)
+        self._in_etcd = LogWriter(self._open_etcd, ETCD_BYTES)
+        self._in_directory = LogWriter(self._open_directory, DIRECTORY_BYTES, warns=True)
 
-    def log(self, event: Event, directory: str | None, *, departed: str = "") -> None:
-        """Write an event with a monotonic time to etcd, and to the job's `checkpoint_dir` if it is known.
-
-        `departed` is an incarnation whose record of its exit the event replaces.
-        """
+    def log(self, event: Event, directory: str | None) -> None:
+        """Write an event with a monotonic time to etcd, and to the job's `checkpoint_dir` if it is known."""
         secrets = self._settings.token, (self._settings.etcd_user or "").partition(":")[2]
         at = event.time + time.time() - time.monotonic()
-        event = replace(event, time=at, error=scrub(event.error, secrets))
-        if not (self._settings.embedded or self._settings.alone):
-            self._start(lambda: self._to_etcd(event, departed))
-        if directory is not None:
-            self._start(lambda: _to_directory(event, directory))
+        self._directory = directory or self._directory
+        for writer, is_known in ((self._in_etcd, self._has_etcd), (self._in_directory, directory)):
+            if is_known:
+                writer.add(replace(event, time=at, error=scrub(event.error, secrets)))
+                writer.start()
 
     def late_failure(self, name: str, outcome: Outcome) -> None:
         """Correct the records of a group that has failed after `shutdown()`, when its keeper was gone.
@@ -98,49 +109,41 @@ class Records:
             error=next((symptom.error for symptom in outcome.symptoms.values()), ""),
             failure=failure,
         )
-        self.log(event, outcome.view.directory, departed=outcome.view.incarnation)
-        self.close()  # A restart must find the record.
-
-    def close(self) -> None:
-        """Wait for the writes, but give up on a store that does not answer."""
-        deadline = time.monotonic() + 5 * _WRITE_S
-        for thread in self._threads:
-            thread.join(deadline - time.monotonic())
-
-    def _start(self, work: Callable[[], None]) -> None:
-        def attempt() -> None:
-            try:
-                work()
-            except FtkitError as error:
-                self._say(f"could not record a failure, so the job's status and report may lack it: {error}")
-
-        self._threads = [
-            *filter(threading.Thread.is_alive, self._threads),
-            start_daemon("ftkit-log", attempt),
-        ]
-
-    def _to_etcd(self, event: Event, departed: str) -> None:
-        from ftkit.etcd.client import Etcd  # These imports load grpc, so they are deferred.
-        from ftkit.etcd.folder import EtcdFolder
-
+        self.log(event, outcome.view.directory)
         keys = JobKeys(self._settings.job)
-        with Etcd(etcd_settings(self._settings, timeout_s=_WRITE_S)) as etcd:
-            if departed and (last := read(etcd, "finished", keys.finished)):
+        try:
+            if self._has_etcd and (last := read(self._etcd, "finished", keys.finished)):
                 gone = Departed(
-                    replica_id=event.replica,
-                    incarnation=departed,
+                    replica_id=name,
+                    incarnation=outcome.view.incarnation,
                     how=event.text,
                     host=event.host,
                     version=last.version,
-                    failure=event.failure,
+                    failure=failure,
                 )
-                etcd.put(keys.departed_of(event.replica), encode(gone))
-            write(folder := EtcdFolder(etcd, keys), [event])
-            tidy(folder, ETCD_BYTES)  # A group that never joins has no keeper that would do this.
+                self._etcd.put(keys.departed_of(name), encode(gone))
+        except FtkitError as problem:
+            self._say(f"could not record this failure, so the job may count as finished: {problem}")
 
+    def close(self) -> None:
+        """Write the last events, but give up on a store that does not answer."""
+        self._in_directory.close(5 * _WRITE_S)
+        self._in_etcd.close(2 * _WRITE_S)
 
-def _to_directory(event: Event, directory: str) -> None:
-    from ftkit.checkpoint.storage import Storage  # This import is slow, so it is deferred.
+    @cached_property
+    def _etcd(self) -> Etcd:
+        from ftkit.etcd.client import Etcd  # This import loads grpc, so it is deferred.
 
-    if (storage := Storage(directory)).list(FOLDER):  # No file may land on an empty mount point.
-        write(storage, [event])
+        return Etcd(etcd_settings(self._settings, timeout_s=_WRITE_S))
+
+    def _open_etcd(self) -> Folder:
+        from ftkit.etcd.folder import EtcdFolder
+
+        return EtcdFolder(self._etcd, JobKeys(self._settings.job))
+
+    def _open_directory(self) -> Folder:
+        from ftkit.checkpoint.storage import Storage  # This import is slow, so it is deferred.
+
+        if not (storage := Storage(self._directory)).list(FOLDER):  # It may be an empty mount point.
+            raise StorageError(f"this host sees no event log in {storage.url}")
+        return storage

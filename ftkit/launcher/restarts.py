@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from ftkit.core.exits import Kind
 from ftkit.core.failures import MOST_REPEATS
-from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
+from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT, ConfigError
 from ftkit.keeper.processes import describe_code
 from ftkit.launcher.blame import Blame
 from ftkit.launcher.outcome import NO_RESTART, STOP_CODES, Outcome, shell_code
@@ -134,10 +134,12 @@ class Review:
         if end is not None and (decision is None or self._is_spent):
             decision = decision or Decision(self._history, why)
             return decision._replace(code=end[0], why="; ".join(filter(None, (decision.why, end[1]))))
-        decision = decision or Decision(self._history, why, delay_s=self._delay(uniform))
-        limit = f" of {self._limit}" if self._limit >= self._history.restarts else ""
-        delay = f"{decision.delay_s:.{2 if decision.delay_s < 0.05 else 1}f}"
-        return decision._replace(why=f"{decision.why}; restart {self._history.restarts}{limit} in {delay} s")
+        if decision is not None:
+            return decision
+        delay_s = self._delay(uniform)
+        limit = "" if self._limit < 0 else f" of {self._limit}"
+        why += f"; restart {self._history.restarts}{limit} in {delay_s:.{2 if delay_s < 0.05 else 1}f} s"
+        return Decision(self._history, why, delay_s=delay_s)
 
     def _verdict(self, is_stopped: bool) -> tuple[int, str]:
         """Return the code of this start, and say how it has ended.
@@ -240,10 +242,10 @@ class Review:
 
     def _evidence_against(self, node: int, code: int) -> str:
         """Say why the only node that has failed must be retired, or return an empty string."""
+        if code == SICK_EXIT and not self._has_followed:
+            return "has reported a broken device"
         if self._history.trials or self._blame.key in self._history.retired_for:
             return ""
-        if code == SICK_EXIT:
-            return "has reported a broken device"
         if code == FINAL_EXIT:
             is_unfit = node in self._newcomers() and not self._is_spent
             return "cannot start where its predecessor has trained" if is_unfit else ""
@@ -261,7 +263,8 @@ class Review:
         if not self._has_followed or code == FINAL_EXIT or kind is Kind.OUTSIDE or not view.joined:
             nodes += self._newcomers()
         # A hang or a bad link shows on several nodes, and so does a directory that one host cannot see.
-        is_hidden = kind in (Kind.HANG, Kind.HARDWARE, Kind.OUTSIDE) or (code == FINAL_EXIT and view.joined)
+        may_be_mount = view.joined and self._blame.failure.error == ConfigError.__name__
+        is_hidden = kind in (Kind.HANG, Kind.HARDWARE, Kind.OUTSIDE) or may_be_mount
         if is_hidden and (self._blame.node is None or kind is Kind.HARDWARE):
             nodes += sorted({*range(len(self._hosts))} - {trial.node for trial in trials})
         return [node for node in nodes if all(trial.host_id != self._hosts[node].id for trial in trials)]

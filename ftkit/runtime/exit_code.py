@@ -55,6 +55,12 @@ def install_exit_code() -> None:
 
     sys.excepthook = hook
     atexit.register(_fail_if_unsaved)
+    report_exception_at_exit()
+
+
+@functools.cache
+def report_exception_at_exit() -> None:
+    """Tell the launcher of an uncaught exception before Python waits for threads that may never end."""
     before_thread_pools_close(_tell_launcher)
 
 
@@ -65,7 +71,6 @@ def _code_of(error: BaseException) -> int:
 
 
 def _tell_launcher() -> None:
-    """Report an uncaught exception before Python waits for the script's threads, which may never end."""
     if (error := getattr(sys, "last_value", None)) is not None:
         StatusWriter(*launch_pipe()).send(Raised(os.getpid(), _code_of(error)))
 

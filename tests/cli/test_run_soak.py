@@ -77,7 +77,15 @@ class Cluster:
             ]
             with self.log.open("a") as log:
                 env = {**os.environ, "FORK_SERVERS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-                self.hosts[name] = subprocess.Popen(command, cwd=self.folder, env=env, stdout=log, stderr=log, start_new_session=True, preexec_fn=die_with_parent())
+                self.hosts[name] = subprocess.Popen(
+                    command,
+                    cwd=self.folder,
+                    env=env,
+                    stdout=log,
+                    stderr=log,
+                    start_new_session=True,
+                    preexec_fn=die_with_parent(),
+                )
 
     def steps(self, rank):
         """Return the host, the pid and the step of each step that a rank has committed."""

@@ -291,7 +291,9 @@ class World:
             case "mount", 6:
                 self._fail(run, own, 2)
             case "probe", 6:
-                self._fail(run, [*run.ranks], 2, host=host)
+                self._fail(
+                    run, [*run.ranks], 2, ("ftkit.errors.ConfigError: not the same directory",), host=host
+                )
             case "segfault", 9:
                 self._fail(run, own[:1], -11)
             case "cuda", 9:
