@@ -42,3 +42,28 @@ def test_a_kernel_that_does_not_estimate_available_memory_has_its_free_memory(tm
 def test_a_kernel_without_cgroups_has_the_memory_of_the_host(tmp_path, monkeypatch):
     monkeypatch.setattr(free_memory, "_OWN_CGROUP", tmp_path / "missing")
     assert free_memory.available_memory() > 1 << 20
+
+
+@pytest.mark.parametrize("mount", ["cpu,memory", "memory,cpu", "memory", "."])
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({"stat": "total_rss 3000\ntotal_shmem 1000"}, 5000),
+        ({"stat": "total_rss 3000\ntotal_inactive_file 2000", "usage_in_bytes": "8000"}, 3000),
+        ({"usage_in_bytes": "8000"}, 1000),
+        ({"stat": "total_rss 3000"}, 9000 - 6 * 1024),
+    ],
+)
+def test_neither_a_shared_mount_nor_a_missing_counter_hides_used_memory(
+    mount, files, expected, tmp_path, monkeypatch
+):
+    """Old kernels do not count the files in /dev/shm separately. At worst, all of the host's use counts."""
+    (tmp_path / mount / "job").mkdir(parents=True)
+    for name, text in {"limit_in_bytes": "9000", **files}.items():
+        (tmp_path / mount / "job" / f"memory.{name}").write_text(text)
+    (tmp_path / "own").write_text("5:devices:/other\n4:cpu,memory:/job\n0::/\n")
+    (tmp_path / "meminfo").write_text("MemTotal: 106 kB\nMemFree: 1 kB\nMemAvailable: 100 kB\n")
+    monkeypatch.setattr(free_memory, "_MEMINFO", tmp_path / "meminfo")
+    monkeypatch.setattr(free_memory, "_CGROUPS", tmp_path)
+    monkeypatch.setattr(free_memory, "_OWN_CGROUP", tmp_path / "own")
+    assert free_memory.available_memory() == expected
