@@ -1,6 +1,6 @@
 """Keep the parts of a replica group's snapshots in a folder on one host.
 
-Each part is a checkpoint directory of its own, which holds one rank's state::
+Each part is a checkpoint directory of its own, which holds the state of one rank and of its copies::
 
     <snapshot_dir>/<hash of checkpoint_dir and replica id>/<quorum id>-<step>/<rank>/step-000000120-0/
 
@@ -60,10 +60,14 @@ class Parts:
         """Count a start that loads a part."""
         self.path(version, part).with_suffix(f".start-{self.starts(version, part)}").touch()
 
-    def make_folder(self, version: Version) -> None:
-        """Create a snapshot's folder, below one that only this user can open."""
+    def make_root(self) -> None:
+        """Create the group's folder, which only this user can open."""
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.root.chmod(0o700)  # This fails if another user has created the folder.
+
+    def make_folder(self, version: Version) -> None:
+        """Create a snapshot's folder."""
+        self.make_root()
         self.path(version, 0).parent.mkdir(exist_ok=True)
 
     def keep_only(self, versions: Collection[Version]) -> None:
@@ -71,14 +75,20 @@ class Parts:
         for folder in set(self.root.glob("*")) - {self.path(version, 0).parent for version in versions}:
             shutil.rmtree(folder, ignore_errors=True)
 
-    def require_room(self, nbytes: int) -> None:
-        """Raise `StorageError` unless the folder can grow to `nbytes`.
+    def require_room(self, nbytes: int, staged: int) -> None:
+        """Raise `StorageError` unless the folder can grow to `nbytes`, beside `staged` new bytes of memory.
 
         Files in memory count against the limit of a container, which the kernel enforces by killing.
         """
+        memory = available_memory()
+        if staged > _MOST_USED * memory:
+            raise StorageError(
+                f"snapshots need {staged / _MOST_USED / 1e6:.0f} MB of memory for a copy of the state, but "
+                f"only {memory / 1e6:.0f} MB are available"
+            )
         room = shutil.disk_usage(self.root).free
         if mount_type(str(self.root.resolve())) == "tmpfs":
-            room = min(room, available_memory())
+            room = min(room, memory - staged)
         for path in self.root.rglob("*.safetensors"):
             with suppress(OSError):  # Another rank is deleting it.
                 room += path.stat().st_size

@@ -1,7 +1,7 @@
 """Decide when a replica group takes a snapshot, which host keeps a copy, and which snapshot it resumes from.
 
-A snapshot is a checkpoint whose files stay on the group's hosts. Each rank writes one *part*. The module has
-no clock, I/O or threads.
+A snapshot is a checkpoint whose files stay on the group's hosts. Each rank writes one *part*, except that a
+host's ranks write one together if they hold copies of the model. The module has no clock, I/O or threads.
 """
 
 from __future__ import annotations
@@ -84,7 +84,12 @@ class Cycle:
         self._next_at = now + self._interval_s
 
 
-def copied_parts(hosts: Sequence[str], rank: int) -> list[int]:
+def writers_of(hosts: Sequence[str], rank: int, *, are_copies: bool) -> list[int]:
+    """Return the ranks that write the part of `rank`. The part has the number of the first one."""
+    return [one for one, host in enumerate(hosts) if host == hosts[rank]] if are_copies else [rank]
+
+
+def copied_parts(hosts: Sequence[str], rank: int, *, are_copies: bool = False) -> list[int]:
     """Return the parts of which `rank` keeps a copy. `hosts` names each rank's host.
 
     The ranks of each host share the parts of the previous host among themselves.
@@ -92,7 +97,7 @@ def copied_parts(hosts: Sequence[str], rank: int) -> list[int]:
     order = list(dict.fromkeys(hosts))
     previous = order[order.index(hosts[rank]) - 1]
     parts = [part for part, host in enumerate(hosts) if host == previous != hosts[rank]]
-    return own_turns(parts, hosts, rank)
+    return own_turns(parts[:1] if are_copies else parts, hosts, rank)
 
 
 def own_turns(parts: Sequence[int], hosts: Sequence[str], rank: int) -> list[int]:
@@ -109,6 +114,13 @@ class Found(NamedTuple):
     """Why the part must not be used, or an empty string."""
     starts: int
     """How many starts of the group have loaded this copy of the part."""
+    ranks: Sequence[int]
+    """The ranks whose state the part holds."""
+
+
+def parts_by_rank(found: Sequence[Found], version: Version) -> dict[int, int]:
+    """Return the part of a snapshot that each rank loads. A rank without a usable part is left out."""
+    return {r: one.part for one in found if one.version == version and not one.problem for r in one.ranks}
 
 
 def objections(found: Sequence[Found], ranks: int, stored: Version) -> dict[Version, str]:
@@ -119,11 +131,11 @@ def objections(found: Sequence[Found], ranks: int, stored: Version) -> dict[Vers
     result = {}
     for version in sorted({one.version for one in found if one.version > stored}, reverse=True):
         parts = [one for one in found if one.version == version]
-        missing = set(range(ranks)) - {one.part for one in parts if not one.problem}
+        missing = set(range(ranks)) - parts_by_rank(parts, version).keys()
         if missing:
             problems = (one.problem for one in parts if one.part in missing)
             result[version] = next(problems, f"no host has the part of rank {min(missing)}")
-        elif {one.part for one in parts if one.starts >= MOST_STARTS} >= set(range(ranks)):
+        elif {r for one in parts if one.starts >= MOST_STARTS for r in one.ranks} >= set(range(ranks)):
             result[version] = f"{MOST_STARTS} starts have loaded it, and none has reached the next snapshot"
         else:
             result[version] = ""

@@ -24,6 +24,8 @@ class Group:
         self.hosts = [f"host-{index}" for index, size in enumerate(sizes) for _ in range(size)]
         self.random.shuffle(self.hosts)
         self.ranks = range(len(self.hosts))
+        self.are_copies = seed % 3 == 2
+        self.writers = [snapshots.writers_of(self.hosts, r, are_copies=self.are_copies) for r in self.ranks]
         self.disks = {host: set() for host in self.hosts}
         self.marks = {host: Counter() for host in self.hosts}
         self.starts = Counter()
@@ -47,7 +49,7 @@ class Group:
                 cycle.begin(self.version, self.now + self.random.random())
                 disk, kept = self.disks[self.hosts[rank]], (cycle.complete, cycle.current)
                 disk -= {one for one in disk if one[0] not in kept}
-                self.work[rank], self.failed[rank] = [rank], False
+                self.work[rank], self.failed[rank] = [rank] if rank == self.writers[rank][0] else [], False
             if self.work[rank] and self.random.random() < 0.6:
                 if self.random.random() < 0.02:
                     self.work[rank], self.failed[rank] = [], True
@@ -60,7 +62,9 @@ class Group:
         reduced = [max(column) for column in zip(*ballots, strict=True)]
         (ended,) = {cycle.count(reduced, self.now, failed=any(self.failed)) for cycle in self.cycles}
         if ended is Stage.WRITING:
-            self.work = [snapshots.copied_parts(self.hosts, rank) for rank in self.ranks]
+            self.work = [
+                snapshots.copied_parts(self.hosts, r, are_copies=self.are_copies) for r in self.ranks
+            ]
         elif ended is Stage.COPYING:
             self.safe = self.cycles[0].complete
 
@@ -70,7 +74,11 @@ class Group:
             for forgotten in (self.disks[lost], self.marks[lost], self.starts):
                 forgotten.clear()
             self.safe = self.safe if len(self.disks) > 1 else BROKEN
-        found = [Found(*one, "", self.marks[host][one]) for host, disk in self.disks.items() for one in disk]
+        found = [
+            Found(*one, "", self.marks[host][one], self.writers[one[1]])
+            for host, disk in self.disks.items()
+            for one in disk
+        ]
         reasons = snapshots.objections(found, len(self.hosts), self.stored)
         loaded = next((one for one, why in reasons.items() if not why), self.stored)
         if any("starts have loaded" in why and self.starts[one] < 2 for one, why in reasons.items()):
@@ -81,16 +89,17 @@ class Group:
             raise Violation("S4", f"{loaded} is loaded in place of the stored {self.stored}")
         self.restart()
         if loaded != self.stored:
-            if {one.part for one in found if one.version == loaded} != set(self.ranks):
+            if {one.part for one in found if one.version == loaded} != {w[0] for w in self.writers}:
                 raise Violation("S1", f"a part of {loaded} is missing")
             self.starts[loaded] += 1
             self.num_loaded += 1
             if self.starts[loaded] > 2:
                 raise Violation("S5", f"a third start loads {loaded}")
-            for rank, host in enumerate(self.hosts):
-                self.cycles[rank].complete = loaded
-                self.disks[host].add((loaded, rank))
-                self.marks[host][loaded, rank] += 1
+            for cycle in self.cycles:
+                cycle.complete = loaded
+            for host, part in {(self.hosts[r], p) for r, p in snapshots.parts_by_rank(found, loaded).items()}:
+                self.disks[host].add((loaded, part))
+                self.marks[host][loaded, part] += 1
         self.version = Version(self.version.epoch + 1, loaded.step)
 
     def run(self):
@@ -115,7 +124,14 @@ def a_part_is_enough(patch):
 
 
 def a_host_copies_its_own_parts(patch):
-    patch.setattr(snapshots, "copied_parts", lambda hosts, rank: [rank])
+    patch.setattr(snapshots, "copied_parts", lambda hosts, rank, are_copies: [] if are_copies else [rank])
+
+
+def a_shared_part_serves_only_its_first_rank(patch):
+    def parts_by_rank(found, version):
+        return {one.part: one.part for one in found if one.version == version}
+
+    patch.setattr(snapshots, "parts_by_rank", parts_by_rank)
 
 
 def a_failure_is_ignored(patch):
@@ -150,6 +166,7 @@ def a_lost_host_counts_as_a_crash(patch):
     [
         (a_part_is_enough, "S1"),
         (a_host_copies_its_own_parts, "S2"),
+        (a_shared_part_serves_only_its_first_rank, "S2"),
         (a_failure_is_ignored, "S2"),
         (nobody_waits_for_a_slow_rank, "S2"),
         (the_stored_checkpoint_is_ignored, "S4"),

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import shutil
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import cached_property
@@ -21,7 +21,7 @@ from ftkit.checkpoint.lineage import Lineage
 from ftkit.checkpoint.parts import Parts
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.core.model import BROKEN, Version
-from ftkit.core.snapshots import Found, objections, own_turns
+from ftkit.core.snapshots import Found, objections, own_turns, parts_by_rank
 from ftkit.errors import CheckpointError
 from ftkit.runtime.checkpoints.contents import Contents, version_of
 from ftkit.runtime.quorum.quorums import Quorums
@@ -36,6 +36,8 @@ GROUP = "group"
 """The key under which a part's `info` holds the number of ranks and the hash of their sharding."""
 STORED = "stored"
 """The key under which a part's `info` holds the version of the newest stored checkpoint that it follows."""
+WRITERS = "writers"
+"""The key under which a part's `info` lists the ranks that wrote it. Version 0.4.0 had one for each part."""
 _TROUBLE = (CheckpointError, TransportError, OSError)
 
 
@@ -98,23 +100,24 @@ class Hosts:
         is_first = names.index(names[self._rank]) == self._rank
         found = self.gather([self._examine(*one, stored) for one in listed if is_first], list[Found])
         after = max(self.gather(BROKEN if stored is None else version_of(stored), Version))
-        for version, objection in objections(
-            [one for rank in found for one in rank], len(names), after
-        ).items():
+        everywhere = [one for rank in found for one in rank]
+        for version, objection in objections(everywhere, len(names), after).items():
             here = found[names.index(names[self._rank])]
             held = [one.part for one in here if one.version == version and not one.problem]
-            if not (problem := objection or self._obtain(version, held)):
-                return self._open(version)
+            parts = parts_by_rank(everywhere, version)
+            if not (problem := objection or self._obtain(version, held, parts)):
+                return self._open(version, parts)
             if self._rank == 0:
                 logger.warning("the snapshot of step %d is not used: %s", version.step, problem)
         return None
 
     def _examine(self, version: Version, part: int, stored: Checkpoint | None) -> Found:
+        starts = self._parts.starts(version, part) - (version in self._counted)
         try:
-            problem = self._problem(self._parts.open(version, part)[1], stored)
+            saved = self._parts.open(version, part)[1]
+            return Found(version, part, self._problem(saved, stored), starts, saved.info.get(WRITERS, [part]))
         except _TROUBLE as error:
-            problem = str(error)
-        return Found(version, part, problem, self._parts.starts(version, part) - (version in self._counted))
+            return Found(version, part, str(error), starts, [part])
 
     def _problem(self, part: Checkpoint, stored: Checkpoint | None) -> str:
         """Return why a part must not be loaded in place of the stored checkpoint (S3), or an empty string."""
@@ -126,47 +129,57 @@ class Hosts:
             return "it was written by another number of ranks, or with another sharding"
         return f"it has {describe(part.non_finite)}" if part.non_finite else ""
 
-    def _obtain(self, version: Version, held: Sequence[int]) -> str:
+    def _is_first_reader(self, parts: Mapping[int, int]) -> bool:
+        """Return whether this rank fetches and verifies its part for all ranks that load it on this host."""
+        places = [(name, parts[rank]) for rank, name in enumerate(self.names)]
+        return places.index(places[self._rank]) == self._rank
+
+    def _obtain(self, version: Version, held: Sequence[int], parts: Mapping[int, int]) -> str:
         """Give each rank a verified copy of its part (S1). Return a rank's problem, or an empty string."""
-        problem = self._verify(version) if self._rank in held else "no other host could send the part"
+        own, problem = parts[self._rank], ""
+        if self._is_first_reader(parts):
+            problem = self._verify(version, own) if own in held else "no other host could send the part"
         problems = self.gather(problem, str)
         if not any(problems):
             return ""
         with ExitStack() as serving:
             offers = {}
-            wanted = [part for part in held if problems[part] and self.names[part] != self.names[self._rank]]
+            lacking = {(name, parts[rank]) for rank, name in enumerate(self.names) if problems[rank]}
+            wanted = sorted(
+                {p for _, p in lacking if p in held and (self.names[self._rank], p) not in lacking}
+            )
             for part in own_turns(wanted, self.names, self._rank):
                 with suppress(*_TROUBLE):
                     transport = serving.enter_context(self.listen())
                     transport.publish_folder(str(version.step), self._parts.path(version, part))
                     offers[part] = transport.address
             for offered in self.gather(offers, dict[int, str]):
-                if problem and self._rank in offered:
-                    problem = self._verify(version, offered[self._rank])
+                if problem and own in offered:
+                    problem = self._verify(version, own, offered[own])
             return next(filter(None, self.gather(problem, str)), "")
 
-    def _verify(self, version: Version, address: str = "") -> str:
+    def _verify(self, version: Version, number: int, address: str = "") -> str:
         """Read this rank's part, after replacing it from `address`. Return its problem, if it has one.
 
         Loading verifies the data too, but would by then have overwritten the script's own state.
         """
         try:
             if address:
-                shutil.rmtree(self._parts.path(version, self._rank), ignore_errors=True)
-                self.download(address, version, self._rank)
-            store, part = self._parts.open(version, self._rank)
+                shutil.rmtree(self._parts.path(version, number), ignore_errors=True)
+                self.download(address, version, number)
+            store, part = self._parts.open(version, number)
             store.reader(part).verify()
         except _TROUBLE as error:
             logger.warning("rank %d cannot use a copy of its part of a snapshot: %s", self._rank, error)
             return str(error)
         return ""
 
-    def _open(self, version: Version) -> tuple[CheckpointStore, Checkpoint]:
-        store, part = self._parts.open(version, self._rank)
-        if version not in self._counted:
+    def _open(self, version: Version, parts: Mapping[int, int]) -> tuple[CheckpointStore, Checkpoint]:
+        store, part = self._parts.open(version, parts[self._rank])
+        if version not in self._counted and self._is_first_reader(parts):
             self._counted.add(version)
             with suppress(OSError):
-                self._parts.note_start(version, self._rank)
+                self._parts.note_start(version, parts[self._rank])
         assert part.manifest is not None, "the part was verified"
         ranks = part.manifest.ranks * self._contents.place(self._settings)[1]
         return store, replace(part, manifest=msgspec.structs.replace(part.manifest, ranks=ranks))

@@ -25,11 +25,11 @@ from ftkit.config.scrub import scrub
 from ftkit.core.checkpoints import Schedule
 from ftkit.core.model import Quorum, Record
 from ftkit.core.rank import Phase
-from ftkit.core.snapshots import Cycle, NewestSnapshot, Stage, copied_parts
+from ftkit.core.snapshots import Cycle, NewestSnapshot, Stage, copied_parts, writers_of
 from ftkit.errors import CheckpointError, ConfigError
 from ftkit.runtime.checkpoints.attempt import Directory
 from ftkit.runtime.checkpoints.contents import Contents, Reason, version_of
-from ftkit.runtime.checkpoints.hosts import GROUP, STORED, Hosts
+from ftkit.runtime.checkpoints.hosts import GROUP, STORED, WRITERS, Hosts
 from ftkit.runtime.checkpoints.saver import Saver
 from ftkit.runtime.checkpoints.staging import Staging
 from ftkit.runtime.feature import Feature, Numbers
@@ -38,6 +38,8 @@ from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.state.garbage import rare_collections
 
 logger = logging.getLogger(__name__)
+
+_POLL_S = 0.02
 
 
 class Snapshots(Feature):
@@ -68,6 +70,12 @@ class Snapshots(Feature):
         """Where each rank serves its part, if the group has several hosts."""
         self._thread = threading.Thread()
         self._has_failed = False
+        self._given_up = threading.Event()
+        """Set when another rank has failed at this snapshot, or when this rank exits."""
+        self._has_fitted = False
+        """Whether all ranks have once found room for a snapshot."""
+        self._kept_bytes = 0
+        """The memory that the process has kept from the last copy. A checkpoint may be using its own."""
         self._report = NewestSnapshot()
         self._staged = threading.Event()
         self._staged.set()
@@ -97,6 +105,7 @@ class Snapshots(Feature):
         if rank.phase is Phase.READY and rank.role.may_serve and not rank.loop.place:
             self._cycle.begin(rank.version, time.monotonic())
             self._has_failed = False
+            self._given_up.clear()
             with self._stalling():
                 self._attempt(self._begin)
 
@@ -104,15 +113,44 @@ class Snapshots(Feature):
     def _begin(self) -> None:
         if self._transport is not None and not self._addresses and len(set(self._hosts.names)) > 1:
             self._addresses = self._hosts.gather(self._transport.address, str)
-        contents, own = self._contents, self._contents.own
-        with contents.collect() as state:
-            share = Share(
-                state, learned=contents.learned(), own=None if own is None else (own.owner, own.save())
-            )
-            staging = Staging(share, contents.trained(), self._unstable)
-        info = {**contents.describe(Reason.PERIODIC), GROUP: self._hosts.group, STORED: self._saver.saved}
+        writers = writers_of(self._hosts.names, self._settings.group_rank, are_copies=self._are_copies)
+        share = None
+        try:
+            share = self._plan(writers)
+        finally:
+            # The first copy takes memory for good, so no rank begins it before all have found room.
+            self._has_fitted = self._has_fitted or all(self._hosts.gather(share is not None, bool))
+        if not self._has_fitted:  # The rank that has failed reports the reason.
+            return
+        staging = Staging(share, self._contents.trained(), self._unstable)
+        self._kept_bytes = share.nbytes
+        info = self._contents.describe(Reason.PERIODIC)
+        info |= {GROUP: self._hosts.group, STORED: self._saver.saved, WRITERS: writers}
         self._staged.clear()
-        self._start(partial(self._write, share, staging, info, self._hosts.names))
+        self._start(partial(self._write, share, staging, info, writers[0]))
+
+    @property
+    def _are_copies(self) -> bool:
+        return self._contents.place(self._settings)[1] == 1
+
+    def _plan(self, writers: list[int]) -> Share:
+        """Return what this rank writes, or raise `StorageError` if its host lacks the room. Copy nothing."""
+        own, hosts, rank = self._contents.own, self._hosts.names, self._settings.group_rank
+        with self._contents.collect() as state:
+            share = Share(
+                state,
+                writer=writers.index(rank),
+                writers=len(writers),
+                learned=self._contents.learned(),
+                own=None if own is None else (own.owner, own.save()),
+            )
+        num_ranks = hosts.count(hosts[rank])
+        files = (4 if self._addresses else 2) * share.nbytes  # old and new, also for the previous host
+        self._parts.make_root()
+        if not self._has_fitted:  # The leftovers of an earlier start may take the memory.
+            self._parts.keep_only([self._cycle.complete])
+        self._parts.require_room(num_ranks * files, num_ranks * max(0, share.nbytes - self._kept_bytes))
+        return share
 
     def _start(self, work: Callable[[], None]) -> None:
         self._thread = threading.Thread(
@@ -130,8 +168,9 @@ class Snapshots(Feature):
             self._report = replace(self._report, error=scrub(first_line(error)))
             self._quorums.tell_keeper(self._report)
 
-    def _write(self, share: Share, staging: Staging, info: Mapping[str, object], hosts: list[str]) -> None:
-        version, rank = self._cycle.current, self._settings.group_rank
+    def _write(self, share: Share, staging: Staging, info: Mapping[str, object], number: int) -> None:
+        version = self._cycle.current
+        folder = self._parts.path(version, number)
         try:
             self._unstable |= (changed := staging.finish())
         finally:
@@ -143,25 +182,28 @@ class Snapshots(Feature):
                 self._transport.withdraw(keep=False)
             self._parts.keep_only([self._cycle.complete, version])
             self._parts.make_folder(version)
-            copies = 2 if self._addresses else 1
-            self._parts.require_room(2 * copies * hosts.count(hosts[rank]) * share.nbytes)  # old and new
-            store, name = CheckpointStore(self._parts.path(version, rank)), checkpoint_name(version.step, "0")
+            store, name = CheckpointStore(folder), checkpoint_name(version.step, "0")
             receipt = store.write(name, share)
         finally:
             share.release()
+        receipts, until = [receipt], time.monotonic() + self._settings.heal_timeout
+        while len(receipts) < share.writers and time.monotonic() < until:  # `commit` reports a missing one.
+            if share.writer or self._given_up.wait(_POLL_S):  # The first writer completes the part.
+                return
+            receipts = store.receipts(name)
         lineage = self._directory.lineage()
         part = store.commit(
-            name, [receipt], info=info, number=version.epoch, lineage=lineage, previous=self._previous
+            name, receipts, info=info, number=version.epoch, lineage=lineage, previous=self._previous
         )
         assert part is not None, "nothing can forbid this commit"
         if part.non_finite:
             raise CheckpointError(f"the state has {describe(part.non_finite)}")
         self._previous = part.manifest
         if self._transport is not None and self._addresses:
-            self._transport.publish_folder(str(version.step), self._parts.path(version, rank))
+            self._transport.publish_folder(str(version.step), folder)
 
     def _copy(self) -> None:
-        for part in copied_parts(self._hosts.names, self._settings.group_rank):
+        for part in copied_parts(self._hosts.names, self._settings.group_rank, are_copies=self._are_copies):
             self._hosts.download(self._addresses[part], self._cycle.current, part)
 
     def before_ballot(self) -> None:
@@ -177,6 +219,8 @@ class Snapshots(Feature):
 
     def read_ballot(self, reduced: Numbers) -> None:
         """Go on to the next stage if all ranks have ended this one."""
+        if reduced.group[0]:
+            self._given_up.set()
         ended = self._cycle.count(reduced.job, time.monotonic(), failed=bool(reduced.group[0]))
         if ended is Stage.WRITING and self._addresses:
             self._start(self._copy)
@@ -187,6 +231,7 @@ class Snapshots(Feature):
 
     def close(self) -> None:
         """Stop serving. Free the host's memory if the state is in storage, or with peers that train on."""
+        self._given_up.set()
         if self._thread.is_alive() and self._cycle.stage is Stage.WRITING:
             self._thread.join(self._settings.timeout)
         if self._transport is not None:

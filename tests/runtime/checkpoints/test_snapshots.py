@@ -16,6 +16,7 @@ from ftkit.checkpoint import parts
 from ftkit.errors import ConfigError
 from ftkit.etcd.ports import free_port
 from ftkit.runtime import bootstrap
+from ftkit.runtime.checkpoints import snapshots
 from tests.compat import directories
 from tests.compat.programs import Net
 from tests.runtime.checkpoints.test_checkpoints import ENDLESS, errors, resumed_at, run, status
@@ -168,6 +169,27 @@ def test_an_unusable_directory_does_not_stop_training(alone, fault, monkeypatch,
     assert alone.resume() == 0
     assert "could not take the snapshot of step 2" in caplog.text
     assert fault == "a file" or "snapshots need" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("kind", "multiple", "fits"),
+    [("ext4", 1, False), ("ext4", 1.5, True), ("tmpfs", 3, False), ("tmpfs", 4, True)],
+)
+def test_the_state_is_copied_only_if_the_memory_holds_the_copy_and_the_files(
+    alone, kind, multiple, fits, monkeypatch
+):
+    """The kernel would kill the job. The copy's memory stays in use, and must not count a second time."""
+    shares, copies = [], []
+
+    def recorded(cls, made):
+        return lambda *args, **kwargs: made.append(cls(*args, **kwargs)) or made[-1]
+
+    monkeypatch.setattr(snapshots, "Share", recorded(snapshots.Share, shares))
+    monkeypatch.setattr(snapshots, "Staging", recorded(snapshots.Staging, copies))
+    monkeypatch.setattr(parts, "available_memory", lambda: (multiple - bool(copies)) * shares[0].nbytes)
+    monkeypatch.setattr(parts, "mount_type", lambda path: kind)
+    alone.train(crash_at=CRASH_AT)
+    assert (len(copies), alone.steps()) == ((3, [5, 8]) if fits else (0, []))
 
 
 def test_settings_that_cannot_work_are_refused(tmp_path):
