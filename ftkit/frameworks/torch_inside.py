@@ -10,9 +10,10 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_leaves
 
-from transport.state.subclasses import clone
+from transport.state.subclasses import clone, is_wrapper
 
 
 def device_of(scaler: torch.amp.GradScaler) -> str:
@@ -36,7 +37,13 @@ def remember_members(model: torch.nn.Module) -> Callable[[], None]:
 def host_copy(state: Any) -> Any:
     """Return a deep copy of a state, with the tensors moved to the CPU.
 
-    Sharded tensors (`DTensor`) are copied on their own device.
+    Only sharded tensor subclasses, such as quantized moments, are copied on their own device.
     """
-    copies = {id(one): clone(one, "cpu") for one in tree_leaves(state) if isinstance(one, torch.Tensor)}
+
+    def to_host(tensor: torch.Tensor) -> torch.Tensor:
+        if isinstance(tensor, DTensor) and not is_wrapper(tensor.to_local()):
+            return tensor.detach().to("cpu", copy=True)
+        return clone(tensor, "cpu")
+
+    copies = {id(one): to_host(one) for one in tree_leaves(state) if isinstance(one, torch.Tensor)}
     return copy.deepcopy(state, copies)

@@ -494,7 +494,7 @@ class DiLoCo:
         self._hold_global()
         reshard(self._modules)
         tensors = [local(t.detach()) for fragment in self._global.fragments for t in fragment.tensors]
-        own = [t.clone() for t in tensors]
+        own = [t.to("cpu", copy=True) for t in tensors]
         with self._round.still():
             self._global.copy_to_model()
         try:

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from ftkit.loop.host_savepoint import FrozenWeights, HostSavepoint
 from ftkit.loop.savepoint import Savepoint
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.interfaces.base import StepInterface
@@ -36,11 +37,14 @@ class BatchBackup(Feature):
         self._runtime = runtime
         self._passes = passes
         self._parts = parts
-        self.before: Savepoint | None = None
+        self.before: HostSavepoint | None = None
         """The state before this batch's first update. Each replica restores its own."""
         self._results: set[bool] = set()
         """The outcomes of this batch's optimizer updates: True for committed, False for aborted."""
         self._was_healed = False
+        self._frozen = FrozenWeights()
+        self._is_recurring = False
+        """Whether a batch has had several updates. Other scripts need a savepoint only at their start."""
         runtime.add_feature(self)
 
     @property
@@ -53,16 +57,23 @@ class BatchBackup(Feature):
         self.end()
         turns = self._passes.turns
         if turns.has_top:
-            # Several updates of one optimizer follow a long rollout, which needs the device's memory.
-            self.before = Savepoint(on_host=len(turns.optimizers) < 2).add(turns.lengths)
+            parts = [*self._parts()]
+            states = [(save(), load) for load, save in map(part_of, parts)]  # This makes FSDP2 reshard.
+            self.before = HostSavepoint(self._frozen.constant(parts), pins=self._is_recurring)
             small = start()
-            self.before.add(None, lambda _: small.restore())
-            for load, save in map(part_of, self._parts()):
-                self.before.add(save(), load)
+            self.before.add(turns.lengths).add(None, lambda _: small.restore())
+            for state, load in states:
+                self.before.add(state, load)
 
     def end(self) -> None:
         """Discard the savepoint, and forget which of the batch's updates succeeded."""
         self.before, self._results = None, set()
+
+    def before_ballot(self) -> None:
+        """Complete the savepoint before an update."""
+        if self.before is not None:
+            self.before.add_unfrozen()
+            self._is_recurring |= True in self._results
 
     def on_commit(self) -> None:
         """Record a committed update."""
@@ -75,6 +86,7 @@ class BatchBackup(Feature):
     def load_entries(self, entries: object) -> None:
         """Discard the savepoint, because it belongs to the state that a heal replaces."""
         self.end()
+        self._frozen.forget_values()
         self._was_healed = True
 
     def on_quorum(self) -> None:

@@ -1,0 +1,109 @@
+"""A repeated iteration gives plain torch's result, although its savepoint leaves frozen weights out."""
+
+import copy
+from contextlib import nullcontext
+
+import pytest
+import torch
+from torch import nn
+
+import ftkit
+from ftkit.loop import host_savepoint
+from ftkit.loop.host_savepoint import FrozenWeights, HostSavepoint
+from tests.emulator.control import busy, emulated
+from tests.frameworks.test_loops import fail, once
+
+WIDTH = 128
+DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
+
+
+def build():
+    """Return three frozen layers and a trained one, with an optimizer that knows all of them."""
+    torch.manual_seed(0)
+    net = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(4)))
+    net[:3].requires_grad_(False)
+    return net, torch.optim.SGD(net.parameters(), lr=0.01, momentum=0.5)
+
+
+def train(habit, device, hook=None):
+    net, optimizer = build()
+    model, target = net.to(device), copy.deepcopy(net[3]).requires_grad_(False)
+    x = torch.ones(2, WIDTH, device=device)
+    with ftkit.Manager(alone=True, state={"target": target}) if hook else nullcontext() as manager:
+        if manager:
+            model, optimizer = ftkit.prepare(manager, net, optimizer)
+        for number in manager.steps(3, count="iterations") if manager else range(3):
+            if habit == "unfreeze" and number == 1:
+                net[0].requires_grad_(True)
+            for update in range(2):
+                optimizer.zero_grad()
+                (model(x) - target(x)).square().sum().backward()
+                if hook:
+                    hook(manager, f"{number}.{update}")
+                optimizer.step()
+                if habit == "average":
+                    target.weight.data.lerp_(net[3].weight.data, 0.5)
+                elif habit == "decay":
+                    net[0].weight.data.mul_(0.9)
+                elif habit == "replace":
+                    net[0].weight.data = net[0].weight.data * 0.9
+    return [p.cpu() for p in (*net.parameters(), target.weight)]
+
+
+@pytest.mark.parametrize("device", DEVICES)
+@pytest.mark.parametrize(
+    ("habit", "point"),
+    [("none", "1.1"), ("average", "0.1"), ("unfreeze", "1.1"), ("decay", "1.1"), ("replace", "0.1")],
+)
+def test_a_change_of_frozen_weights_is_undone_with_its_iteration(habit, point, device, caplog):
+    found = train(habit, device, once(point, "2.1", do=fail))
+    torch.testing.assert_close(found, train(habit, device), rtol=0, atol=0)
+    assert "that write stays" not in caplog.text
+
+
+def test_a_write_that_cannot_be_undone_is_reported(caplog):
+    train("decay", "cpu", once("0.1", "2.1", do=fail))
+    assert caplog.text.count("that write stays") == 1
+
+
+def test_only_the_trained_weights_are_copied_and_only_once_even_after_a_heal():
+    """A model may be prepared and also be in `state`, or tie its embedding to its head."""
+    net, optimizer = build()
+    frozen = FrozenWeights()
+    for _ in range(2):
+        saved = HostSavepoint(frozen.constant([net, optimizer]), pins=False)
+        assert saved.add(net.state_dict()).add(net.state_dict()).nbytes == net[3].weight.nbytes
+        net[0].weight.add_(1)
+        frozen.forget_values()
+
+
+@pytest.mark.parametrize("device", DEVICES)
+def test_tensors_of_any_layout_are_restored_from_their_slices(device, monkeypatch):
+    monkeypatch.setattr(host_savepoint, "CHUNK_BYTES", 64)
+    bases = [torch.rand(3, 5, 7).to(device) for _ in range(5)]
+    state = [
+        bases[0],
+        bases[1].permute(2, 0, 1),
+        bases[2][:, ::2],
+        bases[3].expand(2, 3, 5, 7),
+        bases[4][0, 0, 0],
+    ]
+    expected = [tensor.to("cpu", copy=True) for tensor in state]
+    saved = HostSavepoint({}, pins=True).add(state)
+    for base in bases:
+        base.add_(1)
+    state[0].data = torch.zeros(2, device=device)
+    saved.restore()
+    torch.testing.assert_close([tensor.cpu() for tensor in state], expected, rtol=0, atol=0)
+
+
+@pytest.mark.gpu
+@emulated
+def test_the_cpu_does_not_wait_for_a_pinned_copy():
+    """A GAN makes this copy in every iteration."""
+    weights = torch.ones(WIDTH, WIDTH, device="cuda")
+    with busy(torch.cuda.current_stream()):
+        saved = HostSavepoint({}, pins=True).add(weights)
+    weights.zero_()
+    saved.restore()
+    assert weights.cpu().eq(1).all()
