@@ -31,6 +31,7 @@ LAYERS = {
     "ftkit.config": 1,
     "transport": 2,
     "ftkit.telemetry": 2,
+    "ftkit.cloud_notices": 2,
     "ftkit.checkpoint": 3,
     "ftkit.groups": 3,
     "ftkit.etcd": 3,

@@ -12,7 +12,8 @@ resources:
   infra: aws/us-east-1
   accelerators: H100:8
   use_spot: true
-  job_recovery: {recover_on_exit_codes: [75]}  # The group has left on request. `ftkit run` restarts it after a crash.
+  # With code 75, the group has left on request. `ftkit run` restarts it after a crash, and fails if that does not help.
+  job_recovery: {recover_on_exit_codes: [75], max_restarts_on_errors: 3}
 envs:
   FTKIT_REPLICA_INDEX: "0"
   FTKIT_EXPECTED_REPLICAS: "2"
@@ -23,7 +24,7 @@ secrets: {FTKIT_TOKEN: null}
 setup: pip install -r requirements.txt
 run: |
   export FTKIT_RUN_ID="sky-$SKYPILOT_MANAGED_JOB_ID"  # the same in all tasks, also after a recovery
-  ftkit run --nproc-per-node 8 --max-restarts 10 -- train.py
+  ftkit run --nproc-per-node 8 --max-restarts 10 --notices aws -- train.py
 ---
 name: trainer-1
 workdir: .
@@ -31,7 +32,7 @@ resources:
   infra: aws/us-east-1
   accelerators: H100:8
   use_spot: true
-  job_recovery: {recover_on_exit_codes: [75]}
+  job_recovery: {recover_on_exit_codes: [75], max_restarts_on_errors: 3}
 envs:
   FTKIT_REPLICA_INDEX: "1"
   FTKIT_EXPECTED_REPLICAS: "2"
@@ -42,4 +43,4 @@ secrets: {FTKIT_TOKEN: null}
 setup: pip install -r requirements.txt
 run: |
   export FTKIT_RUN_ID="sky-$SKYPILOT_MANAGED_JOB_ID"
-  ftkit run --nproc-per-node 8 --max-restarts 10 -- train.py
+  ftkit run --nproc-per-node 8 --max-restarts 10 --notices aws -- train.py

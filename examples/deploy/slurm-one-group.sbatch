@@ -12,6 +12,13 @@ export FTKIT_PROGRESS_TIMEOUT=10m  # longer than any pause between two steps
 export FTKIT_QUORUM_TIMEOUT=10m  # If no spare is left, the job is requeued after this long.
 # On a shared cluster, export a random FTKIT_TOKEN before you submit (SECURITY.md).
 
+# A cancelled or preempted job cannot clean up, so remove the snapshots of your jobs that have ended.
+# A private /dev/shm for each job (Slurm's job_container/tmpfs) is better, because it frees them at once.
+if queued=$(squeue --me --all --noheader --format=%A); then
+    srun --no-kill find /dev/shm -maxdepth 1 -uid "$UID" -regextype egrep -regex '.*/ftkit-[0-9]+' \
+        ! -regex ".*/ftkit-(${queued//$'\n'/|})" -exec rm -rf {} +
+fi
+
 # The three options after --cpus-per-task keep the other tasks alive when one exits or loses its node.
 srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --no-kill --kill-on-bad-exit=0 --wait=0 \
     ftkit run --nnodes $((SLURM_JOB_NUM_NODES - 1)) --nproc-per-node "$SLURM_GPUS_ON_NODE" \

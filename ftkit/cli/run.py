@@ -24,6 +24,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from ftkit.cli.launch import COMMON, STANDBY_DELAY_S, add_program, add_standby, add_time_limits, program
+from ftkit.cloud_notices import USUAL_S
 from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, child_environment, is_set
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
@@ -91,6 +92,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "this node exits with code 76 (default: no check)"
     )
     add("--health-check", type=_command, metavar="COMMAND", help=text)
+    text = (
+        "watch this provider's instance metadata, and leave in time after a preemption notice (default: off)"
+    )
+    add("--notices", choices=[*USUAL_S], help=text)
     add_settings(parser, COMMON)
     restarts = parser.add_argument_group(
         "restarts in place",
@@ -256,6 +261,7 @@ def _spec(
         first_host=settings.master_addr if settings.master_addr and nodes > 1 else LaunchSpec.first_host,
         has_spares=has_spares,
         health_check=args.health_check,
+        notices=args.notices,
         devices_per_group=nproc // count if divides_gpus else 0,
         max_restarts=most if in_place else 0,
         restart_delay_s=LaunchSpec.restart_delay_s if args.standby is None else STANDBY_DELAY_S,

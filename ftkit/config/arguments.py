@@ -68,6 +68,7 @@ class SettingArguments(TypedDict, total=False):
     resume_from: str | PathLike[str] | None
     snapshot_dir: str | PathLike[str] | None
     snapshot_interval: float | str | None
+    sigterm_notice: float | str | None
     drain_stragglers: bool | None
     check_gradients: bool | None
     log_format: str | None

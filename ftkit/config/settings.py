@@ -315,6 +315,11 @@ class Settings(DeprecatedSettingsNames):
         values.read_location,
     )
     snapshot_interval: float = _setting("time between two snapshots", values.seconds(above=0), 30.0)
+    sigterm_notice: float = _setting(
+        "time from SIGTERM to the machine's end, for most of which the replica trains on; 0: leave at once",
+        values.seconds(),
+        0.0,
+    )
     drain_stragglers: bool = _setting(
         "drain a consistently slow replica if the job is faster without it, never below `min_replicas`",
         values.read_bool,

@@ -21,6 +21,11 @@ RETRY_S = 60.0
 """After a storage error, the next checkpoint is attempted within this many seconds."""
 
 _SHARED, _ALONE = 1, 2
+_NOTICE = -1
+"""A replica with a preemption notice sends this in place of "no failure".
+
+The maximum has this value only if all members send it, so a release that does not know it never sees it.
+"""
 
 AUTO = "auto"
 SHARE = 0.01
@@ -105,6 +110,21 @@ class Schedule:
 
         Splitting requires that the states of all replicas consist of the same tensors.
         """
+        self.took_s: float | None = None
+        """How long the last checkpoint has taken on this rank."""
+        self.alone_s: float | None = None
+        """How long it would have taken without the other replicas."""
+        self.has_notice = self._holds_back = self._shows_notice = False
+        self.all_have_notice: bool | None = None
+        """Whether all members had a preemption notice in the last vote, or None if this one had none."""
+
+    def hear_notice(self, *, holds_back: bool = False) -> None:
+        """Record that this replica will be preempted. While it `holds_back`, no checkpoint becomes due."""
+        self.has_notice, self._holds_back = True, holds_back
+
+    def measure(self, took_s: float, write_s: float, num_writers: int) -> None:
+        """Record the duration of a checkpoint, of which this rank has spent `write_s` on its own share."""
+        self.took_s, self.alone_s = took_s, took_s + write_s * (num_writers - 1)
 
     @property
     def due(self) -> bool:
@@ -128,7 +148,9 @@ class Schedule:
         is_multiple = self._every > 0 and step % self._every == 0
         interval_s = self.auto.interval_s if self.auto else self._fixed_s
         wanted = self.requested or is_multiple or now >= min(self._last_at + interval_s, self._retry_at)
-        return [wanted * (_SHARED if self.can_share else _ALONE), int(busy), int(failed)]
+        self._shows_notice = self.has_notice
+        health = int(failed) or _NOTICE * self._shows_notice
+        return [wanted * (_SHARED if self.can_share else _ALONE), int(busy or self._holds_back), health]
 
     def count(self, reduced: Sequence[int], now: float) -> bool:
         """Update the schedule with the checkpoint status of all ranks, at the end of a step.
@@ -144,7 +166,8 @@ class Schedule:
             self.auto.count(now, busy=bool(busy))
         self._agreed = 0 if busy else wanted
         self.requested = self.requested or self.due
-        return bool(failed)
+        self.all_have_notice = failed != 0 if self._shows_notice else None  # A failure hides the answer.
+        return failed > 0
 
     def greeting(self, now: float) -> list[int]:
         """Return the integers that this rank adds to the all-reduce when a new set of replicas connects.

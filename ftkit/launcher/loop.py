@@ -16,7 +16,9 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
+from ftkit.cloud_notices import USUAL_S, Notices
 from ftkit.config import Settings
+from ftkit.config.deadline import Deadline, limit_deadline
 from ftkit.etcd.ports import free_port
 from ftkit.keeper.processes import is_suspended
 from ftkit.keeper.status_pipe import Raised
@@ -91,6 +93,7 @@ class Launcher:
         self._records = Records(context.settings, context.say)
         self._links: FirstNode | OtherNode | None = None
         self._check: HealthCheck | None = None
+        self._notices = Notices(spec.notices, context.say)
 
     def _new_machine(self, name: str) -> NodeMachine:
         host = Host(socket.gethostname(), uuid.uuid4().hex)
@@ -112,7 +115,7 @@ class Launcher:
 
     def run(self) -> int:
         """Return the command's exit code. Call this on the main thread, as it installs signal handlers."""
-        with stop_signals(self._signals):
+        with stop_signals(self._signals), self._notices:
             try:
                 while any(group.machine.phase is not Phase.OVER for group in self._groups):
                     self._turn()
@@ -131,6 +134,9 @@ class Launcher:
                 first.receive(node, message, time.monotonic())
         while self._num_handled < len(self._signals):
             self._stop(self._signals[self._num_handled])
+        if (notice_s := self._notices.take()) is not None:
+            self._say(f"{self._spec.notices} takes this machine away in {notice_s:.0f} s")
+            self._stop_groups(notice_s)
         self._reap()
         self._read_status()
         now = time.monotonic()
@@ -157,8 +163,18 @@ class Launcher:
         else:
             grace = f"groups have {self._spec.grace_s:g} s to leave at a step boundary"
             self._say(f"{number.name}: {grace}; repeat the signal to kill them")
+        self._stop_groups(0.0 if number is signal.SIGINT else None, at_once=at_once)
+
+    def _stop_groups(self, notice_s: float | None, *, at_once: bool = False) -> None:
+        self._tell_deadline(notice_s)
         for group in self._groups:
-            group.machine.stop(time.monotonic(), at_once=at_once)
+            group.machine.stop(time.monotonic(), at_once=at_once, notice_s=notice_s)
+
+    def _tell_deadline(self, notice_s: float | None) -> None:
+        """Tell the ranks how long they have. A signal's sender may not wait for a provider's deadline."""
+        left_s = self._spec.grace_s if notice_s is None else min(notice_s, self._spec.grace_s)
+        is_promised = notice_s is not None and not self._signals
+        limit_deadline(self._context.pipe.path, time.monotonic() + left_s, is_promised=is_promised)
 
     def _running(self) -> dict[int, tuple[Ranks, int]]:
         """Return the group and the number of each rank, by its process id."""
@@ -232,10 +248,13 @@ class Launcher:
             case Send() if self._links is not None:
                 self._links.send(*effect)
             case Action.SPAWN:
+                Deadline(usual_s=USUAL_S.get(self._spec.notices or "", 0.0)).write(self._context.pipe.path)
                 self._status.started(machine.name, now)
                 self._say(*(f"{machine.name}: {text}" for text in group.spawn(now)))
                 warn_about_leftovers(self._context.say)
             case Action.TERMINATE | Action.KILL:
+                if machine.attempt.outcome.stopped:  # The notice may be another node's.
+                    self._tell_deadline(machine.attempt.outcome.notice_s)
                 for process in group.running.values():
                     (terminate if effect is Action.TERMINATE else kill)(process)
             case Event():

@@ -107,11 +107,11 @@ class NodeMachine:
 
     # -- events ------------------------------------------------------------------------------------
 
-    def stop(self, now: float, *, at_once: bool = False) -> None:
+    def stop(self, now: float, *, at_once: bool = False, notice_s: float | None = None) -> None:
         """End this node. If the group runs, its ranks on all nodes leave first, or are killed `at_once`."""
         self._is_stopped = True
         if self.phase is Phase.RUNNING:
-            self.attempt.note(Outcome(stopped=self._host.name))
+            self.attempt.note(Outcome(stopped=self._host.name, notice_s=notice_s))
             if at_once:
                 self.attempt.kill(now)
         elif self._spec.is_scheduled:

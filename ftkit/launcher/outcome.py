@@ -88,6 +88,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the group can no longer leave in order."""
     stopped: str = ""
     """The first host whose launcher a signal has asked to stop."""
+    notice_s: float | None = None
+    """How many seconds that host had left, if its launcher knew that."""
     symptoms: dict[str, Symptom] = {}
     """The ranks' failures in the order of their exits. Ranks that have failed alike share a key."""
     observed: tuple[Failure, str] | None = None
@@ -114,6 +116,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             cause=counts.cause,
             failed=self.failed or later.failed,
             stopped=self.stopped or later.stopped,
+            notice_s=self.notice_s if self.stopped else later.notice_s,
             symptoms=symptoms,
             observed=self.observed or later.observed,
         )

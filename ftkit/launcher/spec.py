@@ -60,6 +60,8 @@ class LaunchSpec:
     has_spares: bool = False
     """Whether the hosts take their node ranks from etcd."""
     health_check: str | None = None
+    notices: str | None = None
+    """The cloud provider whose preemption notices stop this host."""
     devices_per_group: int = 0
     """The GPUs per group, assigned through CUDA_VISIBLE_DEVICES. 0 leaves that variable unchanged."""
     max_restarts: int = 10

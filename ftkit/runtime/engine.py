@@ -69,6 +69,7 @@ from ftkit.runtime.interfaces.wrappers import WrapperInterface
 from ftkit.runtime.joining.copy_ahead import CopyAhead
 from ftkit.runtime.joining.copy_source import CopySource
 from ftkit.runtime.joining.rehearsal import Rehearsal
+from ftkit.runtime.notice import Notice
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.quorum.copies import Copies
 from ftkit.runtime.quorum.healing import Healer
@@ -76,7 +77,7 @@ from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.quorum.quorums import Quorums
 from ftkit.runtime.reporting import start_reporting
 from ftkit.runtime.shared_signals import SharedSignals
-from ftkit.runtime.sigterm import discard_unread_output, install_sigterm
+from ftkit.runtime.sigterm import install_sigterm
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.untrained import mark_untrained
 from ftkit.runtime.step.standing import Standing
@@ -136,12 +137,9 @@ class Engine:
             before_thread_pools_close(_shut_down_early, weakref.ref(self), running_script())
 
     def handle_sigterm(self) -> None:
-        """Leave the job at the next step boundary when SIGTERM or SIGHUP arrives."""
-
-        def notify(name: str = "SIGTERM") -> None:
-            discard_unread_output()
-            self.step.signalled = self.step.signalled or name
-            self.mailbox.wake()
+        """Leave the job between two steps after SIGTERM or SIGHUP, as late as a known deadline allows."""
+        notice = Notice(self.step, self.checkpoints)
+        self.step.quorums.features.add(notice)
 
         def save() -> None:
             if self.checkpoints is not None:
@@ -152,10 +150,10 @@ class Engine:
                 self.driver.closed or self.mailbox.gone or self.script.exit is Exit.COMPLETED
             )
 
-        shared = SharedSignals(notify, save, trains)
+        shared = SharedSignals(notice.leave, save, trains)
         shared.install(self.opened)
         self.step.quorums.on_left = shared.resume
-        install_sigterm(notify, self.opened)
+        install_sigterm(notice.hear, self.opened)
 
     def _open(self, pg: ProcessGroup | None, transport: Transport | None, user_data: dict[str, str]) -> None:
         """Create the components in the order of their dependencies."""

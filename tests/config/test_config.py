@@ -411,7 +411,7 @@ def test_an_editor_knows_every_setting_and_its_type():
     assert [*told] == [field.name for field in FIELDS if field.name not in own]
     # These accept more types than they are stored as.
     wider = {"etcd", "progress_timeout", "checkpoint_dir", "checkpoint_interval", "resume_from"}
-    wider |= {"snapshot_dir", "snapshot_interval"}
+    wider |= {"snapshot_dir", "snapshot_interval", "sigterm_notice"}
     assert {name: told[name] for name in told if name not in wider} == {
         name: settled[name] | None for name in told if name not in wider
     }

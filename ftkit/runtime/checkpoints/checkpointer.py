@@ -336,7 +336,8 @@ class Checkpointer(Feature):
         self._saver.check_duration(now)
         busy = self._saver.is_busy  # The thread sets `has_failed` before it ends.
         step = self._rank.version.step + 1
-        return Numbers(job=self.schedule.ballot(step, now, busy=busy, failed=self._saver.has_failed))
+        status = self.schedule.ballot(step, now, busy=busy, failed=self._saver.has_failed)
+        return Numbers(job=status, group=[int(self.schedule.has_notice)])
 
     def read_ballot(self, reduced: Numbers) -> None:
         """Update the checkpoint schedule after the replicas have voted that a step succeeded.
@@ -345,6 +346,8 @@ class Checkpointer(Feature):
         """
         self.membership.voted_at = self._voting_since
         self.contents.loop.commit()
+        if any(reduced.group) and not self.schedule.has_notice:  # The replica goes with any of its hosts.
+            self.schedule.hear_notice()
         if self.schedule.count(reduced.job, self._voting_since):
             self._saver.stop(has_failed=True)
 
@@ -367,8 +370,7 @@ class Checkpointer(Feature):
                 members = self._quorums.members()
                 flags = connections.agree([self.contents.has_diverged(one) for one in members])
                 saver.diverged = set(compress(members, flags))
-                saver.stop()
-                saver.wait(self._settings.timeout)
+                saver.finish()
                 is_early = self._last[0] == rank.version and reason.replaces(self._last[1].value)
                 if not connections.agree([saver.saved != rank.version or is_early])[0]:
                     return True

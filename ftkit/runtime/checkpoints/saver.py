@@ -256,6 +256,20 @@ class Saver:
         if self._thread is not None:
             self._thread.join(timeout_s)
 
+    def finish(self) -> None:
+        """End the periodic checkpoint before a blocking one, and commit it if the other shares arrive soon.
+
+        The time for this rank's share is spent either way, and a notice may not last for a second checkpoint.
+        """
+        attempt, until = self._attempt, time.monotonic() + self._settings.timeout
+        while attempt is not None and self.is_busy and time.monotonic() < until:
+            if attempt.write_s:
+                self.wait(max(PATIENCE_S, attempt.write_s))
+                break
+            self.wait(_POLL_S)
+        self.stop()
+        self.wait(max(_POLL_S, until - time.monotonic()))
+
     # -- at once ---------------------------------------------------------------------------------------
 
     def save(self, reason: Reason, left_s: Callable[[], float]) -> Outcome:
@@ -384,6 +398,7 @@ class Saver:
         if outcome is Outcome.COMMITTED:
             self.saved = max(self.saved, assignment.version)
             self.saved_at = time.monotonic()
+            self._schedule.measure(seconds, attempt.write_s, len(assignment.writers))
             self._whole_s = attempt.write_s * len(assignment.writers)
             self.report(attempt.committed or Checkpoint(assignment.name, None), publishes=attempt.commits)
             self._quorums.record("checkpoint", saved=assignment.version.step, seconds=seconds)

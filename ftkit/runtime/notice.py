@@ -1,0 +1,94 @@
+"""Keep training after a preemption notice for as long as `core/notice.py` allows, and then leave."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections import deque
+
+from ftkit.config.deadline import read_deadline
+from ftkit.config.settings import launch_pipe
+from ftkit.core.notice import Act, Times, decide
+from ftkit.runtime.checkpoints.checkpointer import Checkpointer
+from ftkit.runtime.feature import Feature
+from ftkit.runtime.sigterm import discard_unread_output
+from ftkit.runtime.step.training_step import TrainingStep
+
+logger = logging.getLogger(__name__)
+
+_TOO_SHORT = (
+    "a step and a checkpoint take %.1f s, which does not fit into a preemption notice of %g s. If all "
+    "replicas are preempted, the job loses the steps since its last checkpoint. Use faster storage, a longer "
+    "notice or a shorter checkpoint_interval"
+)
+
+
+class Notice(Feature):
+    """One rank's preemption notice. The watchdog's thread decides, because the script may be in a pause."""
+
+    def __init__(self, step: TrainingStep, checkpoints: Checkpointer | None) -> None:
+        self._step, self._checkpoints = step, checkpoints
+        self._pipe = launch_pipe()[0]
+        self._length_s = step.quorums.settings.sigterm_notice
+        known = filter(None, [self._length_s, read_deadline(self._pipe).usual_s])
+        self._warns_above_s = min(known, default=math.inf)
+        self._signal = ""
+        self._heard_at = self._saves_since = math.inf
+        self._number, self._stepped_at = 0, math.inf
+        self._steps: deque[float] = deque(maxlen=16)
+        """The seconds between the latest committed steps, or rounds of local training."""
+
+    def hear(self, name: str) -> None:
+        """Take the signal with this name as a notice. A signal handler may call this method."""
+        discard_unread_output()
+        self._heard_at = min(self._heard_at, time.monotonic())
+        self._signal = self._signal or name
+        if self._left_s() <= 0:
+            self.leave()
+
+    def leave(self) -> None:
+        """Leave the job at the next step boundary."""
+        self._step.signalled = self._signal = self._signal or "SIGTERM"
+        self._step.quorums.mailbox.wake()
+
+    def _left_s(self) -> float:
+        told = read_deadline(self._pipe)  # A later signal to the launcher may bring the deadline forward.
+        own = math.inf if told.is_promised else self._heard_at + self._length_s
+        return min(told.at, own) - time.monotonic()
+
+    def on_tick(self) -> None:
+        """Measure the steps, warn once if a notice would be too short, and act on a notice."""
+        now, number = time.monotonic(), self._step.rank.version.step
+        if number != self._number:
+            if self._number > 0:
+                self._steps.append(now - self._stepped_at)
+            self._number, self._stepped_at = number, now
+        step_s = min(sorted(self._steps)[-2:], default=None)  # The longest may contain a validation.
+        took_s = self._checkpoints and self._checkpoints.schedule.took_s
+        if step_s and took_s and step_s + took_s > self._warns_above_s:
+            logger.warning(_TOO_SHORT, step_s + took_s, self._warns_above_s)
+            self._warns_above_s = math.inf
+        if self._signal:
+            discard_unread_output()
+            if not self._step.signalled:
+                self._act(now, step_s)
+
+    def _act(self, now: float, step_s: float | None) -> None:
+        schedule = None if self._checkpoints is None else self._checkpoints.schedule
+        num_members = len(self._step.quorums.members())
+        times = Times(
+            step_s=step_s,
+            save_s=schedule.alone_s if schedule else 0.0,
+            idle_s=now - self._stepped_at,
+            tried_s=max(0.0, now - self._saves_since) * num_members,
+        )
+        is_last = schedule is not None and (num_members == 1 or schedule.all_have_notice)
+        act = decide(self._left_s(), times, is_last=is_last)
+        if schedule is not None:
+            schedule.hear_notice(holds_back=bool(is_last) and act is not Act.SAVE)
+            if act is Act.SAVE and self._saves_since == math.inf:
+                schedule.requested, self._saves_since = True, now
+        if act is Act.LEAVE:
+            logger.info("leaving %.1f s after %s, with %s", now - self._heard_at, self._signal, times)
+            self.leave()

@@ -1,0 +1,102 @@
+"""A replica learns of its preemption, and trains until it must go."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+import ftkit
+from ftkit.checkpoint.store import CheckpointStore
+from tests.conftest import wait_until
+from tests.preemption.test_generated import Case, Hosts
+from tests.runtime.checkpoints.test_checkpoints import last_step
+from tests.runtime.checkpoints.test_resume import train
+from tests.runtime.cluster import Cluster
+from tests.runtime.test_validation import reasons
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+ISOLATED = ("unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
+
+
+@pytest.mark.parametrize("marker", ["not extended", pytest.param("extended", marks=pytest.mark.extended)])
+def test_the_launcher_follows_each_provider(tmp_path: Path, marker: str) -> None:
+    """The cases run in a network that has only loopback, so that no mistake can reach a real service."""
+    if subprocess.run(["env", *ISOLATED, "true"], check=False).returncode:
+        pytest.skip("needs iproute2, and the right to create a network namespace")
+    words = ["-m", "pytest", "-qs", "--tb=short", "-m", marker, f"--basetemp={tmp_path}/cases"]
+    cases = Path(__file__).with_name("provider_cases.py")
+    subprocess.run([*ISOLATED, sys.executable, *words, "-p", "no:cacheprovider", cases], check=True)
+
+
+@pytest.mark.parametrize("layout", ["single", pytest.param("sharded", marks=pytest.mark.extended)])
+def test_replicas_train_through_a_notice_and_only_the_last_holders_save_early(
+    tmp_path: Path, etcd_url: str, job: str, layout: str
+) -> None:
+    """One rank's notice counts for its whole replica."""
+    hosts = Hosts(Cluster(tmp_path, etcd_url, job, sigterm_notice=3600), etcd_url, Case(layout=layout))
+    first, second = hosts.boot(0), hosts.boot(1)
+    try:
+        hosts.train(first + second, 5)
+        hosts.notify(first[:1])
+        hosts.train(first + second, 10)
+        assert hosts.steps() == []
+        hosts.notify(second[-1:])
+        hosts.wait(hosts.steps, "the early checkpoint", first + second)
+        hosts.train(first + second, 10)
+        assert hosts.steps()[-1] < last_step(first)
+    finally:
+        hosts.kill(first + second)
+
+
+def test_a_replica_leaves_when_its_deadline_is_near(tmp_path: Path) -> None:
+    steps = []
+
+    def after(manager: ftkit.Manager, _: object) -> None:
+        steps.append(manager.current_step())
+        time.sleep(0.1)
+        if steps[-1] == 8:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    with pytest.raises(ftkit.Left):
+        train(tmp_path, 128, after=after, sigterm_notice=12)  # The last step would end after the deadline.
+    assert steps[-1] > 11
+    assert reasons(tmp_path)[0] == (steps[-1], "exit")
+
+
+def test_a_checkpoint_that_is_slower_than_the_notice_causes_one_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def after(manager: ftkit.Manager, _: object) -> None:
+        time.sleep(0.1)
+        if manager.current_step() == 8:
+            manager.save_checkpoint()
+            wait_until(lambda: "does not fit" in caplog.text)
+
+    write = CheckpointStore.write
+    monkeypatch.setattr(CheckpointStore, "write", lambda *a, **k: time.sleep(0.6) or write(*a, **k))
+    train(tmp_path, 10, after=after, sigterm_notice=0.5)
+    assert caplog.text.count("does not fit into a preemption notice of 0.5 s") == 1
+
+
+def test_a_periodic_checkpoint_that_is_running_at_the_notice_is_committed(
+    tmp_path: Path, etcd_url: str, job: str
+) -> None:
+    """The notice may not last for another one. Here the second share arrives after the last step."""
+    hosts = Hosts(Cluster(tmp_path, etcd_url, job), etcd_url, Case(moment="save", workers="", step=2))
+    ranks = hosts.boot(0) + hosts.boot(1, "save")
+    try:
+        hosts.wait(lambda: ranks[1].events("moment"), "the write", ranks)
+        hosts.notify(ranks)
+        hosts.wait(lambda: not ranks[0].commits(time.monotonic() - 0.7), "the last step")
+        hosts.cluster.until.touch()
+        hosts.expect_exit(ranks)
+    finally:
+        hosts.kill(ranks)
+    assert (2, "periodic") in reasons(hosts.directory)
