@@ -114,8 +114,7 @@ class Board:
 
         `wall` is the current Unix time.
         """
-        for change in changes:
-            self._tell(self.timeline.changed(change.key, change.value), wall)
+        self._tell([m for change in changes for m in self.timeline.changed(change.key, change.value)], wall)
         self._tell(self.timeline.logged(), wall)
 
     def untold(self, keys: Iterable[KV]) -> tuple[str, str] | None:
@@ -176,9 +175,14 @@ class Board:
         )
 
     def _tell(self, moments: Sequence[Moment], wall: float) -> None:
+        """Add events, and drop the earlier versions of the faults that the account has revised."""
+        if not moments:
+            return
+        revised, troubles = {moment.id for moment in moments} - {""}, self.timeline.troubles()
+        for known in list(self._moments):
+            if known.id in revised or (known.event == "fault" and (known.time, known.text) not in troubles):
+                self._moments.remove(known)
         for moment in moments:
-            for outdated in [known for known in self._moments if moment.id and known.id == moment.id]:
-                self._moments.remove(outdated)
             self._moments.append(msgspec.structs.replace(moment.stamped(wall), text=clip(moment.text)))
 
     def _sample(self, status: Report, wall: float) -> None:

@@ -241,6 +241,10 @@ class Timeline:
         shown = set(self._live_ids) - better - {""}
         return [m for key, m in self._logged.items() if key not in before and m.id not in shown]
 
+    def troubles(self) -> set[tuple[float | None, str]]:
+        """Return the time and the displayed text of each event `fault` that the account still holds."""
+        return {(m.time, clip(m.text)) for m in self._logged.values() if m.event == "fault"}
+
     def _adds(self, fault: Fault) -> bool:
         """Return whether the account has a traceback or another culprit than the key `departed` had."""
         gone = decode(self.known.get(f"{self._prefix}departed/{fault.replica}", b""), Departed)

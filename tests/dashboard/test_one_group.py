@@ -119,6 +119,15 @@ def test_the_timeline_has_a_row_per_host_and_hides_healthy_hosts_first():
     assert ("n99" in large.hosts, large.num_hidden) == (True, 103 - NUM_HOSTS)
 
 
+def test_the_dashboard_lists_an_outage_once_although_the_replicas_report_it_one_by_one(etcd_url, job):
+    with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd, Feed(etcd, job, Policy()) as feed:
+        write(EtcdFolder(etcd, JobKeys(job)), [own(2, "etcd", "b1")])
+        wait_until(lambda: feed.snapshot().faults, 30)
+        write(EtcdFolder(etcd, JobKeys(job)), [own(1, "etcd", "a1")])
+        wait_until(lambda: feed.snapshot().faults[0].others, 30)
+        assert [moment.text for moment in feed.snapshot().moments] == ["a, b: etcd"]
+
+
 def test_the_report_the_status_and_the_dashboard_list_the_same_faults(etcd_url, job, capsys):
     """The keeper's proof of death names a rank that its launcher has killed, and no view repeats that."""
     keys, killed = JobKeys(job), Failure(Kind.CRASH, "host-a", 0)
