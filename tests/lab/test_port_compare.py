@@ -497,6 +497,12 @@ def test_a_shape_that_fails_with_a_smaller_global_batch_is_blamed_on_a_queue(gat
     assert ("queue" in fix(make(), run)) == gathers
 
 
+@pytest.mark.parametrize(("state", "expected"), [({}, "INCONCLUSIVE"), ({"scheduler.last_epoch": "1"}, "OK")])
+def test_an_unprepared_scheduler_is_not_ok_because_its_period_divides_the_faults_epoch(state, expected):
+    fields = {"has_scheduler": lambda s: True, "state": lambda s: state}
+    assert verdict(make(**fields), make(Kind.LOSS, **fields)) == expected
+
+
 def test_forced_settings_override_arguments_and_variables():
     environ = {FORCED: json.dumps({"job": "check", "alone": None}), "FTKIT_ALONE": "1"}
     settings = Settings.resolve(environ, job="real", timeout=7)

@@ -19,7 +19,7 @@ ITERATIONS = 'not every iteration makes exactly one update, so pass count="itera
 VALIDATION = "leave the validation loader unprepared, or put the whole loop over it under torch.no_grad()"
 QUEUE = (
     "the global batch shrinks while a replica is absent, so take sizes from the gathered tensors, and let "
-    "a queue wrap around (docs/loops.md)"
+    "a queue wrap around (docs/porting.md)"
 )
 LOADER = "pass the loader to {loader}, and use the loader that it returns"
 SAMPLER = "keep the original's sampler, seed and set_epoch call, and give the prepared loader all data"

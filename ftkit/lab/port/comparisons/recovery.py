@@ -88,6 +88,10 @@ def check_recovery(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
         yield Finding(Verdict.INCONCLUSIVE, text)
     yield from _end(base, run, Verdict.FAILED if repeated.length == base.length else Verdict.INCONCLUSIVE)
     yield from _too_noisy(noise)
+    last = base.of_process(0)[-1]
+    if lacks_scheduler(last) and last.framework not in TRAINERS:
+        text = "a scheduler is not in the state, so a fault in another step may change the rates"
+        yield Finding(Verdict.INCONCLUSIVE, text)
     if own := {name for name in replaced if not STATISTICS.fullmatch(name)}:
         yield Finding(Verdict.NOT_COMPARED, f"values that differ between the replicas: {listed(own)}")
     has_batches = any(one.step >= run.plan.fault_step and one.batch for one in run.updates.values())
