@@ -38,6 +38,8 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
     A forward pass in training mode starts the step. If a step fails, `.grad` keeps this replica's own
     gradients, and `ftkit.Optimizer` skips the update.
 
+    The wrapper offers the module's own public methods: `model.generate` is `model.module.generate`.
+
     Buffers are broadcast from the first replica, and `SyncBatchNorm` layers synchronize over the replicas.
     The wrapper does not broadcast the model when it is created: replicas receive the state when they join.
     docs/options.md lists the arguments and methods of torch's DDP that are refused or behave differently.
@@ -121,6 +123,11 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
                 f"ftkit.DistributedDataParallel has no {name}: the manager averages the gradients, and "
                 "manager.allreduce() reduces other tensors"
             )
+        # Data is not forwarded, because `model.count += 1` would then assign to the wrapper alone.
+        if name != "module" and not name.startswith("_"):
+            found = getattr(self.module, name, None)
+            if inspect.ismethod(found):
+                return found
         return super().__getattr__(name)
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
