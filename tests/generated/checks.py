@@ -29,13 +29,13 @@ class Result:
     advice: str
 
 
-def check(port: Port, folder: Path) -> Result:
+def check(port: Port, folder: Path, *flags: str) -> Result:
     """Check a port against its original. The scripts and the check's output stay in `folder`."""
     (folder / "work").mkdir(parents=True)
     (folder / "ported.py").write_text(port.source)
     (folder / "original.py").write_text(port.original)
     command = [sys.executable, "-m", "ftkit.cli.main", "check-port", "--json", "--patience", "120"]
-    command += ["--reference", "../original.py", "--", "../ported.py"]
+    command += [*flags, "--reference", "../original.py", "--", "../ported.py"]
     env = os.environ | {"TMPDIR": str(folder), "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
     with (folder / "output.jsonl").open("w") as output, (folder / "errors.log").open("w") as errors:
         with _starting, warm.forking(IMPORTS[port.spec.front]):

@@ -1,7 +1,6 @@
 """Make wrong ports: break one rule of docs/first-script.md in a right port that the generator has rendered.
 
 A mistake is a list of edits to the port's source. It applies to each front end for which it has edits.
-Rule 2, about the device, cannot be broken on a CPU.
 """
 
 from __future__ import annotations
@@ -94,49 +93,49 @@ def _own(front: str) -> str:
 MISTAKES = (
     Mistake(
         "world-size-from-environment",
-        1,
+        4,
         "averaged",
         "world size|planned_replicas|num_processes|world_size",
         {f"{_OWN} lightning": ((r"(?i)(rate = 0.02 \* ).*", rf"\1{_WORLD}"),)},
     ),
     Mistake(
         "set-epoch-under-if-distributed",
-        1,
+        4,
         "averaged",
         "set_epoch",
         {"plain": ((r"(sampler.set_epoch\(epoch\))", r"if dist.is_initialized():\n        \1"),)},
     ),
     Mistake(
         "unplanned-epochs",
-        3,
+        7,
         "counted",
         "planned_epochs",
         {f"{_OWN} lightning": ((r"(, )?planned_epochs=True", ""),)},
     ),
     Mistake(
         "unprepared-scheduler",
-        4,
+        1,
         "averaged",
         "scheduler",
         {_OWN: ((r"(?m)^.*(prepare\(.*scheduler|setup_scheduler\().*\n", ""),)},
     ),
     Mistake(
         "unprepared-plateau",
-        4,
+        1,
         "annealed",
         "scheduler",
         {_OWN: ((r"(?m)^.*(prepare|setup_scheduler|checkpointing)\(.*scheduler\)\n", ""),)},
     ),
     Mistake(
         "unprepared-loader",
-        4,
+        1,
         "validated",
         rf"loader.*({_PREPARE})|({_PREPARE}).*loader",
         {_OWN: ((r"(?m)^loader = (ftkit|accelerator|fabric)\..*\n", ""),)},
     ),
     Mistake(
         "prepared-loader-unused",
-        4,
+        1,
         "counted",
         rf"loader.*({_PREPARE})|({_PREPARE}).*loader",
         {_OWN: ((r"(?m)^loader = (?=(ftkit|accelerator|fabric)\.)", ""),)},
@@ -150,19 +149,19 @@ MISTAKES = (
     ),
     Mistake(
         "unregistered-ema",
-        5,
+        3,
         "averaged",
         _STATE,
         {_OWN: ((r"(?m)^.*register.*ema.*\n", ""),), "lightning trainer": (_NO_METHODS,)},
     ),
-    Mistake("unregistered-patience", 5, "validated", _STATE, _WITHOUT_STATS),
-    Mistake("unregistered-temperature", 5, "annealed", _STATE, _WITHOUT_STATS),
-    Mistake("range-of-epochs", 6, "counted", r"\.epochs", {_OWN: ((r"in \S+\.epochs\(", "in range("),)}),
-    Mistake("range-of-steps", 6, "stepped", r"\.steps", {"plain": ((r"in manager.steps\(", "in range("),)}),
-    Mistake("enumerate", 6, "indexed", r"ftkit\.enumerate", {_OWN: ((r"ftkit.enumerate", "enumerate"),)}),
+    Mistake("unregistered-patience", 3, "validated", _STATE, _WITHOUT_STATS),
+    Mistake("unregistered-temperature", 3, "annealed", _STATE, _WITHOUT_STATS),
+    Mistake("range-of-epochs", 2, "counted", r"\.epochs", {_OWN: ((r"in \S+\.epochs\(", "in range("),)}),
+    Mistake("range-of-steps", 2, "stepped", r"\.steps", {"plain": ((r"in manager.steps\(", "in range("),)}),
+    Mistake("enumerate", 2, "indexed", r"ftkit\.enumerate", {_OWN: ((r"ftkit.enumerate", "enumerate"),)}),
     Mistake(
         "own-step-counter",
-        6,
+        2,
         "counted",
         "current_step|global_step",
         {
@@ -199,11 +198,11 @@ MISTAKES = (
         },
         in_original=True,
     ),
-    Mistake("rank-zero", 8, "validated", _WRITER, {_ALL: ((_IS_MAIN, f"{_RANK} == 0"),)}),
-    Mistake("rank-zero-logs", 8, "averaged", _WRITER, {_ALL: ((_IS_MAIN, f"{_RANK} == 0"),)}),
+    Mistake("rank-zero", 5, "validated", _WRITER, {_ALL: ((_IS_MAIN, f"{_RANK} == 0"),)}),
+    Mistake("rank-zero-logs", 5, "averaged", _WRITER, {_ALL: ((_IS_MAIN, f"{_RANK} == 0"),)}),
     Mistake(
         "writer-asked-once",
-        8,
+        5,
         "averaged",
         _WRITER,
         {
@@ -213,7 +212,7 @@ MISTAKES = (
     ),
     Mistake(
         "logger-of-first-writer",
-        8,
+        5,
         "averaged",
         f"{_WRITER}|first use",
         {
@@ -224,7 +223,7 @@ MISTAKES = (
     ),
     Mistake(
         "writer-changes-model",
-        8,
+        5,
         "annealed",
         _WRITER,
         {
@@ -234,14 +233,14 @@ MISTAKES = (
     ),
     Mistake(
         "dropped-all-reduce",
-        9,
+        6,
         "counted",
         "average_metrics|all_?reduce|collective|averaged",
         {_OWN: ((r"(def average\(loss\):\n).*", r"\1    return loss.item()"),)},
     ),
     Mistake(
         "validation-on-the-writer",
-        10,
+        6,
         "annealed",
         "every replica|all replicas",
         {
@@ -251,7 +250,7 @@ MISTAKES = (
     ),
     Mistake(
         "validation-of-own-samples",
-        10,
+        6,
         "annealed",
         "average|all data",
         {
@@ -266,21 +265,21 @@ MISTAKES = (
     ),
     Mistake(
         "seed-plus-rank",
-        11,
+        4,
         "averaged",
         r"manager\.seed",
         {_ALL: ((r"[\w.]*manager.seed\(SEED\)", f"torch.manual_seed(SEED + {_RANK})"),)},
     ),
     Mistake(
         "common-seed-in-each-step",
-        11,
+        4,
         "stepped",
         r"manager\.seed",
         {"plain": ((r"manager.seed", "torch.manual_seed"),)},
     ),
     Mistake(
         "seed-before-the-loop",
-        11,
+        4,
         "stepped",
         r"manager\.seed",
         {"plain": ((r"    manager.seed.*\n", ""), (_LOOP, "manager.seed(SEED)\n"))},
@@ -304,6 +303,25 @@ def _edited(source: str, edits: Edits) -> str:
     for line in ("import os\n", "import torch.distributed as dist\n"):
         source = "".join(source.rsplit(line, 1)) if source.count(line) > 1 else source
     return render.tidy(source)
+
+
+def first_stage(script: str) -> Port:
+    """Return an original to which only the first three rules are applied. It keeps torch.distributed."""
+    spec = _spec("plain", script, noisy=False)
+    original = render.original(spec)
+    defined = re.findall(r"(?m)^(\w+) = ", original)
+    state = ", ".join(f'"{name}": {name}' for name in ("ema", "stats") if name in defined)
+    objects = ", ".join(name for name in ("optimizer", "loader", "scheduler") if name in defined)
+    edits = (
+        (r"(?m)^(?=import torch\n)", "import ftkit\n"),
+        (r"model = nn.parallel.*\n", ""),
+        (_LOOP, f"manager = ftkit.Manager(state={{{state}}})\n"),
+        (_LOOP, f"model, {objects} = ftkit.prepare(manager, net, {objects})\n"),
+        (r"for (epoch|step) in range", r"for \1 in manager.\1s"),
+    )
+    source = _edited(original, edits).replace("enumerate(loader", "ftkit.enumerate(loader")
+    source = source.replace("RATE * (1 - step /", "RATE * (1 - manager.current_step() /")
+    return Port(f"first-stage-{script}", spec, source, original)
 
 
 def ports() -> list[Port]:

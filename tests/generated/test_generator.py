@@ -50,10 +50,10 @@ def all_ports():
     return ports()
 
 
-def test_the_wrong_ports_break_each_rule_that_applies_on_a_cpu(all_ports):
+def test_the_wrong_ports_break_each_rule(all_ports):
     wrong = [port for port in all_ports if port.mistake and not port.spec.noisy]
     assert len({port.source for port in wrong}) == len(wrong) >= 40
-    assert {port.mistake.rule for port in wrong} == {*range(1, 12)} - {2}
+    assert {port.mistake.rule for port in wrong} == {*range(1, 8)}
     assert {port.spec.front for port in wrong} == set(FRONTS)
     assert not {port.source for port in wrong} & {port.source for port in all_ports if not port.mistake}
     for port in wrong:

@@ -6,7 +6,7 @@ import pytest
 
 from tests.generated.checks import check, grade
 from tests.generated.judge import judge
-from tests.generated.mistakes import ports
+from tests.generated.mistakes import SCRIPTS, first_stage, ports
 from tests.generated.spec import FRONTS, Fault, Spec, draw
 from tests.simulation.seeds import commit
 
@@ -103,3 +103,18 @@ def test_the_check_is_right_about_a_sampled_port(is_wrong, noisy, tmp_path):
     port = random.Random(str(kind)).choice(among)
     result = check(port, tmp_path)
     assert grade(port, result).startswith("found" if is_wrong else "passed"), result
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        pytest.param(name, marks=pytest.mark.slow if name == "counted" else pytest.mark.extended)
+        for name in SCRIPTS
+    ],
+)
+def test_a_script_that_keeps_torch_distributed_equals_torchrun_through_a_restart(script, tmp_path):
+    """The tutorial promises this after three rules, for a job of one group."""
+    port = first_stage(script)
+    assert "dist.init_process_group" in port.source
+    result = check(port, tmp_path, "--groups", "1", "--nproc-per-group", "2")
+    assert grade(port, result) == "passed", result

@@ -11,8 +11,10 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
+import torch
 
 from ftkit.cli.main import main
+from ftkit.etcd.ports import free_port
 from tests.conftest import install_apart
 
 pytestmark = pytest.mark.usefixtures("fork_server")
@@ -74,12 +76,54 @@ def test_the_first_scripts_pass_the_check_of_a_port(number: int, tmp_path: Path,
         assert min(logged) > 0
 
 
-def test_the_first_diff_shows_the_two_examples() -> None:
-    (diff,) = snippets(FIRST, "diff")
-    for name, other in (("ddp.py", "+"), ("ddp_ported.py", "-")):
-        shown = [line[1:] for line in diff.splitlines() if line[1:] and not line.startswith(other)]
-        lines = [line for line in (DOCS.parent / "examples" / name).read_text().splitlines() if line]
-        assert shown == lines[-len(shown) :]
+def side(diff: str, without: str) -> str:
+    """Return the text before or after a diff, without empty lines."""
+    return "".join(f"{line[1:]}\n" for line in diff.splitlines() if line[1:] and not line.startswith(without))
+
+
+def example(name: str) -> str:
+    return re.sub(r"\n+", "\n", (DOCS.parent / "examples" / name).read_text())
+
+
+def test_the_two_stages_lead_from_one_example_to_the_other() -> None:
+    first, second = snippets(FIRST, "diff")
+    assert example("ddp.py").endswith(side(first, "+"))
+    script = side(first, "-")
+    for change in second.split("\n\n"):
+        assert script.count(side(change, "+")) == 1
+        script = script.replace(side(change, "+"), side(change, "-"))
+    assert example("ddp_ported.py").endswith(script)
+
+
+KILL = """\
+        if manager.current_step() == 43 and dist.get_rank() and not os.path.exists("killed"):
+            os.mkdir("killed")
+            os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(400)
+def test_the_first_stage_ends_with_the_model_of_torchrun_after_a_kill(tmp_path: Path) -> None:
+    """Unlike the check of a port, this test kills a single rank and controls no seed."""
+    diff, original = snippets(FIRST, "diff")[0], example("ddp.py")
+    loop = "    for x, y in loader:\n"
+    ported = original.replace(side(diff, "+"), side(diff, "-")).replace(loop, loop + KILL)
+    launchers = {
+        original: "torch.distributed.run --nproc-per-node 2 "
+        f"--master-addr 127.0.0.1 --master-port {free_port()}",
+        ported: "ftkit.cli.main launch --groups 1 --nproc-per-group 2 "
+        "--checkpoint-dir saved --checkpoint-every 10 --",
+    }
+    models = []
+    for script, launcher in launchers.items():
+        (tmp_path / "train.py").write_text("import os\n" + script)
+        command = [sys.executable, "-m", *launcher.split(), "train.py"]
+        output = subprocess.check_output(command, cwd=tmp_path, env=clean_environment(), text=True)
+        models.append(torch.load(tmp_path / "best.pt"))
+        (tmp_path / "best.pt").unlink()
+    assert "resumed at step" in output
+    torch.testing.assert_close(*models)
 
 
 @pytest.mark.slow
