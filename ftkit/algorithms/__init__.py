@@ -7,5 +7,5 @@
 * `buffers.py` broadcasts the changing buffers before each vote. `buffer_table.py` detects the changes, and
   undoes them if the step fails.
 * `optimizer.py` votes before the update. An optimizer that calls its closure several times, such as L-BFGS,
-  updates before the vote, and `rollback.py` undoes that update if the vote fails.
+  updates before the vote, and a `Savepoint` undoes that update if the vote fails.
 """

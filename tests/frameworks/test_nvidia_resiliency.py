@@ -30,7 +30,7 @@ def hang():
 
 """
 ENDING = """
-weights = hashlib.sha256(model.weight.detach().numpy()).hexdigest()
+weights = hashlib.sha256(model.module.weight.detach().numpy()).hexdigest()
 with open(f"{__file__}.{manager.replica_id}", "a") as file:  # the launcher writes into the lines of the log
     print("done", manager.current_step(), weights, file=file)
 """
@@ -83,8 +83,8 @@ def test_a_replica_that_hangs_is_killed_and_comes_back_while_the_other_waits_unh
         r"^```python\n(.*?)^```", (ROOT / "docs/nvidia-resiliency.md").read_text(), re.S | re.M
     )
     for old, new in (
-        ("< 1000", "< 20"),
-        ("        loss = replica(", "        hang()\n        loss = replica("),
+        ("steps(1000)", "steps(20)"),
+        ("        loss = model(", "        hang()\n        loss = model("),
     ):
         assert snippet.count(old) == 1
         snippet = snippet.replace(old, new)
