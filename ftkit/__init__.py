@@ -83,8 +83,10 @@ _install_old_modules()
 # A launcher sets this variable. It is removed, so that the script's child processes start no keeper.
 if os.environ.pop("FTKIT_KEEPER_AHEAD", ""):
     importlib.import_module("ftkit.keeper.spawn").spawn_ahead()
-if "FTKIT_LAUNCH_NEWS" in os.environ:  # A launcher's rank may start loader workers before it has a manager.
+# A launcher's rank may start loader workers, or raise an exception, before it has a manager.
+if "FTKIT_LAUNCH_NEWS" in os.environ:
     importlib.import_module("ftkit.runtime.loader_workers").shield_workers()
+    importlib.import_module("ftkit.runtime.exit_code").report_exception_at_exit()
 
 
 def __getattr__(name: str) -> object:

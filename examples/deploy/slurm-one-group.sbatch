@@ -30,6 +30,9 @@ left=$(squeue --noheader --format=%D --jobs="$SLURM_JOB_ID")
 SLURM_JOB_NUM_NODES=$left srun --nodes="$left" --ntasks="$left" rm -rf "$FTKIT_SNAPSHOT_DIR"
 
 # srun returns the highest code of its tasks, which may come from a node that was replaced long ago.
+if ((code == 76)) && grep -q '^srun: .* exit code 2$' /dev/stderr; then
+    code=2  # The failure has followed the group to another host, so a new allocation would not help.
+fi
 if ((code == 75 || (code != 0 && code != 2 && ${SLURM_RESTART_COUNT:-0} < 100))); then
     scontrol requeue "$SLURM_JOB_ID"
 fi

@@ -87,6 +87,12 @@ class Position(msgspec.Struct, frozen=True, tag="at"):
     """The job's `checkpoint_dir`."""
 
 
+class Alone(msgspec.Struct, frozen=True, tag="alone"):
+    """A rank's own message that it trains in standalone mode, so that no keeper will report its steps."""
+
+    group: str
+
+
 class Raised(msgspec.Struct, frozen=True, tag="raised"):
     """A rank's own message that an exception has ended its script, so that it should exit with `code`."""
 
@@ -113,7 +119,7 @@ class EtcdProbe(msgspec.Struct, frozen=True, tag="etcd"):
     error: str = ""
 
 
-KeeperMessage: TypeAlias = Waiting | QuorumFormed | Training | Position | Exiting | Saved
+KeeperMessage: TypeAlias = Waiting | QuorumFormed | Training | Position | Exiting | Saved | Alone
 StatusMessage: TypeAlias = KeeperMessage | EtcdProbe | Raised
 
 

@@ -85,13 +85,13 @@ class Attempt:
 
     def _limit_stage(self, now: float) -> None:
         view = self.outcome.view
-        if view.stage is Stage.IN_JOB or self._settings.alone:
+        if view.stage is Stage.IN_JOB:
             self._limits.pop("stage", None)
         elif view.stage is Stage.SETUP:
             self._limit("stage", now, "--setup-timeout", "the script has not begun to train")
         elif view.failure is None:
             self._limit("stage", now, "--exit-timeout", "the script has left the job, but has not exited")
-        else:  # A script may catch an exception and go on.
+        else:  # The script may have caught an exception, or may hang in a collective of its cleanup.
             patient = "progress_timeout" if self._settings.progress_timeout else "--exit-timeout"
             setting = "timeout" if view.failure.kind in (Kind.CRASH, Kind.HANG, Kind.LOST) else patient
             self._limit("stage", now, setting, "the group has failed, but has not exited")
@@ -194,7 +194,9 @@ class Attempt:
             self.kill(now)
 
     def _grace_s(self, lets_ranks_fail: bool) -> float:
-        if not self.outcome.failed:
+        # After a request to stop, no restart waits for these ranks, and one of them may still be saving.
+        may_save = self.outcome.stopped and self._spec.in_place and self._spec.nodes == 1
+        if may_save or not self.outcome.failed:
             return math.inf
         if lets_ranks_fail or not self._spec.restarts_across_nodes:
             return RANKS_GRACE_S

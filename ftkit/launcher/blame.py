@@ -13,6 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from ftkit.core.exits import Failure, Kind, kind_of_exception
+from ftkit.errors import SICK_EXIT
 from ftkit.keeper.processes import describe_code
 from ftkit.launcher.outcome import NO_RESTART, Outcome, Symptom
 
@@ -44,7 +45,8 @@ class Blame(NamedTuple):
 
 def symptom_of(host: str, rank: int, status: int, traceback: Sequence[str]) -> dict[str, Symptom]:
     """Describe a rank's failure by its exit status and the last traceback in its output."""
-    if status < 0 or not traceback:
+    # With code 76, a traceback belongs to an earlier exception that the script has caught.
+    if status < 0 or status == SICK_EXIT or not traceback:
         return {str(status): Symptom(Failure(Kind.CRASH, host, rank), status, rank, rank)}
     name, _, message = traceback[-1].partition(":")
     failure = Failure(kind_of_exception(name, message), host, rank, error=name.rpartition(".")[2])

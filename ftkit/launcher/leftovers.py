@@ -37,4 +37,4 @@ def _search(say: Callable[[str], None]) -> None:
         and contains(pid, "environ", _PREFIX)  # The process may have exited during these checks.
     ]
     if orphans:
-        say(f"processes of an earlier start are left, and may hold memory or a GPU: {' '.join(orphans)}")
+        say(f"a launch has left orphaned processes, which may hold memory or a GPU: {' '.join(orphans)}")

@@ -178,7 +178,8 @@ class NodeMachine:
         roster = election.roster
         why = f"waiting for a node rank from etcd, and for node 0{roster.error and ': '}{roster.error}"
         if roster.ended is not None:
-            self._end(Exit(roster.ended.code, f"{roster.ended.why}, while this host was a spare", True))
+            code = 1 if roster.ended.code == SICK_EXIT else roster.ended.code  # This host is not broken.
+            self._end(Exit(code, f"{roster.ended.why}, while this host was a spare", True))
         elif roster.is_spare:
             self._since = roster.time
             self._tell("the group has all its nodes, so this host waits as a spare")
@@ -239,10 +240,14 @@ class NodeMachine:
                 self._tell(f"waiting for {'the other nodes' if is_connected else whom}")
 
     def _has_lost_place(self, election: Election) -> bool:
-        """Return whether the places have changed. A host that no node has ever reached makes room."""
-        limit_s = 3 * self._settings.timeout + self._spec.max_restart_delay_s
-        if election.roster.has_spare and not self.history.starts and self._now > self._heard_at + limit_s:
-            self._emit("no other node answers, so a spare takes this host's place (3 × timeout)")
+        """Return whether the places have changed. A host that reaches no other node makes room for a spare.
+
+        Neither side of a broken link can tell who is to blame. New hosts go first, and node 0 goes last.
+        """
+        turn = 1 if not self.history.starts else 2 if self.node else 3
+        limit_s = turn * (3 * self._settings.timeout + self._spec.max_restart_delay_s)
+        if election.roster.has_spare and self._now > self._heard_at + limit_s:
+            self._emit(f"no node has answered for {limit_s:g} s (see timeout), so a spare takes this place")
             election.step_aside()
         return not election.roster.error and election.place != (self.node, self.first_host)
 

@@ -48,6 +48,8 @@ class KeeperView(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: str = ""
     has_peers: bool = False
     """Whether the group's latest quorum has other members."""
+    was_spare: bool = False
+    """Whether the group has last waited because the quorum had `max_replicas` members."""
     trained: bool = False
     """Whether the group has committed a step."""
     position: tuple[int, int] = (0, 0)

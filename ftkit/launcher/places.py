@@ -54,6 +54,7 @@ class Places:
         """The revision of etcd when this host first read it. An earlier end belongs to another start."""
         self._wanted: int | None = None
         self._phase = Phase.WAITING
+        self._followed_at = time.monotonic()
         self._is_closed = False
         self._wake = threading.Event()
         self._thread = start_daemon("ftkit-places", self._run)
@@ -65,6 +66,7 @@ class Places:
         is_urgent = machine.election.wanted != self._wanted or machine.phase is not self._phase
         self._wanted = machine.election.wanted
         self._phase = machine.phase
+        self._followed_at = time.monotonic()
         if is_urgent:
             self._wake.set()
 
@@ -86,7 +88,9 @@ class Places:
         while not self._is_closed:
             self._wake.clear()
             try:
-                if not (self._lease and self._etcd.keep_alive(self._lease)):
+                if time.monotonic() > self._followed_at + self._settings.timeout:
+                    pass  # The launcher is blocked, as by a full pipe, so its place must go to a spare.
+                elif not (self._lease and self._etcd.keep_alive(self._lease)):
                     self._roster = Roster(
                         time.monotonic(), error="its lease has expired" if self._lease else ""
                     )

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from ftkit.core.exits import Kind
 from ftkit.core.failures import MOST_REPEATS
-from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT, ConfigError
+from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT, ConfigError, QuorumTimeout
 from ftkit.keeper.processes import describe_code
 from ftkit.launcher.blame import Blame
 from ftkit.launcher.outcome import NO_RESTART, STOP_CODES, Outcome, shell_code
@@ -107,6 +107,8 @@ class Review:
             before = replace(before, furthest=view.position, restarts=0, trials=(), directory=view.directory)
             if self._outcome.ran_s >= FORGIVEN_AFTER_S:
                 before = replace(before, strikes=0, retired_for=())
+        elif view.was_spare and self._blame.failure.error == QuorumTimeout.__name__:  # Its peers train.
+            before = replace(before, restarts=0)
         accused = "" if self._blame.accused is None else self._hosts[self._blame.accused].id
         strikes = before.strikes if accused == before.accused else 0
         return replace(
@@ -148,6 +150,8 @@ class Review:
         """
         outcome = self._outcome
         code, why = outcome.verdict()
+        if code in NO_RESTART and self._blame.failure.kind is Kind.LOST and self._spec.in_place:
+            code = 1  # The code may concern only the lost host. Otherwise the next start repeats it.
         if self._spec.is_scheduled and (self._spec.nodes > 1 or code in (0, LEFT_EXIT, FINAL_EXIT)):
             return code, self._blame.cause if outcome.failed and why == outcome.cause else why
         code = shell_code(outcome.status)
@@ -173,9 +177,10 @@ class Review:
         return min(self._spec.max_restarts, EARLY_RESTARTS) if is_early else self._spec.max_restarts
 
     @property
-    def _has_followed(self) -> bool:
-        """Whether the group has failed in the same way although a host was replaced."""
-        return any(trial.key == self._blame.key for trial in self._history.trials)
+    def _followed(self) -> list[int]:
+        """The nodes that have got another host because of the failure that has now returned."""
+        trials = (trial for trial in self._history.trials if trial.key == self._blame.key)
+        return [trial.node for trial in trials if self._hosts[trial.node].id != trial.host_id]
 
     def _give_up(self, code: int) -> tuple[int, str] | None:
         """Return the exit code and the reason, if a restart on the same hosts is pointless."""
@@ -192,8 +197,7 @@ class Review:
                 f"the script has failed {repeats + 1} times in a row with the same exception, and got no "
                 "further",
             )
-        is_same_place = view.joined and view.position == history.furthest and self._blame.node is not None
-        if self._has_followed and is_same_place:
+        if self._blame.node in self._followed and view.joined and view.position == history.furthest:
             return FINAL_EXIT, (
                 f"the same failure has returned at step {view.position[1]} with another host, so the data or "
                 "the script has caused it"
@@ -242,7 +246,7 @@ class Review:
 
     def _evidence_against(self, node: int, code: int) -> str:
         """Say why the only node that has failed must be retired, or return an empty string."""
-        if code == SICK_EXIT and not self._has_followed:
+        if code == SICK_EXIT:
             return "has reported a broken device"
         if self._history.trials or self._blame.key in self._history.retired_for:
             return ""
@@ -258,9 +262,9 @@ class Review:
         trials = self._history.trials
         if kind is Kind.LOST or (code == FINAL_EXIT and view.trained):
             return []
-        nodes = [] if self._has_followed or self._blame.node is None else [self._blame.node]
+        nodes = [] if self._followed or self._blame.node is None else [self._blame.node]
         # Several spares may lack the same mount. An error at the start says nothing about the data.
-        if not self._has_followed or code == FINAL_EXIT or kind is Kind.OUTSIDE or not view.joined:
+        if not self._followed or code == FINAL_EXIT or kind is Kind.OUTSIDE or not view.joined:
             nodes += self._newcomers()
         # A hang or a bad link shows on several nodes, and so does a directory that one host cannot see.
         may_be_mount = view.joined and self._blame.failure.error == ConfigError.__name__

@@ -13,9 +13,11 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from ftkit.core.events import SPARE
 from ftkit.core.exits import Kind
 from ftkit.core.goodput import Totals, describe
 from ftkit.keeper.status_pipe import (
+    Alone,
     EtcdProbe,
     Exiting,
     KeeperMessage,
@@ -139,7 +141,7 @@ class StatusTracker:
             return []
         if not group.replaced or getattr(message, "incarnation", "") != group.replaced:
             group.view = _updated(group.view, message)
-        if isinstance(message, Position):
+        if isinstance(message, Position | Alone):
             return []
         if isinstance(message, Saved):
             self._saving.receive(message)
@@ -255,6 +257,8 @@ class StatusTracker:
 
 def _updated(view: KeeperView, message: KeeperMessage) -> KeeperView:
     """Return what is known about a start after one more message of its keeper."""
+    if isinstance(message, Alone):
+        return replace(view, stage=Stage.IN_JOB)
     view = replace(view, joined=True)
     training, step = view.position
     match message:
@@ -268,7 +272,8 @@ def _updated(view: KeeperView, message: KeeperMessage) -> KeeperView:
         case _ if view.stage is Stage.AFTER:
             return view
         case Waiting():
-            return replace(view, stage=Stage.IN_JOB if message.why or view.trained else Stage.SETUP)
+            stage = Stage.IN_JOB if message.why or view.trained else Stage.SETUP
+            return replace(view, stage=stage, was_spare=message.why.startswith(SPARE))
         case QuorumFormed():
             stage = Stage.IN_JOB if view.trained else Stage.SETUP
             return replace(

@@ -12,11 +12,13 @@ import uuid
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
+from ftkit.config import launch_pipe
 from ftkit.core import events as ev
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Quorum, QuorumMember, Record, number_by_time
 from ftkit.keeper import messages as msg
 from ftkit.keeper.client import KeeperAddress, KeeperClient
+from ftkit.keeper.status_pipe import Alone, StatusWriter
 
 
 class LoneKeeper(KeeperClient):
@@ -38,7 +40,9 @@ class LoneKeeper(KeeperClient):
         return value if self._store is None else self._store.compare_set(key, "", value).decode()
 
     def start(self) -> None:
-        """Do nothing, because there is no process to start."""
+        """Tell a launcher not to wait for a keeper. There is no process to start."""
+        pipe, group = launch_pipe()
+        StatusWriter(pipe, group).send(Alone(group))
 
     def address(self) -> KeeperAddress:
         """Return only a secret for the group. No rank connects, because each has its own `LoneKeeper`."""

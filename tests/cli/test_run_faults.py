@@ -109,9 +109,17 @@ def test_a_script_that_hangs_outside_the_job_is_ended(alone, script, flag, text)
     assert (run.wait(90), text in run.text) == (1, True)
 
 
-def test_the_limits_outside_the_job_do_not_apply_to_training(alone):
-    script = JOINS + "for _ in range(2):\n    for _ in train(): time.sleep(5)"
-    assert alone(script, "--exit-timeout=8", "--setup-timeout=off").wait(90) == 0
+@pytest.mark.extended
+def test_an_exception_before_the_manager_is_noticed_too(start, etcd_url):
+    """`-B` keeps the rank out of the fork server, which has imported ftkit without a launcher."""
+    words = ("--etcd", etcd_url, "--timeout", 10, "--", sys.executable, "-B", "-c", JOINS + THREAD + "1 / 0")
+    assert start("run", *words).wait(90) == 1
+
+
+@pytest.mark.extended
+def test_the_limit_of_the_exit_does_not_apply_to_a_second_training(alone):
+    script = JOINS + "[*train()]\nfor _ in train(): time.sleep(8)"
+    assert alone(script, "--exit-timeout=15", "--setup-timeout=off").wait(90) == 0
 
 
 def test_a_slow_crash_loop_ends(start):

@@ -169,6 +169,21 @@ def test_a_lone_group_restarts_in_place_and_its_spare_host_replaces_a_lost_node(
         assert record.weights == pytest.approx(expected[record.step - 1], abs=1e-12)
 
 
+def test_a_final_error_is_not_requeued_because_a_host_was_retired_before_it(slurm):
+    """srun returns the retired host's 76, so each new allocation would retire another healthy host."""
+    training, sandbox = Training(slurm.sandbox, ranks=2), slurm.sandbox
+    (sandbox.folder / "nvidia-smi").symlink_to("/bin/true")
+    sandbox.env["PATH"] += f":{sandbox.folder}"
+    sandbox.run("mount", "-t", "tmpfs", "tmpfs", "/dev/shm")
+    slurm.submit("slurm-one-group.sbatch", "--array=0", "--nodes=3", "--gpus-per-node=1")
+    for life, code in ((1, 76), (2, 2)):
+        sandbox.wait_until(lambda life=life: training.lives(0) == life, "the group trains")
+        goal = len(training.steps(0)) + 3
+        sandbox.wait_until(lambda goal=goal: len(training.steps(0)) >= goal, "it goes on")
+        training.fail(0, code)
+    assert slurm.result(0) == ("FAILED", "2:0", 0)
+
+
 def test_one_replica_per_gpu_restarts_in_its_standby_and_the_node_is_requeued_as_a_whole(slurm):
     training = Training(slurm.sandbox, ranks=1)
     recipe = slurm.sandbox.folder / "replicas.sbatch"

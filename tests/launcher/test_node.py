@@ -7,11 +7,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ftkit.core.exits import Failure, Kind
+from ftkit.keeper.status_pipe import Alone, Exiting, Position, Training, Waiting
 from ftkit.launcher.attempt import LAST_REPORT_S, RANKS_GRACE_S
 from ftkit.launcher.messages import Action, Ended, Exit, Lost, Send
 from ftkit.launcher.node import Phase
 from ftkit.launcher.outcome import KeeperView, Outcome, Stage
 from ftkit.launcher.restarts import History
+from ftkit.launcher.status import StatusTracker
 from ftkit.launcher.summary import combine
 from tests.launcher.group import ONCE, RUN, Group, machine, trained_to
 from tests.launcher.histories import BUG, VICTIM
@@ -239,10 +241,11 @@ def test_each_stage_outside_the_job_has_a_limit_that_names_its_setting(policy, v
     assert group.codes() != [0], "a script that answers SIGTERM with 0 has still failed"
 
 
-@pytest.mark.parametrize(("view", "settings"), [(trained_to(5), {}), (KeeperView(), {"alone": True})])
-def test_no_limit_of_the_launcher_ends_a_long_training(view, settings):
-    group = Group(settings=settings, **ONCE)
-    group.hear(view)
+@pytest.mark.parametrize("message", [Training("a", 5), Alone("a"), Waiting("a", "for a quorum")])
+def test_no_limit_of_the_launcher_ends_a_long_training(message):
+    group, status = Group(**ONCE), StatusTracker("job", ["a"], 0.0)
+    status.receive(message, 0.0)
+    group.hear(status.view("a"))
     assert group.at(30 * 86400) == []
 
 
@@ -270,3 +273,27 @@ def test_a_suspended_rank_is_killed_after_progress_timeout(policy):
     for now, ranks in ((0, [0]), (9, []), (10, [0]), (19, [0]), (20, [0])):
         group.first.attempt.see_suspended(ranks, now)
         assert (KILL in group.at(now)) == (now == 20)
+
+
+def test_a_late_message_of_the_last_keeper_does_not_end_the_next_start():
+    status = StatusTracker("job", ["a"], 0.0)
+    status.receive(Position("a", "old", 0, 5, None), 0.0)
+    status.started("a", 1.0)
+    status.receive(Exiting("a", 5, failure=Failure(Kind.CRASH), incarnation="old"), 1.0)
+    assert status.view("a") == KeeperView()
+
+
+def test_a_failure_during_a_stop_does_not_shorten_the_grace_of_the_rank_that_saves():
+    group = Group(nproc=2, grace_s=60.0)
+    group.stop(0.0)
+    assert (group.exit(1, 1, 1.0), group.at(59.0), group.at(60.0)) == ([], [], [KILL])
+
+
+def test_a_host_that_reports_a_broken_device_and_dies_takes_no_other_host_with_it():
+    group = Group(2, 2, **RUN)
+    group.exit(3, 76)
+    group.first.receive(1, Lost("closed"), 0.0)
+    for rank in (0, 1):
+        group.first.attempt.rank_exited(rank, 1, VICTIM, 0.0)
+    group.first.tick(0.0)
+    assert group.first.phase is Phase.WAITING

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from ftkit.core.exits import Failure, Kind
 from ftkit.launcher.blame import find_blame, symptom_of
 from ftkit.launcher.outcome import KeeperView, Outcome
-from ftkit.launcher.restarts import FORGIVEN_AFTER_S, restart_delay
+from ftkit.launcher.restarts import FORGIVEN_AFTER_S, History, Trial, restart_delay
 from ftkit.launcher.spec import LaunchSpec
 from tests.launcher.group import RUN, Group
 from tests.launcher.histories import BUG, CASES, DEVICE, EXITS, MOST_STARTS, VICTIM
@@ -181,3 +181,22 @@ def test_delays_double_up_to_the_limit():
 def test_the_delay_with_jitter_is_bounded(restarts, uniform):
     spec = LaunchSpec(argv=("true",), num_groups=1, max_restart_delay_s=8.0)
     assert 0.75 <= restart_delay(spec, restarts, uniform) <= 8.0 * 1.25
+
+
+@pytest.mark.parametrize(("node", "host", "code"), [(1, "gone", 2), (1, "id-1", None), (0, "gone", None)])
+def test_a_failure_has_followed_the_data_only_if_its_own_node_has_another_host(node, host, code):
+    """The spare may have failed its health check, so that the suspect host has returned."""
+    group = Group(2, **RUN)
+    for one in group.nodes:
+        one.history = History(furthest=(0, 5), trials=(Trial(node, host, "-11"),))
+    assert group.run(EXITS["segfault"], step=5).codes() == [code] * 2
+
+
+@pytest.mark.parametrize(("was_spare", "code"), [(True, None), (False, 1)])
+def test_a_spare_replica_may_wait_for_as_long_as_its_peers_train(was_spare, code):
+    group = Group(max_restarts=1)
+    for _ in range(2):
+        group.run(
+            [(0, 1, ("ftkit.errors.QuorumTimeout: none",))], 3600, 0, trained=False, was_spare=was_spare
+        )
+    assert group.codes() == [code]
