@@ -41,6 +41,7 @@ from ftkit.runtime.feature import Feature
 from ftkit.runtime.interfaces.adapters import AdapterInterface
 from ftkit.runtime.interfaces.loaders import LoaderInterface
 from ftkit.runtime.interfaces.wrappers import WrapperInterface
+from ftkit.runtime.private_names import check_private_names
 from ftkit.runtime.reporting import choose_log_format
 from ftkit.runtime.state.objects import StateObject, check_objects
 from ftkit.runtime.state.registry import Load, Save, StateRegistry
@@ -104,6 +105,7 @@ class Manager(DeprecatedManagerNames):
         """
         choose_log_format(settings)
         install_exit_code()
+        check_private_names("torch")
         least = min_replicas if min_replicas is not None else min_replica_size
         chosen = transport if isinstance(transport, str) else None
         self.settings = Settings.resolve(None, min_replicas=least, transport=chosen, **settings)

@@ -28,6 +28,7 @@ from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
 from ftkit.manager import Manager, adapter_interface, is_main_process
 from ftkit.runtime.exit_code import install_exit_code
+from ftkit.runtime.private_names import check_private_names
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
 
@@ -49,6 +50,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         install_exit_code()  # an option may be refused before the manager exists
+        check_private_names("accelerate")
         signature = inspect.signature(accelerate.Accelerator)
         own = {name: settings.pop(name) for name in [*settings] if name in signature.parameters}
         options.check_arguments(signature.bind(*arguments, **own).arguments)

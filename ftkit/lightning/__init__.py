@@ -21,6 +21,7 @@ from typing import Any
 
 from ftkit.errors import ConfigError
 from ftkit.runtime.exit_code import install_exit_code
+from ftkit.runtime.private_names import check_private_names
 
 __all__ = ["FtkitStrategy", "ModelParallelStrategy"]
 
@@ -93,6 +94,7 @@ def _strategy_of(package: Any, shard: bool | None) -> Any:
     from ftkit.lightning.sharded import GroupStrategy, ShardedStrategy
     from ftkit.lightning.strategy import ReplicaStrategy
 
+    check_private_names("lightning", package.__name__)
     members = {"_stop": early_end(package), "_reset_seed": staticmethod(package.strategies.ddp.reset_seed)}
     if shard is None:
         bases = (GroupStrategy, TrainerWithinGroup, package.strategies.ModelParallelStrategy)

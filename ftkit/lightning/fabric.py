@@ -45,6 +45,7 @@ from ftkit.lightning.ranks import (
 )
 from ftkit.manager import Manager, adapter_interface, is_main_process
 from ftkit.runtime.exit_code import install_exit_code
+from ftkit.runtime.private_names import check_private_names
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 
 __all__ = ["FtkitStrategy", "ModelParallelStrategy"]
@@ -96,6 +97,7 @@ def _fabric() -> Any:
 @lru_cache(maxsize=4)
 def _strategy_of(package: Any, shard: bool | None) -> Any:
     """Return the strategy's class. If `shard` is None, Fabric's `ModelParallelStrategy` shards."""
+    check_private_names("lightning.fabric", package.__name__)
     strategies = importlib.import_module(f"{package.__name__}.strategies")
     package.Fabric.rank_zero_first = partialmethod(_rank_zero_first, package.Fabric.rank_zero_first)
     forward_loader_state(package)

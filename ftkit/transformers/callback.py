@@ -10,19 +10,21 @@ import logging
 from collections.abc import Callable
 from contextlib import nullcontext
 from datetime import timedelta
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 from transformers import TrainerCallback
 from transformers.trainer_utils import TrainOutput
 
 from ftkit.accelerate.options import check_accelerator, with_timeout
+from ftkit.config import Settings
 from ftkit.errors import ConfigError
 from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.prepared import is_sharded
 from ftkit.frameworks.trainings import settings_of_training
 from ftkit.manager import Manager
 from ftkit.runtime.exit_code import install_exit_code
+from ftkit.runtime.private_names import check_private_names
 from ftkit.transformers import trainer_inside as inside
 from ftkit.transformers.arguments import check_training_arguments
 from ftkit.transformers.run import WRAPPED, Run
@@ -50,6 +52,8 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
 
     def __init__(self, **settings: Any) -> None:
         install_exit_code()  # an option may be refused before the manager exists
+        check_private_names("transformers")
+        check_private_names("accelerate")
         self.manager: Manager | None = None
         """The manager of this replica, which is created when `train()` is called."""
         self._settings = settings
@@ -59,6 +63,8 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
     def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Check the arguments, and wrap the Trainer's methods."""
         trainer = inside.calling_trainer()
+        if any(kind.__module__ == "trl.trainer.grpo_trainer" for kind in type(trainer).__mro__):
+            check_private_names("trl")
         check_training_arguments(args)
         check_accelerator(trainer.accelerator)
         train, save_model = trainer.train, trainer.save_model
@@ -74,9 +80,22 @@ class FtkitCallback(TrainerCallback):  # type: ignore[misc]  # transformers has 
                 save_model(*args, **kwargs)
 
         trainer.train, trainer.save_model = train_on_replicas, save_on_writer
+        trainer.hyperparameter_search = partial(self._search, trainer.hyperparameter_search)
         trainer.is_world_process_zero = lambda: trainer.state.is_world_process_zero
         for name, wrapper in WRAPPED.items():
             setattr(trainer, name, self._wrap(getattr(trainer, name), wrapper, _SECTIONS.get(name)))
+
+    def _search(self, search: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Refuse a search, unless this process has neither peers nor a checkpoint to take its values from."""
+        known = {name: value for name, value in self._settings.items() if name in ("alone", "checkpoint_dir")}
+        settings = Settings.resolve(**known)
+        if not settings.alone or settings.checkpoint_dir:
+            raise ConfigError(
+                "FtkitCallback does not support hyperparameter_search: each replica and each restart would "
+                "draw its own trials, but train with the job's values. Search in a Trainer without the "
+                "callback, or start one job per trial"
+            )
+        return search(*args, **kwargs)
 
     def _wrap(
         self, method: Callable[..., Any], wrapper: Callable[..., Any], section: str | None

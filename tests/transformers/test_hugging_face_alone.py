@@ -67,6 +67,13 @@ def test_the_trainer_refuses_an_unsupported_argument_by_name(name, value, tmp_pa
         Trainer(Model(), arguments, callbacks=[FtkitCallback(alone=True)])
 
 
+def test_a_search_is_refused_because_each_replica_would_draw_its_own_trials(tmp_path):
+    from ftkit.transformers import FtkitCallback
+
+    with pytest.raises(ConfigError, match="does not support hyperparameter_search"):
+        make_trainer(tmp_path, plain=True, callbacks=[FtkitCallback()]).hyperparameter_search()
+
+
 def test_the_accelerator_refuses_an_unsupported_argument_by_name():
     from accelerate import utils
 
