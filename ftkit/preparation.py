@@ -126,6 +126,8 @@ def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_opt
 
 def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any]) -> Any:
     manager = prepared.manager
+    if isinstance(item, GradScaler):
+        prepared.parts.append(item)
     if isinstance(item, _Loader | DataLoader | GradScaler):
         return item
     if metrics := metrics_in(item):

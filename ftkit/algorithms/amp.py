@@ -92,6 +92,7 @@ class GradScaler(torch.amp.GradScaler):
 
         The update is skipped if the averaged gradients contain an infinity or NaN.
         """
+        self._passes.norms.follow(self)  # Each optimizer may have its own scaler.
         self._passes.end()
         result = super().step(optimizer, *args, **kwargs)
         self._lost = self._lost or not self._is_committed()

@@ -21,6 +21,7 @@ from torch.utils.weak import TensorWeakRef
 
 from ftkit.algorithms.combined import CombinedOptimizer
 from ftkit.algorithms.gradients import average_gradients
+from ftkit.algorithms.own_gradients import refuse_own_gradients
 from ftkit.algorithms.torch_inside import creates_state, unscales_gradients, versions
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.loop.pace import steps_left
@@ -123,6 +124,7 @@ class Optimizer(torch.optim.Optimizer):
             raise ConfigError(f"expected an optimizer or a list of them, got {type(optimizer).__name__}")
         members = members_of(optimizer) or [optimizer]
         for member in members:
+            refuse_own_gradients(manager, member)
             _refuse_state_across_groups(member, manager.settings.group_world_size)
         self._manager = manager
         self._runtime = wrapper_interface(manager)

@@ -250,7 +250,9 @@ class Prepared:
 
     def scaler(self, scaler: torch.amp.GradScaler) -> GradScaler:
         """Return a copy of a gradient scaler whose scale changes only with committed steps."""
-        found = GradScaler(self.manager, device_of(scaler), enabled=scaler.is_enabled())
+        names = (f"grad_scaler{number or ''}" for number in count())
+        name = next(name for name in names if name not in state_of(self.manager).names)
+        found = GradScaler(self.manager, device_of(scaler), name=name, enabled=scaler.is_enabled())
         found.load_state_dict(scaler.state_dict())
         self.parts.append(found)
         return found
