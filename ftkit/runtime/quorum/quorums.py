@@ -524,6 +524,16 @@ class Quorums:
                 self.record("drifted", members=list(plan.drifted), kept=list(plan.sources))
                 if own == plan.sources[0] and self.settings.group_rank == 0:
                     self.log_event("diverged", text % (names, others, plan.version, tensors))
+            digests = dict(zip(self.members(), numbers[::3], strict=True))
+            if elsewhere := [name for name in plan.healing if digests[name] and name not in plan.drifted]:
+                text = (
+                    f"the state of {', '.join(elsewhere)} is replaced with that of {plan.sources[0]} at "
+                    f"version {plan.version}. Their scripts are at other places in the loop, so the cause is "
+                    f"an edit between two epochs or a divergence, in: {self.healer.differing() or 'unknown'}"
+                )
+                logger.warning("%s", text)
+                if own == plan.sources[0] and self.settings.group_rank == 0:
+                    self.log_event("diverged", text)
             if own in plan.drifted:
                 self.progress.drifted(plan.version)
         if rank.drift.own_again:

@@ -7,12 +7,17 @@ import time
 from collections.abc import Callable
 
 import pytest
+import torch
 
+import ftkit
 from ftkit.cli.connect import open_etcd
 from ftkit.config import Settings
 from ftkit.dashboard.job import read
 from ftkit.dashboard.status import report
+from tests.algorithms.conftest import replicas
 from tests.runtime.cluster import Cluster, Group
+
+__all__ = ["replicas"]
 
 MakeCluster = Callable[..., Cluster]
 EVERY = 20
@@ -35,6 +40,25 @@ def check_equal(c: Cluster, groups: list[Group]) -> None:
     seen: dict[str, str] = {}
     for row in (row for g in groups for row in g.commits(healed)):
         assert seen.setdefault(row["version"], row["hash"]) == row["hash"]
+
+
+@pytest.mark.slow
+def test_a_replica_that_differs_elsewhere_in_its_loop_heals_with_a_warning(replicas, caplog) -> None:
+    """The place may explain the difference, but nothing proves that."""
+
+    def run(manager: ftkit.Manager, rank: int) -> float:
+        manager._engine._healer.place = lambda: rank
+        net = torch.nn.Linear(1, 1)
+        model, optimizer = ftkit.prepare(manager, net, torch.optim.SGD(net.parameters(), 0.1))
+        for attempt, _ in enumerate(manager.steps(8)):
+            net.bias.data += rank * (attempt == 2)
+            optimizer.zero_grad()
+            model(torch.ones(1)).backward()
+            optimizer.step()
+        return net.bias.item()
+
+    assert len(set(replicas(2, run, digest_every=5))) == 1
+    assert re.search(r"WARNING.* the state of r1 is replaced with that of r0 .*bias", caplog.text)
 
 
 @pytest.mark.slow
