@@ -15,6 +15,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
+from ftkit.checkpoint.leftovers import describe_leftovers
 from ftkit.checkpoint.manifest import checksum
 from ftkit.checkpoint.storage import mount_type
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
@@ -82,7 +83,7 @@ class Parts:
         """
         memory = available_memory()
         if staged > _MOST_USED * memory:
-            raise StorageError(
+            raise self._lack(
                 f"snapshots need {staged / _MOST_USED / 1e6:.0f} MB of memory for a copy of the state, but "
                 f"only {memory / 1e6:.0f} MB are available"
             )
@@ -93,7 +94,10 @@ class Parts:
             with suppress(OSError):  # Another rank is deleting it.
                 room += path.stat().st_size
         if nbytes > _MOST_USED * room:
-            raise StorageError(
+            raise self._lack(
                 f"snapshots need {nbytes / _MOST_USED / 1e6:.0f} MB in {self.root.parent}, but its size or "
                 f"the memory allows only {room / 1e6:.0f} MB"
             )
+
+    def _lack(self, text: str) -> StorageError:
+        return StorageError(", and ".join(filter(None, [text, describe_leftovers(self.root)])))

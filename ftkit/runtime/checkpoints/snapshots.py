@@ -11,12 +11,13 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import partial
 
 from msgspec.structs import replace
 
 from ftkit.checkpoint.finite import describe
+from ftkit.checkpoint.leftovers import describe_leftovers, locked
 from ftkit.checkpoint.manifest import Manifest
 from ftkit.checkpoint.parts import Parts
 from ftkit.checkpoint.share import Share
@@ -63,6 +64,11 @@ class Snapshots(Feature):
         self._schedule = schedule
         self._stalling = stalling
         self._parts = Parts(settings.snapshot_dir, directory.store.location, settings.replica_id)
+        self._in_use = ExitStack()
+        with suppress(OSError):  # The first snapshot reports an unusable directory.
+            self._parts.make_root()
+            self._in_use.enter_context(locked(self._parts.root))
+        self._has_looked = False
         self._hosts = Hosts(self._parts, quorums, contents)
         self._cycle = Cycle(settings.snapshot_interval)
         self._transport = self._hosts.listen() if settings.group_world_size > 1 else None
@@ -88,10 +94,18 @@ class Snapshots(Feature):
         if self._contents.local is not None:
             raise ConfigError("snapshot_dir does not work with DiLoCo or LocalSGD; use checkpoint_interval")
         self._schedule.requested |= stored is None  # A snapshot counts only beside a stored checkpoint (S3).
+        self._warn_of_leftovers()
         found = self._hosts.find(stored, least_step)
         if found is not None:
             self._cycle.complete = version_of(found[1])
         return found
+
+    def _warn_of_leftovers(self) -> None:
+        names, rank = self._hosts.names, self._settings.group_rank
+        looks = not self._has_looked and names.index(names[rank]) == rank
+        self._has_looked = True
+        if looks and (text := describe_leftovers(self._parts.root)):
+            logger.warning("%s", text)
 
     def met(self, quorum: Quorum, records: Mapping[str, Record], reduced: Sequence[int]) -> None:
         """Let the copy of the tensors end, because a heal may follow."""
@@ -113,6 +127,7 @@ class Snapshots(Feature):
     def _begin(self) -> None:
         if self._transport is not None and not self._addresses and len(set(self._hosts.names)) > 1:
             self._addresses = self._hosts.gather(self._transport.address, str)
+        self._warn_of_leftovers()  # A joiner has not called `find`.
         writers = writers_of(self._hosts.names, self._settings.group_rank, are_copies=self._are_copies)
         share = None
         try:
@@ -241,3 +256,4 @@ class Snapshots(Feature):
             self._saver.saved >= rank.version or (rank.planned and not rank.all_leave)
         ):
             self._parts.keep_only([])
+        self._in_use.close()

@@ -13,6 +13,7 @@ import torch
 
 import ftkit
 from ftkit.checkpoint import parts
+from ftkit.checkpoint.leftovers import describe_leftovers
 from ftkit.errors import ConfigError
 from ftkit.etcd.ports import free_port
 from ftkit.runtime import bootstrap
@@ -190,6 +191,30 @@ def test_the_state_is_copied_only_if_the_memory_holds_the_copy_and_the_files(
     monkeypatch.setattr(parts, "mount_type", lambda path: kind)
     alone.train(crash_at=CRASH_AT)
     assert (len(copies), alone.steps()) == ((3, [5, 8]) if fits else (0, []))
+
+
+@pytest.mark.parametrize("directory", ["snapshots", "sibling"])
+def test_another_job_names_the_snapshots_of_a_dead_run_and_keeps_them(
+    crashed, directory, tmp_path, monkeypatch, caplog
+):
+    """They take the host's memory until somebody deletes them."""
+    (left,) = crashed.snapshots.iterdir()
+    (left / "large.safetensors").write_bytes(bytes(3_000_000))
+    files, other = set(left.rglob("*")), Job(tmp_path / "other")
+    other.snapshots = tmp_path / directory
+    monkeypatch.setattr(parts, "available_memory", lambda: 1000)
+    other.train(steps=3)
+    assert [one.levelname for one in caplog.records if f"{left} (3 MB" in one.message] == ["WARNING", "ERROR"]
+    assert set(left.rglob("*")) == files
+
+
+def test_the_snapshots_of_a_running_job_are_no_leftovers(crashed, caplog):
+    (other := crashed.snapshots / "other").mkdir()
+    seen = [describe_leftovers(other)]
+    crashed.train(after=lambda *_: seen.append(describe_leftovers(other)))
+    assert seen[0]
+    assert set(seen[1:]) == {""}
+    assert "have left snapshots" not in caplog.text
 
 
 def test_settings_that_cannot_work_are_refused(tmp_path):
