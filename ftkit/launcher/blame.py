@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from ftkit.config.scrub import scrub
 from ftkit.core.exits import Failure, Kind, kind_of_exception
 from ftkit.errors import SICK_EXIT
 from ftkit.keeper.processes import describe_code
@@ -52,7 +53,11 @@ def symptom_of(host: str, rank: int, status: int, traceback: Sequence[str]) -> d
     failure = Failure(kind_of_exception(name, message), host, rank, error=name.rpartition(".")[2])
     # The message may vary between the ranks, and the outer frames in a standby.
     frames = [line for line in traceback if line.startswith("  File ")]
-    return {f"{failure.kind.value} {name} {frames[-1:]}": Symptom(failure, status, rank, rank, traceback[-1])}
+    return {
+        f"{failure.kind.value} {name} {frames[-1:]}": Symptom(
+            failure, status, rank, rank, scrub(traceback[-1])
+        )
+    }
 
 
 def find_blame(outcome: Outcome, nproc: int) -> Blame:
