@@ -21,7 +21,7 @@ import socket
 import threading
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -31,7 +31,10 @@ from ray.train.backend import Backend
 from ray.train.torch import TorchConfig
 
 from ftkit.config import REPLICA_INDEX, Settings, as_variables
-from ftkit.errors import AlreadyFinished, ConfigError, StorageError
+from ftkit.core.exits import Kind, kind_of_exception
+from ftkit.errors import AlreadyFinished, ConfigError, FtkitError, StorageError
+from ftkit.etcd.keys import JobKeys
+from ftkit.etcd.settings import etcd_settings
 from ftkit.runtime.exit_code import unsaved_code
 
 if TYPE_CHECKING:
@@ -51,6 +54,7 @@ _OF_ONE_REPLICA = ("replica_id", "group_rank", "group_world_size")
 _OF_THE_WORKERS_HOSTS = ("bind", "advertise", "etcd_ca_cert", "etcd_cert", "etcd_key", "etcd_user")
 """The settings that the driver cannot check, because its host may lack their files, addresses or password."""
 _PATHS = ("checkpoint_dir", "resume_from", "snapshot_dir")
+_MOST_STRIKES = 3
 
 
 class FtkitConfig(TorchConfig):  # type: ignore[misc]  # mypy does not follow Ray
@@ -135,6 +139,27 @@ class _Backend(Backend):  # type: ignore[misc]
             self._workers = workers
 
 
+def _retires(kind: Kind) -> bool:
+    """Return whether this worker should end as if it had succeeded, so that Ray does not restart it.
+
+    A broken device would otherwise use up `max_failures`, and Ray would then end the healthy workers.
+    """
+    if kind not in (Kind.SICK, Kind.HARDWARE):
+        return False
+    from ftkit.etcd.client import Etcd  # These imports load grpc, which a trainer that may fork avoids.
+    from ftkit.etcd.embedded import Embedded
+    from ftkit.etcd.strikes import add_strike, can_spare
+
+    with suppress(FtkitError), ExitStack() as stack:
+        settings = Settings.resolve()
+        if settings.embedded:
+            settings = settings.replace(etcd=",".join(stack.enter_context(Embedded()).endpoints))
+        etcd, keys = stack.enter_context(Etcd(etcd_settings(settings))), JobKeys(settings.job)
+        strikes = add_strike(etcd, keys, f"{settings.run_id}/{settings.replica_id}/{socket.gethostname()}")
+        return (kind is Kind.SICK or strikes >= _MOST_STRIKES) and can_spare(etcd, keys, settings.replica_id)
+    return False
+
+
 @contextmanager
 def _as_replica(given: dict[str, str], defaults: dict[str, str], only_host: str | None) -> Iterator[None]:
     """Make this worker a replica, and tell Ray what a script's exit code would tell a launcher."""
@@ -158,7 +183,13 @@ def _as_replica(given: dict[str, str], defaults: dict[str, str], only_host: str 
     os.environ.update(given | own | {REPLICA_INDEX: str(index)})
     # Ray takes every SystemExit for a failure, and would keep restarting a worker that has returned too late.
     with TorchConfig().train_func_context(), suppress(AlreadyFinished):  # Ray's context selects the GPU.
-        yield
+        try:
+            yield
+        except Exception as error:
+            if not _retires(kind_of_exception(type(error).__name__, str(error))):
+                raise
+            text = "%s is retired, because Ray would restart it on the same device; test the devices of %s"
+            logger.exception(text, name, socket.gethostname())
     if unsaved_code():
         raise StorageError(f"{name} has not stored the final checkpoint; its log gives the reason")
     if any(thread.name == "ftkit-watchdog" for thread in threading.enumerate()):

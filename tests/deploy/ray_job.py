@@ -1,6 +1,7 @@
 """Run train.py on three workers of Ray Train. The arguments are `max_failures` and the settings as JSON.
 
 A worker does not begin while the file `hold` exists, and calls `ray.kill` on itself when `ray-kill` appears.
+While the file `broken` exists, the last worker fails as it would on a broken GPU.
 """
 
 import json
@@ -14,6 +15,7 @@ import ray
 from ray.train import FailureConfig, RunConfig, ScalingConfig
 from ray.train.torch import TorchTrainer
 
+from ftkit.errors import ReplicaSick
 from ftkit.ray import WORKER_ENV, FtkitConfig
 from tests.deploy import train
 
@@ -31,6 +33,10 @@ def work():
         threading.Thread(target=kill_on_request, daemon=True).start()
     while (FOLDER / "hold").exists():
         time.sleep(0.1)
+    if (FOLDER / "broken").exists() and ray.train.get_context().get_world_rank() == 2:
+        if (FOLDER / "broken").read_text() == "sick":
+            raise ReplicaSick("bad gradients")
+        raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
     os.chdir(FOLDER)
     train.main()
 

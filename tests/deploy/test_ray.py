@@ -77,6 +77,21 @@ def test_killed_workers_return_while_the_others_keep_their_processes(box):
     assert steps == list(range(steps[0], steps[-1] + 1)), "the survivor has missed a step"
 
 
+@pytest.mark.parametrize(("fault", "max_failures"), [("sick", 2), ("cuda", 4)])
+def test_a_worker_on_a_broken_device_retires_before_it_ends_the_run(box, fault, max_failures):
+    """Ray restarts a worker in the same place. It must still replace the others afterwards."""
+    job = Job(box, max_failures)
+    (box.folder / "broken").write_text(fault)
+    job.kill(2)
+    log = box.folder / "driver.log"
+    box.wait_until(lambda: "trainer-2 is retired" in log.read_text(), "the retirement", timeout_s=480)
+    job.kill(0)
+    job.wait_for({0: 2, 1: 1})
+    job.finish(1)
+    job.succeeds()
+    job.check_model(0, 1)
+
+
 def test_a_total_loss_resumes_without_waiting_for_a_takeover(box):
     """Ray ends workers with `ray.kill`. If that ended their keepers too, the job would wait for an hour."""
     job = Job(box, max_failures=3, checkpoint_dir="saved", checkpoint_every=5, takeover_after=3600)
