@@ -19,6 +19,7 @@ import torch
 
 from ftkit.config import Settings
 from ftkit.config.addresses import Address
+from ftkit.core.exits import Failure, Kind
 from ftkit.core.role import Role
 from ftkit.core.script import Exit, Script, Stage
 from ftkit.errors import (
@@ -42,7 +43,9 @@ from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.peers import Peers, refuse_shared
 from ftkit.runtime.exit_code import (
     before_thread_pools_close,
+    describe_error,
     describe_exit,
+    exit_failure,
     failed_exit,
     has_crashed,
     has_run_to_its_end,
@@ -500,9 +503,12 @@ class Engine:
                 self.step.close(PATIENCE_S if ended and self.settings.digest_every else 0.0)
                 if ended or not has_crashed():
                     self._before_exit(ended=ended)
-                how = "left" if ended else describe_exit()
+                failure = Failure(Kind.LEFT) if ended else exit_failure(self.settings.group_rank)
+                how = "left" if failure.kind is Kind.LEFT else describe_exit() + where
+                if failure.error:
+                    self.step.quorums.log_event("error", describe_error())
                 self.step.quorums.say_goodbye(
-                    how=how if how == "left" else how + where, finished=finished, reached_end=reached_end
+                    how=how, failure=failure, finished=finished, reached_end=reached_end
                 )
         finally:
             self._batch_check.stop()

@@ -45,7 +45,6 @@ from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.timer import StepTimer, Use
 from ftkit.runtime.activity.waits import Waits
-from ftkit.runtime.exit_code import describe_error, exit_failure
 from ftkit.runtime.feature import Feature, Features
 from ftkit.runtime.quorum.connections import Connections, first_line
 from ftkit.runtime.quorum.healing import Healer
@@ -668,9 +667,6 @@ class Quorums:
             finished = reached_end = False
         self.progress.mark(StepPhase.LEAVING)
         self.record("left")
-        if failure is None and how != "left":
-            failure = exit_failure(self.settings.group_rank)
-            self.log_event("error", describe_error())
         self.features.call(Feature.before_goodbye)
         version, since = self.rank.held, self.rank.trains_since or 0
         self._keeper.send(
