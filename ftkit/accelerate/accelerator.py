@@ -26,7 +26,7 @@ from ftkit.data.accelerated import LoaderState, is_prepared, without_models, wit
 from ftkit.data.proxy import patched
 from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
-from ftkit.manager import Manager, adapter_interface, is_main_process
+from ftkit.manager import Manager, adapter_interface, is_main_process, state_of
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.private_names import check_private_names
 from ftkit.runtime.state.objects import load_object
@@ -156,7 +156,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]  # accelerate h
         """
         if not is_prepared(optimizer):
             optimizer, device_placement = self._prepared.optimizer(optimizer), False
-        return super().prepare_optimizer(optimizer, device_placement)
+        wrapper = super().prepare_optimizer(optimizer, device_placement)
+        state_of(self.manager).declare_wrapper(wrapper)
+        return wrapper
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         """Register the scheduler, so that a replica that joins receives the scheduler's state.

@@ -172,6 +172,8 @@ class Optimizer(torch.optim.Optimizer):
         return found
 
     def __setattr__(self, name: str, value: Any) -> None:
+        if name == "step":  # A scheduler assigns it, also on Fabric's wrapper, which derives from this class.
+            state_of(self._manager).declare_wrapper(self)
         inner = vars(self).get("optimizer")
         is_own = name.startswith("_") or name in vars(self) or hasattr(type(self), name)
         if not is_own and name in getattr(inner, "__dict__", ()):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import sys
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from types import MethodType
@@ -25,14 +26,14 @@ from ftkit.runtime.state.generators import RandomGenerator, find_generators
 from ftkit.runtime.state.hyperparameters import Hyperparameters
 from ftkit.runtime.state.layers import loading_all_entries
 from ftkit.runtime.state.objects import Stateful, StateObjects
-from ftkit.runtime.state.optimizer_state import parameters_of, prepare_optimizer_state
+from ftkit.runtime.state.optimizer_state import nested_optimizers, parameters_of, prepare_optimizer_state
 from ftkit.runtime.state.rewind import Rewind
 from ftkit.runtime.state.sharding import boxes_of, is_elementwise, sharding_of
 from ftkit.runtime.state.structure.describe import Declared, Description
 from ftkit.runtime.state.structure.layout import layout_of
 from ftkit.runtime.state.structure.restore import Restoration
 from ftkit.runtime.state.structure.specs import is_plain
-from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, steps_in_backward
+from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, has_scheduler, steps_in_backward
 from ftkit.runtime.state.tree import map_tensors, tensors_in, walk
 from ftkit.runtime.state.untrained import unmark
 from transport.errors import UnsupportedState
@@ -97,6 +98,7 @@ class StateRegistry:
         self._ways: list[str] = []
         """For each model, a description of how its gradients are sent."""
         self._optimizers: list[torch.optim.Optimizer] = []
+        self._wrappers: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
         self._create_state: CreateState | None = None
         """A function that creates an optimizer's initial state before its first step."""
         self._any_sharding = False
@@ -241,10 +243,12 @@ class StateRegistry:
     def _look_for_schedules(self, state: object) -> None:
         """Warn if a learning rate scheduler is in use but is missing from `state`.
 
-        A joining replica would otherwise restart the schedule.
+        A joining replica would otherwise restart the schedule. The key `initial_lr` proves no scheduler,
+        because scripts that compute the rate from the step use it too.
         """
-        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
-        if any("initial_lr" in group for group in groups) and not _has_key(state, SCHEDULER_KEYS):
+        nested = [one for optimizer in self._optimizers for one in nested_optimizers(optimizer).values()]
+        is_scheduled = any(map(has_scheduler, (*self._optimizers, *nested, *self._wrappers)))
+        if is_scheduled and not _has_key(state, SCHEDULER_KEYS):
             logger.warning(
                 "the learning rate follows a schedule, but the scheduler is not in the replicated state. "
                 "A replica that rejoins would train with a different rate and diverge. Prepare or set up the "
@@ -385,6 +389,10 @@ class StateRegistry:
         reshard(module)
         self._models[name], self._declared[name] = module, Declared(module)
         self._layouts[name] = layout_of(name, module)
+
+    def declare_wrapper(self, wrapper: torch.optim.Optimizer) -> None:
+        """Declare a wrapper of an optimizer, on which the script may build a scheduler."""
+        self._wrappers.add(wrapper)
 
     def declare_optimizer(
         self, optimizer: torch.optim.Optimizer, create_state: CreateState | None = None

@@ -22,6 +22,11 @@ def steps_in_backward(parameter: torch.Tensor) -> bool:
     return hasattr(parameter, "_in_backward_optimizers")
 
 
+def has_scheduler(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether one of torch's schedulers was built on this very object, and has wrapped its `step`."""
+    return hasattr(optimizer.step, "_wrapped_by_lr_sched")
+
+
 def norms(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
     """Yield the norms of the tensors that have one, in at least float32. A GPU needs few kernels for that."""
     alike: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}
