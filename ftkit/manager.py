@@ -7,6 +7,7 @@ for epoch in manager.epochs(10): ...
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import random
 import sys
@@ -47,6 +48,7 @@ from ftkit.runtime.state.objects import StateObject, check_objects
 from ftkit.runtime.state.registry import Load, Save, StateRegistry
 from ftkit.runtime.step.collectives import Collective
 from ftkit.runtime.step.passes import Passes
+from ftkit.runtime.stored_writer import StoredWriter
 from ftkit.runtime.telemetry import TimelineEvent
 from transport import Transport
 
@@ -488,6 +490,16 @@ class Manager(DeprecatedManagerNames):
         Only those groups contribute gradients to a step.
         """
         return self._engine.step.rank.plan is not None
+
+    @functools.cached_property
+    def writer(self) -> StoredWriter:
+        """A replacement for `rank == 0` that a script may store, as in `is_main = manager.writer`.
+
+        Each test, such as `if is_main:`, calls `is_checkpoint_writer`. The result of `not is_main` or of
+        `is_main and x` must not be stored. `manager.writer.only(create)` opens a logger on each writer.
+        """
+        duty = self._engine.writer
+        return StoredWriter(self.is_checkpoint_writer, has_successor=lambda: duty.committed)
 
     def is_checkpoint_writer(self) -> bool:
         """Return whether this rank should write checkpoints.

@@ -4,7 +4,6 @@ The script prints a row for each step that it has logged. ftkit's own lines go t
 """
 
 import argparse
-import functools
 import json
 import logging
 import os
@@ -37,7 +36,9 @@ def parts():
 def plain(epochs):
     manager = ftkit.Manager()
     model, optimizer, loader = ftkit.prepare(manager, *parts())
-    board = functools.cache(lambda: SummaryWriter(f"runs/{NAME}"))
+    is_main = manager.writer
+    board = manager.writer.only(SummaryWriter, f"runs/{NAME}")
+    manager.writer.only(wandb.init, id=NAME, resume="allow")
     for _ in manager.epochs(epochs):
         for batch in loader:
             optimizer.zero_grad()
@@ -45,13 +46,11 @@ def plain(epochs):
             loss.backward()
             optimizer.step()
             step = manager.current_step()
-            if manager.is_checkpoint_writer():
-                board().add_scalar("loss", loss, step)
-                board().flush()
-                (wandb.run or wandb.init(id=NAME, resume="allow")).log({"loss": loss, "step": step})
+            if is_main:
+                board.add_scalar("loss", loss, step)
+                board.flush()
+                wandb.log({"loss": loss, "step": step})
                 report(step, manager.num_participants())
-            else:
-                wandb.finish()
 
 
 def accelerate(epochs):

@@ -6,9 +6,10 @@ UNPORTED = "remove torch.distributed and the DDP wrapper, because a replica has 
 MEMORY = "use shorter sequences or smaller batches, because the check turns off torch.compile"
 WRITER = "replace `rank == 0` with {writer}"
 NEW_WRITER = (
-    "any replica can become the writer, so open loggers and define what the writer needs on first use"
+    "any replica can become the writer, so open loggers with manager.writer.only(), and define what the "
+    "writer needs on first use"
 )
-ASK = "the writer can change, so ask {writer} each time"
+ASK = "the writer can change, so ask {writer} each time, or store {manager}.writer"
 ALL_CHANGE = "change the model and the state on every replica, and only log and save under {writer}"
 RESTART = "a restarted replica enters the loop in the middle, so define what the loop needs before the loop"
 SCHEDULER = "pass the scheduler to {prepare}"
