@@ -28,6 +28,7 @@ from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
 from ftkit.loop.batch_backup import BatchBackup
 from ftkit.manager import Manager, adapter_interface, passes_of
+from ftkit.runtime.loader_workers import SHUTDOWN_SIGNALS
 
 
 class ReplicaStrategy(Steps, Collectives):
@@ -57,7 +58,7 @@ class ReplicaStrategy(Steps, Collectives):
         """Whether this replica has begun a step of the running fit."""
         self._replica: Replica | None = None
         self._metrics: SharedMetrics | None = None
-        self._on_sigterm: Any = None
+        self._handlers: dict[int, Any] = {}
         self._until_teardown = ExitStack()
         self._reset_steps()
 
@@ -115,7 +116,7 @@ class ReplicaStrategy(Steps, Collectives):
         self.joined, self._shared = False, SharedState(self)
         self._unversioned = inside.unversioned(trainer.loggers)
         self._reset_steps()
-        found = signal.getsignal(signal.SIGTERM)
+        found = {number: signal.getsignal(number) for number in SHUTDOWN_SIGNALS}
         settings = {**given, "user_data": past.ended() | given.get("user_data", {})}
         self.manager = manager = Manager(
             load_state_dict=self._shared.load, state_dict=self._shared.save, **settings
@@ -130,9 +131,10 @@ class ReplicaStrategy(Steps, Collectives):
             manager.load_state_dict(before)
         self._choose_device(manager)
         self._update_rank()  # this may wait for the peers, so ftkit's handler must still be installed
-        self._on_sigterm = signal.getsignal(signal.SIGTERM)
-        if self._on_sigterm is not found:  # Lightning is about to record the handler that it restores later
-            signal.signal(signal.SIGTERM, found)
+        self._handlers = {number: signal.getsignal(number) for number in found}
+        for number, handler in found.items():  # Lightning is about to record the ones that it restores later
+            if self._handlers[number] is not handler:
+                signal.signal(number, handler)
         hooks = inside.intercepted(
             trainer,
             prepare_data=self._prepare_data,
@@ -218,14 +220,20 @@ class ReplicaStrategy(Steps, Collectives):
             self._shared.attributes.observe()
         return batches
 
+    def barrier(self, name: str | None = None) -> None:
+        """Wait for the other replicas. Before the sanity check, take the signals back from Lightning."""
+        while name == "run-stage" and self._handlers:
+            number, handler = self._handlers.popitem()
+            if callable(handler) and handler is not signal.getsignal(number):
+                signal.signal(number, handler)  # Lightning's would stop training without telling the peers
+        super().barrier(name)
+
     def on_train_start(self) -> None:
         """Join the job before the first epoch begins.
 
         A restarted replica thereby learns which epoch the others are in, and starts there.
         """
         super().on_train_start()
-        if callable(self._on_sigterm):  # Lightning's handler would stop training without telling the peers
-            signal.signal(signal.SIGTERM, self._on_sigterm)
         self._shared.attributes.observe()
         runtime = adapter_interface(self._fit_manager)
         runtime.join()

@@ -111,6 +111,7 @@ def with_plain(run: Run) -> None:
         if run.args.shard:
             for model in (run.net, run.average):
                 torch.distributed.fsdp.fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+            ftkit.replicate(manager, run.net)
         run.watch(manager)
         parts = ftkit.prepare(manager, run.net, torch.optim.AdamW(run.net.parameters()), run.loaders[0])
         run.loop(manager.epochs, *parts, torch.Tensor.backward)

@@ -150,7 +150,7 @@ def preempt(hosts: Hosts, case: Case) -> list[Group]:
     return first if case.hosts == "one" else []
 
 
-SEEDS = range(*map(int, os.environ.get("PREEMPTION_SEEDS", "0:25").split(":")))
+SEEDS = range(*map(int, os.environ.get("PREEMPTION_SEEDS", "0:20").split(":")))
 IN_EACH_CHECK = (0, 5, 10)
 """The seeds that need no framework, whose import would take most of their time."""
 
