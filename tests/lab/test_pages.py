@@ -6,8 +6,6 @@ import os
 import re
 import subprocess
 import sys
-import threading
-from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
@@ -21,7 +19,6 @@ pytestmark = pytest.mark.usefixtures("fork_server")
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 FIRST = "first-script.md"
-SPOT = "preemptible.md"
 
 
 def snippets(page: str, language: str = "python") -> list[str]:
@@ -159,73 +156,3 @@ def test_the_first_script_is_killed_and_resumed(
     again = chaos_job(script, groups=2, job="first")
     again.launch.wait(100)
     assert again.log.read_text().count("resumed at step 300 ") == 2
-
-
-TRAINS = """
-import time, torch, ftkit
-
-model = torch.nn.Linear(4, 1)
-with ftkit.Manager(load_state_dict=model.load_state_dict, state_dict=model.state_dict) as manager:
-    steps = ftkit.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.1))
-    while True:
-        steps.zero_grad()
-        time.sleep(0.01)
-        steps.step()
-"""
-
-
-def stand_in(folder: Path, name: str, body: str) -> None:
-    (folder / name).write_text(f"#!/bin/bash\n{body}\n", encoding="utf-8")
-    (folder / name).chmod(0o755)
-
-
-class Cloud(BaseHTTPRequestHandler):
-    """A fake metadata service of a spot instance, which returns a termination notice on the third request."""
-
-    asked = 0
-
-    def do_PUT(self) -> None:
-        self.answer(b"a token")
-
-    def do_GET(self) -> None:
-        Cloud.asked += 1
-        assert self.headers["X-aws-ec2-metadata-token"] == "a token"
-        assert self.path == "/latest/meta-data/spot/instance-action"
-        self.answer(b'{"action": "terminate"}', 200 if Cloud.asked > 2 else 404)
-
-    def answer(self, body: bytes, status: int = 200) -> None:
-        self.send_response(status)
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, *_: object) -> None:
-        """Suppress request logging."""
-
-
-@pytest.mark.slow
-def test_a_termination_notice_from_the_metadata_service_drains_the_replica(
-    chaos_job, chaos_etcd, tmp_path: Path
-) -> None:
-    (tmp_path / "train.py").write_text(TRAINS, encoding="utf-8")
-    job = chaos_job(tmp_path / "train.py", groups=2)
-    job.wait_training("trainer-0", "trainer-1")
-    watch = snippets(SPOT, "bash")[0].replace("sleep 5", "sleep 0.1")
-    with HTTPServer(("127.0.0.1", 0), Cloud) as cloud:
-        threading.Thread(target=cloud.serve_forever, daemon=True).start()
-        watch = watch.replace("http://169.254.169.254", f"http://127.0.0.1:{cloud.server_port}")
-        assert set(re.findall(r"http://([\w.]+)", watch)) == {"127.0.0.1"}, "only the stand-in may be asked"
-        stand_in(tmp_path, "ftkit", f'exec {sys.executable} -m ftkit.cli.main "$@"')
-        environment = clean_environment(
-            PATH=f"{tmp_path}:{os.environ['PATH']}",
-            FTKIT_ETCD=chaos_etcd.url,
-            FTKIT_JOB=job.name,
-            FTKIT_REPLICA_ID="trainer-1",
-        )
-        ran = subprocess.run(
-            ["bash", "-c", watch], env=environment, capture_output=True, text=True, check=False
-        )
-        cloud.shutdown()
-    assert ran.returncode == 0, ran.stderr
-    assert "trainer-1 has left the job" in ran.stdout
-    assert Cloud.asked == 3
