@@ -304,13 +304,14 @@ class Batches(LoaderProxy):
         self._passes.begin_batch(is_last=True, stands_in=self.stands_in)
         with self._runtime.spend(Use.DATA):  # The loader need not be torch's.
             batch = epoch.get(positions[slot % len(positions)], count)
+        self._epochs.note_draw(start.epoch, is_first=positions[0] == 0)
         is_stream = isinstance(epoch, StreamedEpoch)
         if positions[0] == 0 and self._epochs.source.is_shared and (is_stream or self._is_plain):
             first = epoch.order.indices(0) if isinstance(epoch, IndexedEpoch) else epoch.get(0, count)
             self._feed.note_first(first)
         if within.ended(total):
             self._epochs.settle(start.epoch, within.position)
-        left = within.left(epoch.declared if total is None else total)
+        left = within.left(self._epochs.promised if total is None else total)
         steps_left = None if left is None else -(-left // count)
         self._follow(max(0, self._planned - start.index - 1) if self._planned else steps_left)
         return batch

@@ -16,7 +16,7 @@ from ftkit.manager import Manager
 
 logger = logging.getLogger(__name__)
 
-_OTHER_ORDER = (
+OTHER_ORDER = (
     "the replicas divide the loader %r among themselves, but their first batches differ. Unless it draws or "
     "augments samples at random, some are repeated and others lost; seed its shuffles (docs/data.md)"
 )
@@ -154,8 +154,8 @@ class Dealer(Feed):
             is_lower = self._runtime.highest(own) > own
             is_equal = self._runtime.highest(_FAR - own) == _FAR - own and not is_lower
             self.is_reproducible = is_equal and len(self._manager.members()) > 1
-            if is_lower:
-                logger.warning(_OTHER_ORDER, self.name)
+            if is_lower and not self.all_compare:  # `OrderCheck` can tell augmentation from another order.
+                logger.warning(OTHER_ORDER, self.name)
 
     def on_commit(self) -> None:
         """Advance past the batches of the committed step."""

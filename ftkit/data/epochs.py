@@ -13,17 +13,20 @@ from typing import Any
 import msgspec
 
 from ftkit.data import sharding
+from ftkit.data.counters import Counters
 from ftkit.data.dealer import Dealer
 from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of, has_order
 from ftkit.data.lanes.source import LanedSource, laned_loader
 from ftkit.data.ledger import Place
-from ftkit.data.positions import OwnPositions
-from ftkit.data.proxy import inner_loader, patched
+from ftkit.data.order_check import OrderCheck
+from ftkit.data.positions import OwnPositions, parts_of
+from ftkit.data.proxy import inner_loader, length_of, patched
 from ftkit.data.randomness import Randomness
 from ftkit.data.replay import Replay
 from ftkit.data.stream import StreamPosition, num_positions
 from ftkit.data.stream_check import StreamCheck
 from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate, iterate_whole
+from ftkit.data.streaming_libraries import library_of, undivide
 from ftkit.errors import ConfigError, JobMismatch
 from ftkit.manager import Manager, loader_interface, state_of
 from ftkit.runtime.features.library_check import check_split_by_node
@@ -58,6 +61,8 @@ class Epochs:
         self._open: dict[int, Epoch] = {}
         self._replay = Replay(manager, name)
         self._check = StreamCheck(manager, name)
+        self._order_check = OrderCheck(manager, dealer)
+        self._counters = Counters()
         self._use(loader)
         self._first_epoch = 0
         self._framework_epoch: int | None = None
@@ -68,6 +73,9 @@ class Epochs:
         therefore compares them with the values of its own loader.
         """
         self._agreed_world_size = 0
+        self._resumed_at: Place | None = None
+        self.promised: int | None = None
+        """The number of batches that the open epoch's loader declares. For a stream, it may be wrong."""
         self._total = 0
         """The number of batches in the latest epoch, or 0 if it is unknown."""
         self._next_unseen: int | None = None
@@ -99,19 +107,37 @@ class Epochs:
         self.loader, inner = loader, inner_loader(loader)
         self._positions = OwnPositions(inner, self._name)
         self.source: IndexedSource | StreamedSource
+        dataset = getattr(inner, "dataset", inner)
+        # No framework divides these streams, and they divide themselves only within a replica group.
+        is_library = bool(library_of(dataset)) and not sharding.has_indices(inner)
+        is_dealt = self._is_plain or (is_library and not split and self._manager.settings.max_replicas != 1)
         if split is None and has_order(inner):
             self.source = IndexedSource(loader, self._replay, is_plain=self._is_plain)
-        elif self._is_plain or self.lanes:
+        elif is_dealt or self.lanes:
             self.source = StreamedSource(loader, self._replay, lambda _: iterate(loader), planned)
         else:
             self.source = StreamedSource(loader, self._replay, split, planned if split else 1)
-        self._deals = self._is_plain and sharding.sharder_of(inner) is None
+        self._deals = is_dealt and sharding.sharder_of(inner) is None
+        self._follow_parts(inner)
         self._is_planned = self._is_plain or (self.source.is_shared and self.source.world_size == planned)
         """Whether the loader is sharded for the job's planned world size.
 
         This replica may learn of a different planned world size when it joins the job. If this flag is True,
         the loader is then sharded for the new size.
         """
+
+    def _follow_parts(self, loader: Any) -> None:
+        """Find the parts of the loader that determine its order."""
+        parts, is_shared = sharding.samplers_of(loader), self.source.is_shared
+        restored: tuple[str, ...] = ()  # These attributes are in the source's own state.
+        if isinstance(self.source, IndexedSource) and is_shared:
+            restored = ("seed", "initial_seed", *["epoch"] * self._is_plain)
+        elif isinstance(self.source, StreamedSource) and not self.lanes:
+            parts = parts_of(loader, in_workers=True)
+            if is_shared:
+                undivide(loader)
+        self._has_persistent_workers = any(getattr(part, "persistent_workers", False) for part in parts)
+        self._counters.follow(parts, restored, is_shared=is_shared)
 
     def replace(self, loader: Any) -> None:
         """Replace the wrapped loader with one that the framework has built for a new epoch."""
@@ -185,19 +211,36 @@ class Epochs:
         epoch = self._epoch(start)
         start = self._ledger.head
         with self._positions.watching(start.index) if isinstance(epoch, StreamedEpoch) else nullcontext():
-            return epoch, epoch.length(start.within.position + count + 1)
+            total = epoch.length(start.within.position + count + 1)
+        if total is not None:
+            self._counters.end(start.epoch)
+        return epoch, total
+
+    def note_draw(self, number: int, *, is_first: bool) -> None:
+        """Have the order of an open epoch checked before the running step is committed."""
+        epoch = self._open[number]
+        if isinstance(epoch, IndexedEpoch):  # A resume keeps the user's edits to the sampler.
+            may_stop = self._resumed_at != self._ledger.place
+        else:  # A joiner's persistent workers augment with other random numbers than its peers'.
+            may_stop = not self._has_persistent_workers
+        fingerprint = epoch.fingerprint if self.source.is_shared else None
+        self._order_check.note_draw(number, fingerprint, is_first=is_first, may_stop=may_stop)
 
     def _agree_on_order(self, start: Place) -> None:
         """Make all ranks shuffle the epoch that begins as the first rank does, whatever their own seeds."""
         if isinstance(self.source, IndexedSource) and not self.source.copies_generators:
             self._epoch(start)  # Only a run of the samplers shows which generators they use.
         own = self.source.order_of(start.epoch).encode()
+        if self._dealer.all_compare:
+            own += b"\n" + self._counters.start_of(start.epoch).encode()
         leader = self._runtime.step_members()[0], 0
         is_first = (self._manager.replica_id, self._manager.settings.group_rank) == leader
         with self._runtime.channel() as channel:
             first = b"".join(channel.exchange(own if is_first else b"") or ())
         if first and first != own:  # Without an answer, the step has failed.
-            self.source.adopt_order(start.epoch, first.decode())
+            order, _, counters = first.decode().partition("\n")
+            self.source.adopt_order(start.epoch, order)
+            self._counters.adopt(start.epoch, counters or "{}", has_begun=True)
             if start.epoch in self._open:
                 self._open.pop(start.epoch).close()
 
@@ -212,14 +255,20 @@ class Epochs:
             self.source.load_state_dict(self._received[1])  # the peers use the loader that was built since
         self._received = None
         replaying = nullcontext if self.source.is_shared else state_of(self._manager).replaying
-        with replaying():
+        with replaying(), self._counters.aside():
             for _ in range(self._first_epoch if self._next_unseen is None else self._next_unseen, number):
                 self.source.skip_epoch(has_state=bool(self._positions.found))
                 self._replay(0, first)
         self._next_unseen = number + 1
         begun = self._begun.get(number, {}) if is_committed and self._ledger.place.within.position else {}
         world_size = begun.get("world_size") or self._agreed_world_size or self._world_size()
-        with self._announcing(place), replaying() if begun else nullcontext(), self._positions.opening():
+        self._counters.begin(number)
+        with (
+            self._announcing(place),
+            replaying() if begun else nullcontext(),
+            self._positions.opening(),
+            self._counters.opening(number),
+        ):
             self._open[number] = epoch = self.source.open(number, world_size)
             self._begun[number] = {
                 "world_size": world_size,
@@ -232,10 +281,18 @@ class Epochs:
                 first = self._ledger.place.first_needed
             epoch.seek(first)
             epoch.length(first + 1)  # A stream begins, and skips its earlier batches, only when it is read.
-            if isinstance(epoch, StreamedEpoch) and begun.get("batch_size", 0) == batch_size_of(self.loader):
+            if begun and begun.get("batch_size", 0) != batch_size_of(self.loader):
+                self._order_check.expect_other_batches()
+            elif (
+                begun
+                and isinstance(epoch, StreamedEpoch)
+                and not self._order_check.confirms(epoch.fingerprint)
+            ):
                 # In later epochs, a stream may depend on how the process has read the earlier ones.
                 self._check.verify(epoch, first, is_strict=number == self._first_epoch)
         self._total = epoch.total or epoch.declared or 0
+        is_for_lightning = isinstance(epoch, StreamedEpoch) and self._framework_epoch is not None
+        self.promised = length_of(self.loader) if is_for_lightning else epoch.declared
         return epoch
 
     @contextmanager
@@ -300,6 +357,7 @@ class Epochs:
             if number in self._open:
                 self._open.pop(number).close()
             self.source.forget(place.epoch)
+            self._counters.keep(range(place.epoch, sys.maxsize))
 
     def stop_workers(self) -> None:
         """Stop the workers of the open epochs, unless they are persistent."""
@@ -313,7 +371,9 @@ class Epochs:
             return
         self._open.clear()
         place = self._ledger.place
-        self.source.reseed(place.epoch + bool(place.within.position))
+        first_new = place.epoch + bool(place.within.position)
+        self.source.reseed(first_new)
+        self._counters.keep(range(first_new))
         has_resumed = (
             self._runtime.current_step() and not self._dealer.has_committed
         )  # Its random states follow a peek.
@@ -327,7 +387,7 @@ class Epochs:
         states = randomness.get()
         self._next_unseen = (self._next_unseen or self._first_epoch) + 1
         while True:
-            with randomness.using(states):
+            with randomness.using(states), self._counters.aside():
                 found = [*islice(batches, 1)]
             if not found:
                 return
@@ -337,8 +397,10 @@ class Epochs:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the data position after the last committed step, and the RNG states used for shuffling."""
+        number = self._ledger.place.epoch
+        epoch = self._open.get(number)
         return {
-            "epoch": self._ledger.place.epoch,
+            "epoch": number,
             "batches": msgspec.to_builtins(self._ledger.place.within),
             "index": self._ledger.place.index,
             "lag": self._ledger.place.lag,
@@ -349,8 +411,10 @@ class Epochs:
             **self._positions.state_dict(),
             "order": {} if self.lanes else self.source.state_dict(),
             "lanes": self.lanes and self.lanes.save(),
+            "counters": self._counters.start_of(number),
+            "fingerprint": self._order_check.save(number, epoch.fingerprint if epoch else None),
             "next_batch": self._check.save(
-                self._open.get(self._ledger.place.epoch),
+                epoch,
                 is_shared=self.source.is_shared,
                 is_reproducible=self._dealer.is_reproducible,
             ),
@@ -383,8 +447,14 @@ class Epochs:
             ):
                 self._open.clear()
             self.source.load_state_dict(state["order"])
+            counters = state.get("counters", "{}")
+            if self._counters.adopt(state["epoch"], counters, has_begun=bool(state["begun"])):
+                self._open.clear()
         is_resume = state_of(self._manager).edits is not None
         self._check.load(state.get("next_batch"), is_resume=is_resume)
+        self._order_check.load(state.get("fingerprint"), has_begun=self._ledger.place.within.position > 0)
+        if is_resume or not self._runtime.in_state_callback():
+            self._resumed_at = self._ledger.place
         is_revised = self.lanes is not None and self.lanes.revision > 0
         if self._ledger.place.within.position and bool(self.lanes) != bool(state.get("lanes") or is_revised):
             raise JobMismatch(

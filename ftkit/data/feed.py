@@ -32,6 +32,8 @@ class Feed(Feature):
         self.name = name
         self._unit = unit
         self._left = left
+        self.all_compare = False
+        """Whether all members exchange their counters and fingerprints, which older releases do not."""
         self._owes_summary = manager.settings.planned_epochs
         self._runtime.add_feature(self)
 
@@ -75,13 +77,14 @@ class Feed(Feature):
         """Yield the proposals of all replicas in descending order, with one all-reduce for each number."""
         highest = self._runtime.highest
         own = {(epoch + 1, *span) for epoch, span in self.ledger.proposed}
-        while epoch := highest(max(own, default=(0,))[0]):
+        while (epoch := highest(max(own, default=(-1,))[0])) > 0:
             start = highest(max((one[1] for one in own if one[0] == epoch), default=0))
             stop = highest(max((one[2] for one in own if one[:2] == (epoch, start)), default=0))
             if stop <= start:  # The step has failed.
                 return
             own.discard((epoch, start, stop))
             yield epoch - 1, (start, stop)
+        self.all_compare = epoch < 0  # An older release sends 0 when it has no further proposal.
 
     def ballot(self) -> Numbers:
         """Return the position in the data. The step fails if the replicas' positions differ."""

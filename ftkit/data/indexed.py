@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from ftkit.data import ranks, sharding
+from ftkit.data.fingerprints import BATCHES, Fingerprint, record
 from ftkit.data.order import CHUNK, LazyOrder, Order, limit_of
 from ftkit.data.prefetch import Plan, Prefetcher
 from ftkit.data.proxy import inner_loader, length_of
@@ -34,6 +35,9 @@ class IndexedEpoch:
         self.declared = declared
         """The number of batches according to the loader's `len()`."""
         self.length, self.seek = order.length, order.seek
+        self.fingerprint: Fingerprint = {}
+        for position in range(BATCHES)[: order.length(BATCHES)]:
+            record(self.fingerprint, position, order.indices(position))
 
     def plan(self, position: int, stride: int) -> Plan:
         """Yield the batches that a rank needs from `position` on, if no replica joins or fails."""

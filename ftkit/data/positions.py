@@ -51,12 +51,12 @@ _MAY_BE_POSITION = (
 )
 
 
-def parts_of(loader: Any) -> list[Any]:
-    """Return a loader, and the loaders, streams and samplers that it reads in this process."""
+def parts_of(loader: Any, *, in_workers: bool = False) -> list[Any]:
+    """Return a loader, and the loaders, streams and samplers that it reads here, or also `in_workers`."""
     found, seen = [loader], {id(loader)}
     for part in found:
         for name, value in getattr(part, "__dict__", {}).items():
-            if name == "dataset" and isinstance(part, DataLoader) and part.num_workers:
+            if name == "dataset" and isinstance(part, DataLoader) and part.num_workers and not in_workers:
                 continue  # The workers read their own copies.
             values = value if isinstance(value, list | tuple) else [value]
             has_readers = any(isinstance(inner, _READERS) for inner in values[:256])  # Others hold samples.

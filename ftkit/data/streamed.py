@@ -8,18 +8,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, nullcontext
-from itertools import islice
+from itertools import chain, islice
+from types import GeneratorType
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, RandomSampler
 
 from ftkit.data import sharding
+from ftkit.data.copying import copy_of, may_reuse_buffers
+from ftkit.data.fingerprints import Fingerprint, record
 from ftkit.data.positions import parts_of
 from ftkit.data.prefetch import WorkerInit
 from ftkit.data.proxy import inner_loader, patched
 from ftkit.data.randomness import GLOBAL, Randomness, States, decode, encode, fill_seeds
 from ftkit.data.replay import Replay
+from ftkit.data.streaming_libraries import library_of
+from ftkit.data.torch_inside import KEPT_ITERATOR
 
 Split = Callable[[int], Iterator[Any]]
 """A function that takes a world size and yields the batches of all ranks for one epoch.
@@ -33,7 +38,9 @@ def iterate(loader: Any) -> Iterator[Any]:
     if not isinstance(loader, DataLoader):
         return iter(loader)
     with patched(loader, worker_init_fn=WorkerInit(loader.worker_init_fn)):
-        return iter(loader)
+        batches: Iterator[Any] = iter(loader)
+        # A subclass's generator starts the workers only with its first batch.
+        return chain([*islice(batches, 1)], batches) if isinstance(batches, GeneratorType) else batches
 
 
 def iterate_whole(loader: Any) -> Iterator[Any]:
@@ -57,12 +64,16 @@ class StreamedEpoch:
     Batches stay in memory until `seek` drops them, so that a failed step can use the same batches again.
     """
 
-    def __init__(self, begin: Callable[[], Iterator[Any]], states: States | None, replay: Replay) -> None:
+    def __init__(
+        self, begin: Callable[[], Iterator[Any]], states: States | None, replay: Replay, *, copies: bool
+    ) -> None:
         """Prepare to read an epoch. `begin` is a function that creates the iterator.
 
         If `states` is given, those random states are in effect whenever a batch is read. This makes the
-        loader shuffle in the same way on all replicas.
+        loader shuffle in the same way on all replicas. With `copies`, each kept batch is a copy.
         """
+        self._copies = copies
+        self.fingerprint: Fingerprint = {}
         self._randomness = Randomness(())
         self._states = states
         self._replay = replay
@@ -88,8 +99,10 @@ class StreamedEpoch:
                 except StopIteration:
                     self.total, self._iterator = self._num_read, None
                     break
+                if self._states is not None:
+                    record(self.fingerprint, self._num_read, batch)
                 if self._num_read >= self._first_kept:
-                    self._kept[self._num_read] = batch
+                    self._kept[self._num_read] = copy_of(batch) if self._copies else batch
                 else:
                     self._replay(self._num_read, self._first_kept)
                 self._num_read += 1
@@ -144,6 +157,8 @@ class StreamedSource:
         needed.
         """
         self._starts: dict[int, States] = {}
+        self._library = library_of(getattr(self._loader, "dataset", None))
+        self._next_epoch = 0
 
     def num_steps(self, world_size: int) -> int:
         """Return the number of batches of one rank, or raise TypeError if it is unknown."""
@@ -178,15 +193,18 @@ class StreamedSource:
 
     def open(self, epoch: int, world_size: int) -> StreamedEpoch:
         """Begin reading an epoch. If peers have already begun the epoch, reproduce their order."""
-        split = self._split
+        split, copies = self._split, may_reuse_buffers(self._loader)
+        if self._library == "litdata" and epoch != self._next_epoch:
+            setattr(self._loader, KEPT_ITERATOR, None)  # Persistent workers count the epochs themselves.
+        self._next_epoch = epoch + 1
         if split is None:
-            return StreamedEpoch(lambda: iterate(self._loader), None, self._replay)
+            return StreamedEpoch(lambda: iterate(self._loader), None, self._replay, copies=copies)
         if epoch not in self._starts:
             self._starts[epoch] = self._snapshot()
             torch.empty((), dtype=torch.int64).random_()  # as torch does under DDP for each new iterator
         fill_seeds(self._starts[epoch], self._snapshot())
         self._restore(self._starts[epoch])
-        return StreamedEpoch(lambda: split(world_size), self._now, self._replay)
+        return StreamedEpoch(lambda: split(world_size), self._now, self._replay, copies=copies)
 
     def order_of(self, epoch: int) -> str:
         """Return the random states with which an epoch has begun, or would begin now."""
@@ -210,6 +228,8 @@ class StreamedSource:
         equal on all replicas.
         """
         owners = self._owners()
+        if library_of(self._loader) == "litdata":  # The states of older releases lack its counter.
+            self._loader.current_epoch += 1
         if any(hasattr(owner, "set_epoch") for owner in owners):
             return
         randomness = Randomness(owners)

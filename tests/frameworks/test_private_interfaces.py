@@ -42,6 +42,10 @@ USED = {
         "webdataset/pipeline.py": "nsamples pipeline repetitions",
         "webdataset/tariterators.py": "tar_file_expander(data,handler) tarfile_samples(src,handler)",
     },
+    "data/streaming_libraries.py": {
+        "litdata/streaming/combined.py": "_global_rank _world_size",
+        "streaming/base/dataset.py": "_parallel_rank_world",
+    },
     "data/accelerated.py": {
         "accelerate/accelerator.py": "_is_accelerate_prepared _models _optimizers",
         "accelerate/data_loader.py": (
@@ -180,6 +184,7 @@ def private_uses(source: str) -> set[str]:
 
 NOT_OF_A_FRAMEWORK = {
     "data/allocator.py": {"_replace"},
+    "data/copying.py": {"_make"},
     "data/prefetch.py": {"_exit"},
     "lightning/__init__.py": {"_reset_seed", "_stop"},
     "transformers/state.py": {"_dataset"},

@@ -10,6 +10,7 @@ from itertools import pairwise
 from torch.utils.data import IterableDataset, get_worker_info
 
 from ftkit.data.lanes import libraries
+from ftkit.data.streaming_libraries import undivide
 from ftkit.data.torch_inside import outside_of_worker
 from ftkit.errors import ConfigError
 
@@ -122,6 +123,7 @@ class Lanes(IterableDataset[object]):
     def open(self, lane: int, epoch: int, mix: Sequence[list[float]] = ()) -> Iterable[object]:
         """Return the samples of one lane. The caller may change `mix` between two samples."""
         stream = self._division.open(lane, self.num_lanes)
+        undivide(stream)
         libraries.use_weights(stream, dict(zip(map(id, self._division.weights), mix, strict=False)))
         stream = libraries.reproducible(stream, epoch, self.seed_of(lane, epoch))
         return stream if self._transform is None else self._transform(stream)

@@ -23,7 +23,9 @@ import msgspec
 import numpy as np
 import torch
 from msgspec.structs import replace
+from torch.utils.data import default_collate, default_convert
 
+from ftkit.data.copying import copy_of
 from ftkit.data.lanes import archives
 from ftkit.data.lanes.dataset import Lanes
 from ftkit.data.lanes.libraries import in_order
@@ -155,6 +157,8 @@ class Reader:
                 mark = _mark_of(*rows[-1][:2])
                 self._seed(*place, reached, "collate")
                 batch = self.collate([row[1] for row in rows] if self.batch_size else rows[0][1])
+                if self.collate not in (default_collate, default_convert):
+                    batch = copy_of(batch)
                 yield Loaded(batch, rows[-1][2], mark=mark)
                 reached += size
             yield Loaded()
@@ -184,7 +188,8 @@ class Reader:
         if start.state:
             with suppress(Exception):  # The digest decides.
                 stream.load_state_dict(decode(zlib.decompress(start.state)))
-        iterator = iter(stream)
+        # This calls `iter` only once. A stream that is its own iterator would restart with each `islice`.
+        iterator = map(copy_of, stream)
         point = pending = start
         digests: list[int] = []
         for position in count(start.position, block):
@@ -254,7 +259,7 @@ def _state_of(stream: Any) -> bytes:
     """Return a lane's encoded state, or no bytes if the state cannot be shared."""
     try:
         state = zlib.compress(encode(stream.state_dict()).tobytes())
-    except (UnsupportedState, NotImplementedError) as error:
+    except (UnsupportedState, NotImplementedError, TypeError) as error:  # litdata's needs arguments.
         warn_once(_UNUSABLE + str(error))
         return b""
     if len(state) > _MOST_STATE_BYTES:

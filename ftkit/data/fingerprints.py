@@ -1,0 +1,74 @@
+"""Decide from a few values of a few batches whether two ranks read their data in the same order.
+
+A hash of a batch would mistake random augmentation for another order. Each field of a batch is therefore
+compared on its own, value by value. Labels, or tokens of which only some are masked, still show the order.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from itertools import islice, permutations
+from operator import eq
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+import torch
+
+BATCHES = 8
+"""The number of batches in a fingerprint."""
+_FIELDS = 16
+_VALUES = 32
+_DEPTH = 4
+FLOATS = " (floats)"
+"""The end of the name of a field of floating-point numbers."""
+
+Fingerprint = dict[int, dict[str, bytes]]
+"""For some positions of an epoch, each field of that batch, with a hash of one byte for some values."""
+
+
+def record(fingerprint: Fingerprint, position: int, batch: object) -> None:
+    """Add each of an epoch's first batches, and then four batches whenever the position doubles."""
+    if position % (1 << max(0, position.bit_length() - 3)):
+        return
+    fields = fingerprint[position] = {}
+    with suppress(RuntimeError, TypeError):  # Sparse and nested tensors cannot be flattened.
+        for name, values in islice(_fields(batch, "batch", _DEPTH), _FIELDS):
+            key = name + FLOATS * any(isinstance(value, float | complex) for value in values)
+            fields[key] = bytes(zlib.crc32(ascii(value).encode()) % 256 for value in values)
+    if len(fingerprint) > BATCHES:
+        del fingerprint[min(fingerprint)]
+
+
+def _fields(value: Any, name: str, depth: int) -> Iterator[tuple[str, list[object]]]:
+    if isinstance(value, torch.Tensor | np.ndarray | np.generic):
+        flat = value.reshape(-1)
+        value = flat[:: len(flat) // _VALUES | 1].tolist()  # An odd stride reaches all columns.
+    items = value[:_VALUES] if isinstance(value, list | tuple) else [value]
+    if items and all(isinstance(item, int | float | complex | str | bytes | np.generic) for item in items):
+        yield name, [item.item() if isinstance(item, np.generic) else item for item in items]
+    elif depth:
+        parts = dict(enumerate(items)) if isinstance(value, list | tuple) else value
+        parts = parts if isinstance(parts, Mapping) else getattr(value, "__dict__", {})
+        for key in sorted(parts, key=str):
+            yield from _fields(parts[key], f"{name}[{key!r}]", depth - 1)
+
+
+def agreement(one: Fingerprint, other: Fingerprint) -> dict[str, float]:
+    """Return Cohen's kappa for each field that varies: 1 for equal values, and about 0 for another order.
+
+    The result is empty if nothing can be compared.
+    """
+    positions = one.keys() & other.keys()
+    found = {}
+    for name in {name for at in positions for name in one[at]}:
+        pairs = [
+            (one[at][name], other[at][name]) for at in positions if name in one[at] and name in other[at]
+        ]
+        if len(pairs) > 1:
+            chance = fmean(fmean(map(eq, a[0], b[1])) for a, b in permutations(pairs, 2))
+            if chance < 0.9:
+                found[name] = (fmean(fmean(map(eq, *pair)) for pair in pairs) - chance) / (1 - chance)
+    return found

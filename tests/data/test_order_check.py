@@ -1,0 +1,158 @@
+"""A replica with another order stops before it contributes, and random augmentation stops nobody."""
+
+import itertools
+import random
+import threading
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+import ftkit
+from ftkit.data.fingerprints import agreement, record
+from ftkit.errors import JobMismatch
+from ftkit.runtime.step.channel import Channel
+from tests.algorithms.conftest import replicas
+from tests.data.jobs import Script
+
+__all__ = ["replicas"]
+
+SIZE = 48
+TOKENS = torch.randint(1000, (4096, 64), generator=torch.Generator().manual_seed(0))
+
+
+def masked(ids):
+    mask = torch.rand(len(ids), 64) < 0.15
+    tokens = TOKENS[ids]
+    return {"x": tokens.masked_fill(mask, 0), "y": tokens.masked_fill(~mask, -100), "mask": tokens >= 0}
+
+
+BATCHES = {
+    "images": lambda ids: (torch.rand(len(ids), 3, 4, 4).bfloat16(), ids % 10),
+    "masked tokens": masked,
+    "records": lambda ids: [{"text": f"row {i}", "noise": random.random()} for i in ids.tolist()],
+}
+
+
+@pytest.mark.parametrize("kind", BATCHES)
+def test_fingerprints_tell_augmentation_from_another_order(kind):
+    def read(order):
+        found = {}
+        for position, ids in enumerate(order.split(8)):
+            record(found, position, BATCHES[kind](ids))
+        return found
+
+    torch.manual_seed(0)
+    for _ in range(10):
+        order, other = torch.randperm(4096)[:128].chunk(2)
+        assert max(agreement(read(order), read(order)).values()) > 0.6
+        assert max(agreement(read(order), read(other)).values()) < 0.6
+
+
+class Hidden(IterableDataset):
+    """Takes the seed of each epoch from an iterator, which ftkit cannot restore."""
+
+    def __init__(self, seeds):
+        self.seeds = iter(seeds)
+
+    def set_epoch(self, epoch):
+        pass
+
+    def __len__(self):
+        return SIZE
+
+    def __iter__(self):
+        return iter(random.Random(next(self.seeds)).sample(range(SIZE), SIZE))
+
+
+def loader_of(role, seeds):
+    return (
+        DataLoader(Hidden(seeds), 4)
+        if role == "stream"
+        else DataLoader(range(SIZE), 4, sampler=Hidden(seeds))
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["stream", "sampler"])
+def test_a_replica_that_begins_an_epoch_in_another_order_stops_and_no_sample_is_lost(replicas, role):
+    def run(manager, rank):
+        script = Script(loader_of(role, [0, 1 + rank]), manager=manager)
+        if rank == 0:
+            return script.run()
+        with pytest.raises(JobMismatch, match="r1 yields other batches in epoch 1 than r0"):
+            script.run()
+        return script.seen
+
+    first, second = replicas(2, run, min_replicas=1, expected_replicas=2)
+    assert len(second) == SIZE // 2
+    assert sorted(first + second) == sorted([*range(SIZE)] * 2)
+
+
+@pytest.mark.slow
+def test_a_joiner_with_another_order_commits_nothing_and_its_peer_trains_on(replicas, etcd_url, job):
+    class Endless(Hidden):
+        def __iter__(self):
+            generator = random.Random(next(self.seeds))
+            return (generator.randrange(1000) for _ in itertools.count())
+
+    has_stopped = threading.Event()
+
+    def run(manager, rank):
+        script = Script(DataLoader(Endless([0]), 4), manager=manager)
+        batches = iter(script.loader)
+        for _ in range(3):
+            script.train(next(batches))
+        if rank == 0:
+            while not has_stopped.wait(0.02):
+                script.train(next(batches))
+            before = len(script.seen)
+            for _ in range(3):
+                script.train(next(batches))
+            return len(script.seen) > before
+        with pytest.raises(OSError, match="on purpose"), manager:
+            raise OSError("on purpose")
+        again = ftkit.Manager(etcd=etcd_url, job=job, replica_id="r2", handle_sigterm=False)
+        script = Script(DataLoader(Endless([1]), 4), manager=again)
+        with pytest.raises(JobMismatch, match="r2 yields other batches"), again:
+            [script.train(batch) for batch in itertools.islice(script.loader, 20)]
+        has_stopped.set()
+        return script.seen
+
+    assert replicas(2, run, min_replicas=1, expected_replicas=2) == [True, []]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 2])
+def test_a_resume_of_augmented_data_stops_only_for_another_order(
+    replicas, tmp_path, job, caplog, monkeypatch, seed
+):
+    def run(seeds, **options):
+        loader = DataLoader(
+            Hidden(seeds), 4, collate_fn=lambda ids: (random.Random().random(), torch.tensor(ids))
+        )
+        return Script(loader, **options).run(wrap=lambda batches: (ids for _, ids in batches))
+
+    steps, all_gather = set(), Channel.all_gather
+
+    def counted(self, *args, **kwargs):
+        steps.add(self._step.rank.version.step)
+        return all_gather(self, *args, **kwargs)
+
+    monkeypatch.setattr(Channel, "all_gather", counted)
+    replicas(2, lambda manager, _: run([0, 1], manager=manager, stop=9), checkpoint_dir=str(tmp_path))
+    assert steps == {0, 6}, "only the first step of an epoch compares"
+    if seed == 1:
+        assert run([seed], checkpoint_dir=tmp_path, job=job) == [*Hidden([1])][24:]
+        assert not any(words in caplog.text for words in ("differ", "changed", "could not check"))
+    else:
+        with pytest.raises(JobMismatch, match=r"other batches in epoch 1 .*batch\[1\]"):
+            run([seed], checkpoint_dir=tmp_path, job=job)
+
+
+def test_batches_that_cannot_be_compared_are_reported_once(tmp_path, caplog):
+    for stop in (3, None):
+        loader = DataLoader(Hidden([0, 0]), 4, collate_fn=iter)
+        script = Script(loader, stop=stop, checkpoint_dir=tmp_path)
+        script.run(wrap=lambda batches: (torch.tensor([*ids]) for ids in batches))
+    assert caplog.text.count("could not check") == 1

@@ -1,0 +1,50 @@
+"""The streams of litdata and Mosaic are divided among several replicas of one host, and survive a kill."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.conftest import install_apart
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+
+PACKAGES = (
+    "litdata==0.2.78", "mosaicml-streaming==0.13.0", "torchvision==0.28.0", "boto3", "botocore", "jmespath",
+    "s3transfer", "tifffile", "brotli", "python-snappy", "cramjam", "zstd", "catalogue", "pillow",
+)  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def packages(tmp_path_factory):
+    if not torch.__version__.startswith("2.13."):
+        pytest.skip("this torchvision goes with torch 2.13")
+    return install_apart(tmp_path_factory.mktemp("packages"), *PACKAGES)
+
+
+@pytest.mark.parametrize(
+    ("library", "way", "ranks"),
+    [
+        ("litdata", "plain", 2),
+        ("litdata", "lanes", 1),
+        ("litdata", "lightning", 1),
+        ("streaming", "plain", 2),
+    ],
+)
+def test_each_epoch_has_each_sample_once_in_a_new_order(
+    packages, tmp_path, etcd_url, job, library, way, ranks
+):
+    env = os.environ | {"PYTHONPATH": packages, "OMP_NUM_THREADS": "1"}
+    script = [Path(__file__).with_name("streaming_script.py"), tmp_path, library]
+    subprocess.run([sys.executable, *script, "write"], env=env, check=True)
+    launch = f"-m ftkit launch --groups 2 --nproc-per-group {ranks} --etcd {etcd_url} --job {job} --"
+    subprocess.run([sys.executable, *launch.split(), *script, way], env=env, cwd=tmp_path, check=True)
+    assert (tmp_path / "killed").exists()
+    rows = sorted(map(json.loads, (tmp_path / "trained").read_text().splitlines()))
+    epochs = [[x for _, at, ids in rows if at == epoch for x in ids] for epoch in range(3)]
+    assert [*map(sorted, epochs)] == [[*range(512)]] * 3
+    assert len({*map(tuple, epochs)}) == 3
