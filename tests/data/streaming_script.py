@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 import ftkit
+from ftkit.manager import passes_of
 
 os.environ.update(AWS_EC2_METADATA_DISABLED="true", LITDATA_DISABLE_VERSION_CHECK="1")
 if not torch.version.cuda:  # The published torchvision then cannot load these unused operators.
@@ -72,7 +73,7 @@ def loss_of(manager, model, batch, epoch, index):
     if is_victim and (epoch, index) == (1, 2) and not (folder / "killed").exists():
         (folder / "killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
-    pending[:] = [(epoch, batch["id"].tolist())]
+    pending[:] = [] if passes_of(manager).stands_in else [(epoch, batch["id"].tolist())]
     return model(batch["id"].float()[:, None]).mean()
 
 
