@@ -45,7 +45,7 @@ for epoch in manager.epochs(EPOCHS):
         loss = functional.cross_entropy(model(points[:200]), rings[:200]).item()
     is_best = loss < best["loss"]
     best["loss"] = min(loss, best["loss"])
-    if manager.is_checkpoint_writer():
+    if manager.writer:
         print(f"epoch {epoch}: loss {loss:.4f}, best {best['loss']:.4f}")
         if is_best:
             torch.save(model.module.state_dict(), "best.pt")

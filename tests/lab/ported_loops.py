@@ -66,7 +66,7 @@ def validated():
     validation = DataLoader(points[:16] + 1, 4)
     if has("prepared-validation"):
         validation = prepared(manager, validation)
-    log = None
+    log = manager.writer.only(open, "log.txt", "a") if has("stored-writer") else None
     if has("first-writers-log") and manager.is_checkpoint_writer():
         log = Path("log.txt").open("w")  # noqa: SIM115
     for epoch in manager.epochs(3) if manager else range(3):

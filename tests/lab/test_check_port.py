@@ -176,6 +176,7 @@ def test_a_mistake_in_another_kind_of_loop_is_named(check, mistake):
 @pytest.mark.parametrize(
     ("variant", "remark"),
     [
+        ("validated stored-writer", "a survivor as the writer"),
         ("rounds", "a survivor as the writer"),
         ("unwrapped compared", "changes of the weights"),
         ("accelerated saves stops", "a best score outside the state"),
