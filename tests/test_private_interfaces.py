@@ -18,6 +18,7 @@ DEDICATED = {
     "lab/bench/host_syncs.py",
     "lab/port/torch_inside.py",
     "runtime/activity/loading.py",
+    "runtime/loader_workers.py",
     "runtime/state/torch_inside.py",
 }
 
