@@ -15,7 +15,7 @@ POLL_S = 0.5
 
 
 class Survivor:
-    """The loop of `ftkit.launcher.proofs.prove_death`. It begins when the node has reaped its ranks."""
+    """The loop of `ftkit.launcher.records.prove_death`. It begins when the node has reaped its ranks."""
 
     def __init__(self, replica: Replica, incarnation: str) -> None:
         self.world, self.etcd, self.name = replica.world, replica.etcd, replica.name
