@@ -65,23 +65,43 @@ class Hidden(IterableDataset):
         return iter(random.Random(next(self.seeds)).sample(range(SIZE), SIZE))
 
 
+class Listed(Hidden):
+    """Gives the same order whenever an epoch is opened.
+
+    The test's threads share the global generators, so ftkit may suspect the sampler of a draw and rerun it.
+    """
+
+    def __init__(self, seeds):
+        self.seeds, self.epoch = seeds, 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        return iter(Hidden([self.seeds[self.epoch]]))
+
+
 def loader_of(role, seeds):
     return (
         DataLoader(Hidden(seeds), 4)
         if role == "stream"
-        else DataLoader(range(SIZE), 4, sampler=Hidden(seeds))
+        else DataLoader(range(SIZE), 4, sampler=Listed(seeds))
     )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["stream", "sampler"])
 def test_a_replica_that_begins_an_epoch_in_another_order_stops_and_no_sample_is_lost(replicas, role):
+    def head(loader, epoch):
+        if role == "sampler":
+            loader.sampler.set_epoch(epoch)
+
     def run(manager, rank):
         script = Script(loader_of(role, [0, 1 + rank]), manager=manager)
         if rank == 0:
-            return script.run()
+            return script.run(head=head)
         with pytest.raises(JobMismatch, match="r1 yields other batches in epoch 1 than r0"):
-            script.run()
+            script.run(head=head)
         return script.seen
 
     first, second = replicas(2, run, min_replicas=1, expected_replicas=2)
