@@ -93,7 +93,9 @@ def train_and_report(manager, source, stops=False):
     if source == "ftkit":
         loader = ftkit.DataLoader(manager, DATA, 2)
     else:
-        loader = ftkit.prepare(manager, DataLoader(DATA, 2, shuffle=True))
+        # Several replicas are threads here, and would disturb each other's draws from the global generator.
+        generator = None if manager.settings.alone else torch.Generator().manual_seed(0)
+        loader = ftkit.prepare(manager, DataLoader(DATA, 2, shuffle=True, generator=generator))
     endless = (x for _ in range(99) for x in loader)
     for epoch in manager.epochs(3):
         losses = []
