@@ -34,10 +34,10 @@ from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole
 from ftkit.errors import ConfigError
 from ftkit.launcher.embedded import embedded_etcd
 from ftkit.launcher.gpus import need_gpus
-from ftkit.launcher.loop import Launcher, launch_context
 from ftkit.launcher.output import Console
 from ftkit.launcher.restarts import EARLY_RESTARTS
 from ftkit.launcher.spec import LaunchSpec, command_line
+from ftkit.launcher.supervision import Launcher, launch_context
 
 EXAMPLES = """\
 examples:

@@ -32,12 +32,12 @@ from ftkit.config.run import LAUNCH_TIME, RUN_TIME, run_of
 from ftkit.config.values import whole, without_secrets
 from ftkit.errors import ConfigError
 from ftkit.launcher.links import Rendezvous
-from ftkit.launcher.loop import Launcher, launch_context
 from ftkit.launcher.messages import VERSION
 from ftkit.launcher.output import Console
 from ftkit.launcher.placement import Placement, find_placement
 from ftkit.launcher.places import Places
 from ftkit.launcher.spec import LaunchSpec, group_environment
+from ftkit.launcher.supervision import Launcher, launch_context
 
 EXAMPLES = """\
 examples:

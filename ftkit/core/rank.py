@@ -19,12 +19,12 @@ from ftkit.core.dispute import Dispute
 from ftkit.core.drift import NOTHING, Drift, Held, without_drifted
 from ftkit.core.events import Want
 from ftkit.core.heal_plan import Plan, plan
-from ftkit.core.loop import Loop
+from ftkit.core.iteration import Iteration
 from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version, newest_quorums
 from ftkit.core.packing import pack, unpack
 from ftkit.core.role import Role, RoleEvent
 from ftkit.core.status import Greeting, GroupStatus
-from ftkit.core.vote import OTHER_POSITIONS, Outcome, ballot, tally
+from ftkit.core.vote import OTHER_POSITIONS, RankVerdict, ballot, tally
 
 LEAVE_S = 1.0
 """The seconds for which a leaving member keeps training while a quorum without it is prepared.
@@ -154,7 +154,7 @@ class Rank:
         """
         self.leaving = ""
         """The reason why this group is leaving; empty if it is not."""
-        self.loop = Loop()
+        self.loop = Iteration()
         self.joins = False
         """Whether this rank is joining the job, and is waiting for its peers to finish their current step.
 
@@ -694,7 +694,7 @@ class Rank:
             self.version = Version(self.quorum.id, 0)
 
     def begin(self, *, has_top: bool = False) -> None:
-        """Begin a training step. `Loop.has_top` explains the argument.
+        """Begin a training step. `Iteration.has_top` explains the argument.
 
         If the peers are at a different optimizer step of the training loop, no step begins, and the phase
         stays `READY`.
@@ -754,14 +754,14 @@ class Rank:
         assert self.quorum is not None, "there was a vote"
         if reduced is None:
             self.fail("a vote failed")
-            return pack(Outcome(has_failed=True))
+            return pack(RankVerdict(has_failed=True))
         verdict = tally(reduced, participants=len(self.quorum.members), min_replicas=self._min_replicas)
         if not verdict.commit:
             final = self.quorum.finished_at
             self.fail(verdict.why if final is None else f"the job has finished at step {final}")
         # A joiner's position may differ because its whole state does, and only a heal would repair that.
         may_differ = verdict.why == OTHER_POSITIONS and self.has_joiner and self.drift.every > 0
-        return pack(Outcome(not verdict.commit, verdict.next, verdict.next, verdict.differ or may_differ))
+        return pack(RankVerdict(not verdict.commit, verdict.next, verdict.next, verdict.differ or may_differ))
 
     def conclude(self, numbers: Sequence[int], *, is_approved: bool = True) -> bool:
         """Return whether the step is committed, so that the caller must apply the optimizer update.
@@ -769,7 +769,7 @@ class Rank:
         `numbers` is the result of `count`, all-reduced over the ranks of the replica group. All ranks of all
         replicas must pass the same `is_approved`.
         """
-        outcome = unpack(Outcome, numbers)
+        outcome = unpack(RankVerdict, numbers)
         if outcome.has_failed or not is_approved:
             self.drift.found = self.drift.found or bool(outcome.states_differ)
             self.fail("the vote of another rank of the group failed")

@@ -29,7 +29,7 @@ class GroupStatus(NamedTuple):
     clashed_on: int
     num_clashes: int
     is_out_of_step: int
-    """This field and the next belong to `Loop`."""
+    """This field and the next belong to `Iteration`."""
     has_begun: int
 
 
@@ -41,5 +41,5 @@ class Greeting(NamedTuple):
     max_question: int
     min_question: int
     max_position: int
-    """The position in the script's loop; see `Loop`."""
+    """The position in the script's loop; see `Iteration`."""
     min_position: int

@@ -68,7 +68,7 @@ class Action(Enum):
     GIVE_UP = "too many batches in a row are bad, so the job stops. Repair the data, or else the model"
 
 
-class Report(NamedTuple):
+class Measurement(NamedTuple):
     """What a rank, or a whole member, has measured in one step."""
 
     norms: Sequence[float]
@@ -95,12 +95,12 @@ class Report(NamedTuple):
         return max((norm if norm < math.inf else math.inf for norm in self.norms), default=0.0)
 
 
-def combine(reports: Collection[Report]) -> Report:
+def combine(reports: Collection[Measurement]) -> Measurement:
     """Return the report of several ranks together."""
     norms, limits, data, scales, *others = zip(*reports, strict=True)
     totals = [math.hypot(*of_pass) for of_pass in zip_longest(*norms, fillvalue=0.0)]
     scale = None if None in scales else max(scales)  # An overflow is harmless only if all ranks skip it.
-    return Report(totals, math.hypot(*limits), max(data), scale, *map(max, others))
+    return Measurement(totals, math.hypot(*limits), max(data), scale, *map(max, others))
 
 
 class Recent:
@@ -123,7 +123,7 @@ class Recent:
             self.limit = FACTOR * sorted(self.norms)[len(self.norms) * 9 // 10]
 
 
-def suspects_of(reports: Mapping[str, Report], *, is_strict: bool = True) -> dict[str, float]:
+def suspects_of(reports: Mapping[str, Measurement], *, is_strict: bool = True) -> dict[str, float]:
     """Return the members with a bad gradient, and their norms.
 
     Only the first bad pass counts, because the later ones accumulate onto its average on all members.
@@ -231,7 +231,7 @@ class Triage:
         return self._is_agreed and members == self._members
 
     def judge(
-        self, reports: Mapping[str, Report], *, ends_iteration: bool = True, is_trial: bool = False
+        self, reports: Mapping[str, Measurement], *, ends_iteration: bool = True, is_trial: bool = False
     ) -> Finding:
         """Decide on a step that the vote would commit. `reports` is empty if no rank has asked for them.
 
@@ -270,7 +270,7 @@ class Triage:
         """Return the suspects, unless no healthy member is left to compare them with."""
         return suspects if len(suspects) + len(self._muted) < len(self._members) else ()
 
-    def _attempt(self, reports: Mapping[str, Report], suspects: Collection[str]) -> _Attempt:
+    def _attempt(self, reports: Mapping[str, Measurement], suspects: Collection[str]) -> _Attempt:
         return _Attempt(self._takers, tuple(reports[name].highest for name in self._takers), tuple(suspects))
 
     def _own_faults(self) -> list[list[str]]:
@@ -302,7 +302,7 @@ class Triage:
         stays = num == MOVED and any(name in names for names in self._own_faults())
         return stays or self._scores_now().get(name, 0.0) > SICK_SCORE
 
-    def _try(self, reports: Mapping[str, Report], suspects: Collection[str], data: Data) -> Finding:
+    def _try(self, reports: Mapping[str, Measurement], suspects: Collection[str], data: Data) -> Finding:
         self._attempts.append(self._attempt(reports, suspects))
         # A script that reads its own data may take other batches in each attempt.
         sick = tuple(name for name in suspects if data is not Data.UNKNOWN and self._is_sick(name))
@@ -322,7 +322,7 @@ class Triage:
             return Finding(Action.COMMIT)
         return self._skip(holders, data, max(reports[name].num_skipped for name in holders))
 
-    def _move(self, reports: Mapping[str, Report], suspects: Collection[str], data: Data) -> None:
+    def _move(self, reports: Mapping[str, Measurement], suspects: Collection[str], data: Data) -> None:
         """Arrange the next attempt. In a trial, each suspect swaps with a healthy member if one is left."""
         if data is Data.MOVABLE:
             self._takers = self._takers[1:] + self._takers[:1]
@@ -344,7 +344,7 @@ class Triage:
         self._verdict = Finding(Action.RETIRE, holders)
         return self._verdict
 
-    def _note_clean_step(self, reports: Mapping[str, Report]) -> None:
+    def _note_clean_step(self, reports: Mapping[str, Measurement]) -> None:
         if not self._muted:
             self._attempts += [self._attempt(reports, ())] if reports else []
             self._scores = {name: score * DECAY for name, score in self._scores_now().items()}

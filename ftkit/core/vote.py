@@ -31,7 +31,7 @@ class Ballot(NamedTuple):
     min_taken: int
 
 
-class Outcome(NamedTuple):
+class RankVerdict(NamedTuple):
     """A rank's `Verdict`, in the form in which the ranks of its group combine it."""
 
     has_failed: bool

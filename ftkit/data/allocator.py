@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ftkit.data.held import Allocation, Report
+from ftkit.data.held import Allocation, HeldProgress
 from ftkit.data.stream import (
     Draw,
     Span,
@@ -106,7 +106,7 @@ class SampleAllocator:
         """
         # The round in progress.
         self._snapshot = (0, 0)
-        self._report = Report(0, 0)
+        self._report = HeldProgress(0, 0)
 
     # -- called by the loader --------------------------------------------------------------------------
 
@@ -235,7 +235,7 @@ class SampleAllocator:
         marks = [*self._marks[:fragment], self.num_drawn, *self._marks[fragment + 1 :]]
         ahead = max(interval * self.batch_size * self._ranks, self.num_drawn - self._before)
         wants = self.num_drawn - min(marks) + _MORE * ahead
-        self._report = Report(min(marks) - self._num_done, wants, self.batch_size * self._ranks)
+        self._report = HeldProgress(min(marks) - self._num_done, wants, self.batch_size * self._ranks)
 
     def merge(self, allocated: Allocated, *, is_dropped: bool = False) -> None:
         """Switch to the samples that the latest synchronization has assigned to this replica.
@@ -290,7 +290,7 @@ class SampleAllocator:
         self.allocated = self.allocated._replace(fingerprint=tuple(fingerprint))
         return fingerprint[0] > 0
 
-    def report(self, *, is_dropped: bool = False) -> Report:
+    def report(self, *, is_dropped: bool = False) -> HeldProgress:
         """Return how many samples this replica has finished, and how many it wants to have reserved.
 
         If its update `is_dropped`, the samples stay assigned and are trained on again. Those that were in a
@@ -301,7 +301,7 @@ class SampleAllocator:
         skipped = min(self._snapshot[1] - self._num_done, self._num_retried)
         return self._report._replace(done=skipped, skipped=skipped)
 
-    def next(self, reports: Mapping[str, Report]) -> None:
+    def next(self, reports: Mapping[str, HeldProgress]) -> None:
         """Compute the next assignment of samples from the progress reports of all replicas."""
         self.allocated = self.allocated._replace(
             allocation=self.allocated.allocation.next(reports, self.allocated.total)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from ftkit.data.stream import Span, StreamPosition, num_positions, slice_spans
 
 
-class Report(NamedTuple):
+class HeldProgress(NamedTuple):
     """One replica's progress through its samples, sent to all replicas at each synchronization.
 
     Every replica computes the next assignment of samples from these reports.
@@ -52,7 +52,7 @@ class Allocation:
     """
     held: Mapping[str, tuple[Span, ...]] = field(default_factory=dict)
 
-    def next(self, reports: Mapping[str, Report], total: int | None) -> Allocation:
+    def next(self, reports: Mapping[str, HeldProgress], total: int | None) -> Allocation:
         """Compute which samples each replica has after a synchronization.
 
         Finished samples are removed, and each replica is topped up to the number that it wants. A replica

@@ -67,7 +67,7 @@ def _failing(
         return tuple(name for name, failed in zip(names, pool.map(fails, names), strict=True) if failed)
 
 
-class Outcome(enum.Enum):
+class ProbeResult(enum.Enum):
     """The possible results of testing the network connection to one peer."""
 
     BOTH_WAYS = "each side can connect to the other"
@@ -79,7 +79,7 @@ class Outcome(enum.Enum):
 class Finding(NamedTuple):
     """The result of testing the network connection to one peer, with details of any failure."""
 
-    outcome: Outcome
+    outcome: ProbeResult
     address: str = ""
     """The address (host:port) to which a connection failed."""
     error: str = ""
@@ -128,7 +128,7 @@ def _ask(store: str, addresses: list[tuple[str, int]]) -> Finding:
     try:
         sock = net.dial(*split_address(store), deadline=time.monotonic() + DIAL_S)
     except (OSError, UnicodeError, ConfigError) as error:
-        return Finding(Outcome.NO_CONNECTION, without_token(store), str(error))
+        return Finding(ProbeResult.NO_CONNECTION, without_token(store), str(error))
     with closing(net.Connection(sock)) as connection:
         try:
             source = str(sock.getsockname()[0])
@@ -137,5 +137,7 @@ def _ask(store: str, addresses: list[tuple[str, int]]) -> Finding:
             answer = connection.recv(time.monotonic() + _ANSWER_S)
             failure = msgspec.msgpack.decode(answer, type=tuple[str, str, bool] | None)
         except (OSError, ValueError):
-            return Finding(Outcome.UNKNOWN)
-    return Finding(Outcome.BOTH_WAYS) if failure is None else Finding(Outcome.NOT_BACK, *failure, source)
+            return Finding(ProbeResult.UNKNOWN)
+    return (
+        Finding(ProbeResult.BOTH_WAYS) if failure is None else Finding(ProbeResult.NOT_BACK, *failure, source)
+    )

@@ -24,7 +24,7 @@ from ftkit.config import Settings
 from ftkit.core import events as ev
 from ftkit.core.model import Record
 from ftkit.core.quorum import View
-from ftkit.groups.reach import Finding, Outcome, check_with, is_surely_wrong
+from ftkit.groups.reach import Finding, ProbeResult, check_with, is_surely_wrong
 from ftkit.groups.store import host_of
 from transport.threads import start_daemon
 
@@ -191,7 +191,9 @@ class Reachability:
 
     def _check(self, own: Record, peers: dict[str, Record]) -> None:
         findings = check_with({name: record.rendezvous for name, record in peers.items()}, own)
-        blames_itself = any(f.outcome is Outcome.NOT_BACK for f in findings.values()) and is_surely_wrong(own)
+        blames_itself = any(f.outcome is ProbeResult.NOT_BACK for f in findings.values()) and is_surely_wrong(
+            own
+        )
         self._soon(self._conclude, own, peers, findings, blames_itself)
 
     def _conclude(
@@ -202,14 +204,15 @@ class Reachability:
         if own != self._own:  # The address has changed during the check.
             self._next_at = 0.0
             return
-        failures = (Outcome.NOT_BACK, Outcome.NO_CONNECTION)
+        failures = (ProbeResult.NOT_BACK, ProbeResult.NO_CONNECTION)
         self._failed = {n: (peers[n].rendezvous, f) for n, f in findings.items() if f.outcome in failures}
         reached = any(
-            f.outcome is Outcome.BOTH_WAYS and not _is_neighbor(own, peers[n]) for n, f in findings.items()
+            f.outcome is ProbeResult.BOTH_WAYS and not _is_neighbor(own, peers[n])
+            for n, f in findings.items()
         )
         self._was_reached = self._was_reached or reached
         self._is_due = bool(self._failed) or not reached
-        refused = {name: found for name, found in findings.items() if found.outcome is Outcome.NOT_BACK}
+        refused = {name: found for name, found in findings.items() if found.outcome is ProbeResult.NOT_BACK}
         if refused and not reached:
             self._unreachable(own, refused, blames_itself)
         else:
@@ -272,7 +275,9 @@ def _describe_pair(own: Record, name: str, found: Finding) -> str:
 
     The warning tells the user to check both hosts, because either one may be misconfigured.
     """
-    source, target = (name, own.replica_id) if found.outcome is Outcome.NOT_BACK else (own.replica_id, name)
+    source, target = (
+        (name, own.replica_id) if found.outcome is ProbeResult.NOT_BACK else (own.replica_id, name)
+    )
     return (
         f"{source} cannot connect to {target} at {found.address} ({found.error}), so they do not train "
         f"together. The advertised address of {own.replica_id} is {host_of(own.rendezvous)}. If this "

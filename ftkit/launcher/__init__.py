@@ -1,7 +1,7 @@
 """Run replica groups as local processes: start, restart, drain and stop them, and leave no process behind.
 
 `ftkit launch` and every form of `ftkit run` share one state machine, `node.py`, and one loop that carries out
-its effects, `loop.py`. A group on one host is a group with one node. The commands differ only in their
+its effects, `supervision.py`. A group on one host is a group with one node. The commands differ only in their
 `LaunchSpec`.
 
 The machine takes its decisions from pure modules. `outcome.py` describes how a start has ended, `blame.py`

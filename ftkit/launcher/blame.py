@@ -16,7 +16,7 @@ from ftkit.config.scrub import scrub
 from ftkit.core.exits import Failure, Kind, kind_of_exception
 from ftkit.errors import SICK_EXIT
 from ftkit.keeper.processes import describe_code
-from ftkit.launcher.outcome import NO_RESTART, Outcome, Symptom
+from ftkit.launcher.outcome import NO_RESTART, StartOutcome, Symptom
 
 _NEVER_A_VICTIM = (*NO_RESTART, -signal.SIGKILL)
 """The exit statuses that another rank's failure does not cause."""
@@ -60,7 +60,7 @@ def symptom_of(host: str, rank: int, status: int, traceback: Sequence[str]) -> d
     }
 
 
-def find_blame(outcome: Outcome, nproc: int) -> Blame:
+def find_blame(outcome: StartOutcome, nproc: int) -> Blame:
     """Weigh what the launchers have observed, what the keeper has reported, and how the ranks have exited.
 
     The order of the exits is the weakest evidence, because a rank that raises may be slow to exit.

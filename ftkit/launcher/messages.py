@@ -7,7 +7,7 @@ from typing import NamedTuple, TypeAlias
 
 import msgspec
 
-from ftkit.launcher.outcome import Outcome
+from ftkit.launcher.outcome import StartOutcome
 from ftkit.launcher.restarts import History, Host
 from ftkit.telemetry.event_log import Event
 
@@ -31,10 +31,10 @@ class Start(msgspec.Struct, frozen=True, tag="start"):
     history: History
 
 
-class Report(msgspec.Struct, frozen=True, tag="report"):
+class NodeReport(msgspec.Struct, frozen=True, tag="report"):
     """What a node knows about the current start. With restarts in place, it is also the heartbeat."""
 
-    outcome: Outcome
+    outcome: StartOutcome
     is_last: bool = False
     """Whether the sender's ranks have exited. Node 0 waits for the other nodes before it says so."""
 
@@ -56,7 +56,7 @@ class Exit(msgspec.Struct, frozen=True, tag="exit"):
     """Whether the command's other replica groups must leave too."""
 
 
-Message: TypeAlias = Hello | Start | Report | Lost | Exit
+Message: TypeAlias = Hello | Start | NodeReport | Lost | Exit
 
 
 class Send(NamedTuple):
@@ -69,7 +69,7 @@ class Send(NamedTuple):
 class Ended(NamedTuple):
     """The notice that a start has ended, and that this node has reaped its ranks."""
 
-    outcome: Outcome
+    outcome: StartOutcome
 
 
 class Action(Enum):

@@ -22,11 +22,11 @@ from ftkit.config import Settings
 from ftkit.core.exits import Failure, Kind
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
 from ftkit.keeper.processes import describe_code
-from ftkit.launcher.attempt import Attempt
 from ftkit.launcher.blame import Blame, find_blame
 from ftkit.launcher.election import Election
-from ftkit.launcher.messages import Action, Effect, Ended, Exit, Hello, Lost, Message, Report, Send, Start
-from ftkit.launcher.outcome import Outcome, shell_code
+from ftkit.launcher.group_start import GroupStart
+from ftkit.launcher.messages import Action, Effect, Ended, Exit, Hello, Lost, Message, NodeReport, Send, Start
+from ftkit.launcher.outcome import StartOutcome, shell_code
 from ftkit.launcher.restarts import MOST_STRIKES, History, Host, Review
 from ftkit.launcher.spec import LaunchSpec
 from ftkit.launcher.status import REPORT_AFTER_S
@@ -51,7 +51,7 @@ class Phase(Enum):
     MEETING = auto()
     """It waits `quorum_timeout` for the group's other nodes."""
     RUNNING = auto()
-    """Its ranks run or end, within the limits of `Attempt`."""
+    """Its ranks run or end, within the limits of `GroupStart`."""
     OVER = auto()
 
 
@@ -85,13 +85,13 @@ class NodeMachine:
         """The original numbers of the node's ranks. `[0, 1, 3]` means that the group has dropped rank 2."""
         self.history = History()
         self.start = Start(0, (), self.history)
-        self.attempt = Attempt(spec, settings, self._emit, now)
+        self.attempt = GroupStart(spec, settings, self._emit, now)
         """The current start, or the last one. It takes the events of the ranks and the keeper."""
         self._effects: list[Effect] = []
         self._now = self._since = self._heard_at = self._beat_at = now
         self._woke_at = -math.inf
         self._hellos: dict[int, Hello] = {}
-        self._report: Report | None = None
+        self._report: NodeReport | None = None
         self._told = self._link_error = ""
         self._is_stopped = False
 
@@ -111,7 +111,7 @@ class NodeMachine:
         """End this node. If the group runs, its ranks on all nodes leave first, or are killed `at_once`."""
         self._is_stopped = True
         if self.phase is Phase.RUNNING:
-            self.attempt.note(Outcome(stopped=self._host.name, notice_s=notice_s))
+            self.attempt.note(StartOutcome(stopped=self._host.name, notice_s=notice_s))
             if at_once:
                 self.attempt.kill(now)
         elif self._spec.is_scheduled:
@@ -136,7 +136,7 @@ class NodeMachine:
         if self.phase is Phase.MEETING:
             self._receive_in_meeting(node, message)
         elif self.phase is Phase.RUNNING and node in self.attempt.others:
-            if isinstance(message, Report):
+            if isinstance(message, NodeReport):
                 self.attempt.hear_node(node, message)
             elif isinstance(message, Lost) and now < self._woke_at + self._settings.lease_ttl:
                 cause = f"node {self.node} stood still for longer than lease_ttl"
@@ -233,7 +233,7 @@ class NodeMachine:
             self._emit(Send(end) if self.node == 0 else "giving up on the other nodes")
             self._end(end)
         else:
-            self._send_report(Report(Outcome()))
+            self._send_report(NodeReport(StartOutcome()))
             if self._now > self._since + REPORT_AFTER_S:
                 is_connected = self.node and self._now < self._heard_at + REPORT_AFTER_S
                 whom = f"node {', '.join(map(str, missing))} of {self.name}{self._link_error}"
@@ -256,7 +256,7 @@ class NodeMachine:
     def _begin(self, start: Start) -> None:
         self.start = start
         self.history = start.history
-        self.attempt = Attempt(
+        self.attempt = GroupStart(
             self._spec,
             self._settings,
             self._emit,
@@ -264,7 +264,7 @@ class NodeMachine:
             host=self._host.name,
             ranks=self.ranks,
             others=[0] if self.node else self._hellos,
-            is_trial=self.history.strikes == MOST_STRIKES - 1,
+            is_last_strike=self.history.strikes == MOST_STRIKES - 1,
         )
         self._enter(Phase.RUNNING)
         self._emit(Action.SPAWN)
@@ -276,7 +276,7 @@ class NodeMachine:
         if is_over and not outcome.ran_s:  # Otherwise node 0 has completed the outcome.
             has_spare = self.election is not None and self.election.roster.has_spare and self.node == 0
             outcome = replace(outcome, ran_s=self._now - attempt.began_at, has_spare=has_spare)
-        self._send_report(Report(outcome, is_last=is_over or (self.node > 0 and not attempt.alive)))
+        self._send_report(NodeReport(outcome, is_last=is_over or (self.node > 0 and not attempt.alive)))
         if not is_over:
             return
         blame = find_blame(outcome, self._spec.num_ranks)
@@ -290,7 +290,7 @@ class NodeMachine:
             self._decide(outcome, blame)
             self._emit(Ended(outcome))
 
-    def _decide(self, outcome: Outcome, blame: Blame) -> None:
+    def _decide(self, outcome: StartOutcome, blame: Blame) -> None:
         review = Review(self._spec, self.history, outcome, blame, self.start.hosts)
         decision = review.decide(self._uniform(), is_stopped=self._is_stopped)
         self.history = decision.history
@@ -312,7 +312,7 @@ class NodeMachine:
             return ""
         return f" without rank {self.kept_ranks.pop(rank)}, with {len(self.kept_ranks)} left"
 
-    def _log_verdict(self, outcome: Outcome, blame: Blame) -> None:
+    def _log_verdict(self, outcome: StartOutcome, blame: Blame) -> None:
         """Log the cause of a failure, where the keeper cannot know it."""
         if self.node >= _WITNESSES or (self._spec.nodes == 1 and outcome.observed is None):
             return
@@ -352,7 +352,7 @@ class NodeMachine:
             self._enter(Phase.OVER)
             self._emit(end)
 
-    def _send_report(self, report: Report) -> None:
+    def _send_report(self, report: NodeReport) -> None:
         beats = self._spec.in_place or (self.phase is Phase.MEETING and self.node == 0)
         if self._spec.nodes > 1 and (report != self._report or (beats and self._now >= self._beat_at)):
             self._report = report

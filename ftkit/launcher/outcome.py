@@ -79,7 +79,7 @@ class Symptom(msgspec.Struct, frozen=True):
     """The last line of the traceback."""
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+class StartOutcome(msgspec.Struct, frozen=True, kw_only=True):
     """What a node knows so far about the current start. Node 0's last one holds for all nodes."""
 
     status: int = 0
@@ -100,7 +100,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     ran_s: float = 0.0
     has_spare: bool = False
 
-    def merge(self, later: Outcome) -> Outcome:
+    def merge(self, later: StartOutcome) -> StartOutcome:
         """Add the failures of a later outcome. The earlier status stays, as it usually causes later ones.
 
         The codes in `NO_RESTART` always win. A rank that exits with such a code makes the other ranks fail,

@@ -20,7 +20,7 @@ from ftkit.core.quorum import View
 from ftkit.errors import FtkitError, StorageError
 from ftkit.etcd.keys import JobKeys, decode, encode, read
 from ftkit.etcd.settings import etcd_settings
-from ftkit.launcher.outcome import Outcome, shell_code
+from ftkit.launcher.outcome import StartOutcome, shell_code
 from ftkit.telemetry.event_log import (
     DIRECTORY_BYTES,
     ETCD_BYTES,
@@ -92,7 +92,7 @@ class Records:
                 writer.add(replace(event, time=at, error=scrub(event.error, secrets)))
                 writer.start()
 
-    def late_failure(self, name: str, outcome: Outcome) -> None:
+    def late_failure(self, name: str, outcome: StartOutcome) -> None:
         """Correct the records of a group that has failed after `shutdown()`, when its keeper was gone.
 
         No command then calls the job finished, and a restart raises `FailedAfterTraining`.

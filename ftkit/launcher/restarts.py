@@ -20,7 +20,7 @@ from ftkit.core.failures import MOST_REPEATS
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT, ConfigError, QuorumTimeout
 from ftkit.keeper.processes import describe_code
 from ftkit.launcher.blame import Blame
-from ftkit.launcher.outcome import NO_RESTART, STOP_CODES, Outcome, shell_code
+from ftkit.launcher.outcome import NO_RESTART, STOP_CODES, StartOutcome, shell_code
 from ftkit.launcher.spec import LaunchSpec
 
 EARLY_RESTARTS = 2
@@ -41,7 +41,7 @@ class Host(NamedTuple):
     has_trained: bool = False
 
 
-class Trial(NamedTuple):
+class Replacement(NamedTuple):
     """The replacement of the host at a node, after the failure that `key` stands for."""
 
     node: int
@@ -71,7 +71,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     strikes: int = 0
     retired_for: tuple[str, ...] = ()
     """The failures for which a host was retired. If one returns, it is no evidence against another host."""
-    trials: tuple[Trial, ...] = ()
+    replacements: tuple[Replacement, ...] = ()
     """The replacements since the last progress."""
 
 
@@ -91,7 +91,7 @@ class Review:
     """One ended start of a group, seen against the earlier ones."""
 
     def __init__(
-        self, spec: LaunchSpec, before: History, outcome: Outcome, blame: Blame, hosts: Sequence[Host]
+        self, spec: LaunchSpec, before: History, outcome: StartOutcome, blame: Blame, hosts: Sequence[Host]
     ) -> None:
         self._spec = spec
         self._before = before
@@ -104,7 +104,9 @@ class Review:
         before = self._before
         view = self._outcome.view
         if view.trained and view.position > before.furthest:
-            before = replace(before, furthest=view.position, restarts=0, trials=(), directory=view.directory)
+            before = replace(
+                before, furthest=view.position, restarts=0, replacements=(), directory=view.directory
+            )
             if self._outcome.ran_s >= FORGIVEN_AFTER_S:
                 before = replace(before, strikes=0, retired_for=())
         elif view.was_spare and self._blame.failure.error == QuorumTimeout.__name__:  # Its peers train.
@@ -179,8 +181,14 @@ class Review:
     @property
     def _followed(self) -> list[int]:
         """The nodes that have got another host because of the failure that has now returned."""
-        trials = (trial for trial in self._history.trials if trial.key == self._blame.key)
-        return [trial.node for trial in trials if self._hosts[trial.node].id != trial.host_id]
+        replacements = (
+            replacement for replacement in self._history.replacements if replacement.key == self._blame.key
+        )
+        return [
+            replacement.node
+            for replacement in replacements
+            if self._hosts[replacement.node].id != replacement.host_id
+        ]
 
     def _give_up(self, code: int) -> tuple[int, str] | None:
         """Return the exit code and the reason, if a restart on the same hosts is pointless."""
@@ -223,7 +231,7 @@ class Review:
             return None
         history = self._history
         if (node := self._blame.node) is not None and (evidence := self._evidence_against(node, code)):
-            history = replace(self._with_trial(node), retired_for=(*history.retired_for, history.key))
+            history = replace(self._with_replacement(node), retired_for=(*history.retired_for, history.key))
             return Decision(history, f"{why}; node {node} {evidence} and must be replaced", retired=node)
         is_due = (
             is_last_chance
@@ -232,12 +240,12 @@ class Review:
         )
         if is_due and self._outcome.has_spare and not self._is_spent and (suspects := self._suspects(code)):
             why += f"; a spare takes the place of node {suspects[0]}, whose host may be the cause"
-            return Decision(self._with_trial(suspects[0]), why, steps_aside=suspects[0])
+            return Decision(self._with_replacement(suspects[0]), why, steps_aside=suspects[0])
         return None
 
-    def _with_trial(self, node: int) -> History:
-        trial = Trial(node, self._hosts[node].id, self._blame.key)
-        return replace(self._history, strikes=0, trials=(*self._history.trials, trial))
+    def _with_replacement(self, node: int) -> History:
+        replacement = Replacement(node, self._hosts[node].id, self._blame.key)
+        return replace(self._history, strikes=0, replacements=(*self._history.replacements, replacement))
 
     def _newcomers(self) -> list[int]:
         """Return the nodes whose hosts have never trained, in a group that has trained before."""
@@ -248,7 +256,7 @@ class Review:
         """Say why the only node that has failed must be retired, or return an empty string."""
         if code == SICK_EXIT:
             return "has reported a broken device"
-        if self._history.trials or self._blame.key in self._history.retired_for:
+        if self._history.replacements or self._blame.key in self._history.retired_for:
             return ""
         if code == FINAL_EXIT:
             is_unfit = node in self._newcomers() and not self._is_spent
@@ -259,7 +267,7 @@ class Review:
         """Return the nodes whose hosts may have caused the failure, beginning with the most likely one."""
         view = self._outcome.view
         kind = self._blame.failure.kind
-        trials = self._history.trials
+        replacements = self._history.replacements
         if kind is Kind.LOST or (code == FINAL_EXIT and view.trained):
             return []
         nodes = [] if self._followed or self._blame.node is None else [self._blame.node]
@@ -270,8 +278,12 @@ class Review:
         may_be_mount = view.joined and self._blame.failure.error == ConfigError.__name__
         is_hidden = kind in (Kind.HANG, Kind.HARDWARE, Kind.OUTSIDE) or may_be_mount
         if is_hidden and (self._blame.node is None or kind is Kind.HARDWARE):
-            nodes += sorted({*range(len(self._hosts))} - {trial.node for trial in trials})
-        return [node for node in nodes if all(trial.host_id != self._hosts[node].id for trial in trials)]
+            nodes += sorted({*range(len(self._hosts))} - {replacement.node for replacement in replacements})
+        return [
+            node
+            for node in nodes
+            if all(replacement.host_id != self._hosts[node].id for replacement in replacements)
+        ]
 
     def _delay(self, uniform: float) -> float:
         """Return the seconds until the restart, which only have to slow down a crash loop.

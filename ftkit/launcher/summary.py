@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
 from ftkit.launcher.messages import Exit
-from ftkit.launcher.outcome import Outcome, shell_code
+from ftkit.launcher.outcome import StartOutcome, shell_code
 from ftkit.launcher.status import StatusTracker
 
 _LATE = "training has finished, but the rest of the script has failed"
 
 
-def has_failed_late(outcome: Outcome) -> bool:
+def has_failed_late(outcome: StartOutcome) -> bool:
     """Return whether a script has failed after its group has finished the training."""
     return outcome.view.finished and outcome.status not in (0, LEFT_EXIT) and not outcome.stopped
 
@@ -42,7 +42,7 @@ class Summary:
         """The groups that have ended, in the order of their ends."""
         self._raised: dict[str, Sequence[str]] = {}
         """The traceback of each group's latest failure."""
-        self._late: tuple[str, Outcome] | None = None
+        self._late: tuple[str, StartOutcome] | None = None
         self._has_result = False
         """Whether the script of any group has trained and then exited successfully."""
         self._unsaved_by = ""
@@ -53,7 +53,7 @@ class Summary:
         if status != FINAL_EXIT:  # That code may only report an earlier failure.
             self._raised[name] = traceback if 0 < status != SICK_EXIT else ()
 
-    def start_ended(self, name: str, outcome: Outcome) -> None:
+    def start_ended(self, name: str, outcome: StartOutcome) -> None:
         """Take the end of a start of a group that has one node."""
         group = self._status.groups[name]
         if has_failed_late(outcome):
@@ -65,7 +65,7 @@ class Summary:
             self._has_result |= self._unsaved_by in ("", name)
 
     @property
-    def late_failure(self) -> tuple[str, Outcome] | None:
+    def late_failure(self) -> tuple[str, StartOutcome] | None:
         """The group and the start that have failed after the training, if the result may be missing."""
         return None if self._signals or self._has_result else self._late
 

@@ -18,7 +18,7 @@ import xxhash
 
 from ftkit.core.model import Version
 from ftkit.data.allocator import Allocated, SampleAllocator
-from ftkit.data.held import Report
+from ftkit.data.held import HeldProgress
 from ftkit.errors import FtkitError
 from ftkit.groups.quantized import Codec
 from ftkit.local.fragments import Schedule
@@ -124,7 +124,7 @@ class FragmentRound:
         self._deals = False
         self._total = 0.0
         self._members: tuple[str, ...] = ()
-        self._reports: dict[str, Report] = {}
+        self._reports: dict[str, HeldProgress] = {}
         self._digest = 0
         """A hash of the shared weights that the last synchronization changed.
 
@@ -243,13 +243,13 @@ class FragmentRound:
             peers.reduce(parts, self._codec, torch.split(sent, self._bucket))
             torch.div(sent, fraction, out=own[:trained])
 
-    def _exchange(self, peers: Peers, report: Report) -> dict[str, Report]:
+    def _exchange(self, peers: Peers, report: HeldProgress) -> dict[str, HeldProgress]:
         """All-gather the replicas' reports of how many samples they have used and how many they want."""
         numbers = torch.zeros(len(self._members), len(report), dtype=torch.int64)
         if peers.reports:
             numbers[self._members.index(peers.name)] = torch.tensor(report)
         peers.reduce([numbers])
-        return {name: Report(*row) for name, row in zip(self._members, numbers.tolist(), strict=True)}
+        return {name: HeldProgress(*row) for name, row in zip(self._members, numbers.tolist(), strict=True)}
 
     def apply(self, *, unchanged: bool) -> None:
         """Update the global parameters with the reduced sum, and prepare the merge.

@@ -37,7 +37,7 @@ from ftkit.runtime.address_monitor import AddressMonitor
 from ftkit.runtime.bootstrap import Bootstrap
 from ftkit.runtime.checkpoints.checkpointer import create_checkpointer
 from ftkit.runtime.checkpoints.contents import Reason
-from ftkit.runtime.checkpoints.loop import LoopWatch
+from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.checkpoints.membership import Membership
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.drivers.peers import Peers, refuse_shared

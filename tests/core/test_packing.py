@@ -6,10 +6,10 @@ from hypothesis import strategies as st
 
 from ftkit.core.packing import pack, unpack
 from ftkit.core.status import Greeting, GroupStatus
-from ftkit.core.vote import Ballot, Outcome
+from ftkit.core.vote import Ballot, RankVerdict
 
 
-@pytest.mark.parametrize("kind", [Ballot, Outcome, GroupStatus, Greeting])
+@pytest.mark.parametrize("kind", [Ballot, RankVerdict, GroupStatus, Greeting])
 @settings(max_examples=20)
 @given(st.data())
 def test_each_field_is_reduced_as_its_name_says(kind, data):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ftkit.core.loop import Loop
+from ftkit.core.iteration import Iteration
 from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version
 from ftkit.core.rank import ALL_LEAVE, LEAVE_S, SERVES_AGAIN, Phase, Rank
 
@@ -21,7 +21,9 @@ def go_on(rank: Rank, now: float = 0.0) -> Phase:
     return rank.phase
 
 
-def greet(rank: Rank, *others: Version, cannot: int = 0, question: int = 0, loop: Loop | None = None) -> None:
+def greet(
+    rank: Rank, *others: Version, cannot: int = 0, question: int = 0, loop: Iteration | None = None
+) -> None:
     """Run the rendezvous with members that have these versions.
 
     `question` and `loop` describe one of them.
@@ -217,7 +219,7 @@ def test_a_member_that_is_ahead_in_its_loop_continues_alone_to_the_top() -> None
     rank.loop.end(0)
     rank.loop.begin()
     assert rank.offer(quorum(8))
-    greet(rank, MINE, cannot=1, loop=Loop())
+    greet(rank, MINE, cannot=1, loop=Iteration())
     for following, counts in ((1, False), (2, False), (0, True)):
         assert rank.loop.is_out_of_step
         rank.loop.end(following)

@@ -10,7 +10,7 @@ import pytest
 from ftkit.core.dispute import Dispute, Party, rule
 from ftkit.core.model import FRESH, Quorum, QuorumMember
 from ftkit.core.sequence import Predictor
-from ftkit.core.triage import Action, Data, Recent, Report, Triage, combine, suspects_of
+from ftkit.core.triage import Action, Data, Measurement, Recent, Triage, combine, suspects_of
 
 
 def attempts(norm, members="abc", data=Data.MOVABLE, scale=None, count=40):
@@ -19,9 +19,9 @@ def attempts(norm, members="abc", data=Data.MOVABLE, scale=None, count=40):
     batches = list(range(count * len(members) + len(members)))
     for attempt in range(count):
         held = dict(zip(triage.takers(tuple(members)), batches, strict=False))
-        reports = {n: Report([norm(n, held[n], attempt, scale)], 20.0, data, scale) for n in members}
+        reports = {n: Measurement([norm(n, held[n], attempt, scale)], 20.0, data, scale) for n in members}
         muted = triage.muted(tuple(members))
-        reports |= {name: Report([], 20.0, data, scale) for name in muted}
+        reports |= {name: Measurement([], 20.0, data, scale) for name in muted}
         finding = triage.judge(reports, is_trial=triage.is_trial(tuple(members)))
         found.append(finding)
         if finding.action in (Action.EXCLUDE, Action.RETIRE, Action.GIVE_UP):
@@ -92,7 +92,7 @@ def generated_job(seed):
         for name in members:
             is_hit = name in sick and step >= onset and rng.random() < often
             norm = queues[held[name][0]][held[name][1]] * (factor if is_hit else 1) * rng.uniform(0.8, 1.2)
-            reports[name] = Report(
+            reports[name] = Measurement(
                 [norm], recent[name].limit, data, is_compared=recent[name].is_compared(step)
             )
         is_asked = triage.is_searching or any(report.is_alarming for report in reports.values())
@@ -126,7 +126,7 @@ def test_a_strict_bound_excludes_a_replica_but_skips_no_batch(extra, norm, data,
     triage, members = Triage(is_on=True, most_faults=30), tuple("abc")
     for _ in range(3):
         high = "b" if is_sick else triage.takers(members)[1]
-        reports = {name: Report([norm if name == high else 1.0], 0.0, data, **extra) for name in members}
+        reports = {name: Measurement([norm if name == high else 1.0], 0.0, data, **extra) for name in members}
         finding = triage.judge(reports, is_trial=triage.is_trial(members))
     assert finding[:2] == ((Action.EXCLUDE, ("b",)) if is_sick else (Action.COMMIT, ()))
 
@@ -134,10 +134,16 @@ def test_a_strict_bound_excludes_a_replica_but_skips_no_batch(extra, norm, data,
 def test_a_trial_in_which_a_member_has_died_is_not_committed():
     triage = Triage(is_on=True, most_faults=30)
     triage.judge(
-        {name: Report([norm], 20.0, Data.LENDABLE) for name, norm in zip("abc", (1e9, 1, 1), strict=True)}
+        {
+            name: Measurement([norm], 20.0, Data.LENDABLE)
+            for name, norm in zip("abc", (1e9, 1, 1), strict=True)
+        }
     )
     assert triage.is_trial(tuple("abc"))
-    assert triage.judge({"a": Report([1.0]), "c": Report([1.0])}, is_trial=True).action is Action.REPEAT
+    assert (
+        triage.judge({"a": Measurement([1.0]), "c": Measurement([1.0])}, is_trial=True).action
+        is Action.REPEAT
+    )
 
 
 def test_a_fault_in_every_third_attempt_excludes_its_replica():
@@ -170,18 +176,20 @@ def test_a_norm_must_exceed_both_the_peers_and_the_recent_ones():
         recent.add([norm])
 
     def suspects(*norms, limit=recent.limit):
-        return "".join(suspects_of({name: Report([n], limit) for name, n in zip("abc", norms, strict=True)}))
+        return "".join(
+            suspects_of({name: Measurement([n], limit) for name, n in zip("abc", norms, strict=True)})
+        )
 
     assert suspects(1, 100, 2) == "b"
     assert suspects(300, 100, 900) == suspects(0.01, 5, 0.01) == suspects(0, 100, 0) == ""
     assert (suspects(1, 100, 1, limit=0), suspects(1, 1e4, 1, limit=0)) == ("", "b")
-    assert combine([Report([3.0]), Report([4.0, 1.0])]).norms == [5.0, 1.0]
+    assert combine([Measurement([3.0]), Measurement([4.0, 1.0])]).norms == [5.0, 1.0]
 
 
 def test_members_with_different_evidence_do_not_act_on_it():
     """After a split vote, one member would otherwise move its batches while another does not."""
     heard, missed = (Triage(is_on=on, most_faults=30) for on in (True, False))
-    heard.judge({"a": Report([math.nan], data=Data.MOVABLE), "b": Report([1.0])})
+    heard.judge({"a": Measurement([math.nan], data=Data.MOVABLE), "b": Measurement([1.0])})
     assert heard.takers(("a", "b")) == ("b", "a")
     reduced = list(map(max, heard.greeting(), missed.greeting()))
     for triage in (heard, missed):

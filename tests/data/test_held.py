@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ftkit.data.allocator import Allocated, SampleAllocator
-from ftkit.data.held import Allocation, Report
+from ftkit.data.held import Allocation, HeldProgress
 from ftkit.data.stream import Stream, StreamPosition, num_positions, slice_spans
 from ftkit.errors import ConfigError, JobMismatch
 
@@ -38,7 +38,7 @@ def test_each_sample_is_trained_on_once(story: list[tuple[set[str], list[int], i
             if name in members:
                 mine = slice_spans(allocation.held.get(name, ()), 0, number)
                 done.update(positions(mine))
-                reports[name] = Report(num_positions(mine), wants)
+                reports[name] = HeldProgress(num_positions(mine), wants)
         allocation = allocation.next(reports, total)
         held = positions(chain.from_iterable(allocation.held.values()))
         assert len(held) == len(set(held)), "held by two"
@@ -48,13 +48,13 @@ def test_each_sample_is_trained_on_once(story: list[tuple[set[str], list[int], i
     while not allocation.finished(total):  # one member does the rest
         mine = allocation.held.get("a", ())
         done.update(positions(mine))
-        allocation = allocation.next({"a": Report(num_positions(mine), 7)}, total)
+        allocation = allocation.next({"a": HeldProgress(num_positions(mine), 7)}, total)
     assert done == Counter(range(total))
 
 
 def test_the_last_samples_are_shared_evenly() -> None:
     """Otherwise the first member would train on all remaining samples while its peers wait."""
-    allocation = Allocation(StreamPosition(90)).next({name: Report(0, 40) for name in "abc"}, 100)
+    allocation = Allocation(StreamPosition(90)).next({name: HeldProgress(0, 40) for name in "abc"}, 100)
     assert sorted(num_positions(spans) for spans in allocation.held.values()) == [3, 3, 4]
     assert not allocation.finished(100)
 
@@ -62,7 +62,7 @@ def test_the_last_samples_are_shared_evenly() -> None:
 def test_at_the_end_at_most_one_member_gets_less_than_a_batch() -> None:
     """A single sample is too few for BatchNorm."""
     for left, parts in ((41, [8, 16, 17]), (50, [16, 16, 18]), (9, [0, 0, 9])):
-        reports = {name: Report(0, 16, batch=8) for name in "abc"}
+        reports = {name: HeldProgress(0, 16, batch=8) for name in "abc"}
         allocation = Allocation(StreamPosition(100 - left)).next(reports, 100)
         assert [num_positions(allocation.held[name]) for name in "abc"] == parts
 
@@ -71,15 +71,15 @@ def test_the_last_batch_of_a_member_has_more_than_one_sample() -> None:
     allocator = SampleAllocator("a", 1, lambda: None).open(
         Stream(33), batch_size=8, group_rank=0, group_world_size=1
     )
-    allocator.adopt(Allocated(Allocation().next({"a": Report(0, 33, batch=8)}, 33), (34, 1)))
+    allocator.adopt(Allocated(Allocation().next({"a": HeldProgress(0, 33, batch=8)}, 33), (34, 1)))
     draws = [allocator.draw() for _ in range(5)]
     assert [draw.num_mine for draw in draws if draw] == [8, 8, 8, 7, 2]
 
 
 def test_an_endless_stream_assigns_as_many_samples_as_requested() -> None:
-    allocation = Allocation().next({"a": Report(0, 10), "b": Report(0, 5)}, None)
+    allocation = Allocation().next({"a": HeldProgress(0, 10), "b": HeldProgress(0, 5)}, None)
     assert allocation.held == {"a": ((0, 10),), "b": ((10, 15),)}
-    allocation = allocation.next({"b": Report(2, 8)}, None)
+    allocation = allocation.next({"b": HeldProgress(2, 8)}, None)
     assert allocation.held == {"b": ((12, 15), (0, 5))}, "returned samples come first"
     assert allocation.trained() == StreamPosition(15, ((0, 10), (12, 15)))
 

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from ftkit.core.exits import Failure, Kind
 from ftkit.keeper.status_pipe import Alone, Exiting, Position, Training, Waiting
-from ftkit.launcher.attempt import LAST_REPORT_S, RANKS_GRACE_S
+from ftkit.launcher.group_start import LAST_REPORT_S, RANKS_GRACE_S
 from ftkit.launcher.messages import Action, Ended, Exit, Lost, Send
 from ftkit.launcher.node import Phase
-from ftkit.launcher.outcome import KeeperView, Outcome, Stage
+from ftkit.launcher.outcome import KeeperView, Stage, StartOutcome
 from ftkit.launcher.restarts import History
 from ftkit.launcher.status import StatusTracker
 from ftkit.launcher.summary import combine
@@ -100,15 +100,15 @@ def test_whatever_happens_ranks_are_never_started_twice_and_the_end_is_final(scr
 @pytest.mark.parametrize(
     ("outcome", "code"),
     [
-        (Outcome(), 0),
-        (Outcome(stopped="h"), 75),
-        (Outcome(view=KeeperView(asked=True)), 75),
-        (Outcome(stopped="h", view=KeeperView(finished=True)), 0),
-        (Outcome(stopped="h", status=143), 75),
-        (Outcome(stopped="h", status=1), 1),
-        (Outcome(status=-15), 143),
-        (Outcome(status=3).merge(Outcome(status=1)), 3),
-        (Outcome(status=1).merge(Outcome(status=2)), 2),
+        (StartOutcome(), 0),
+        (StartOutcome(stopped="h"), 75),
+        (StartOutcome(view=KeeperView(asked=True)), 75),
+        (StartOutcome(stopped="h", view=KeeperView(finished=True)), 0),
+        (StartOutcome(stopped="h", status=143), 75),
+        (StartOutcome(stopped="h", status=1), 1),
+        (StartOutcome(status=-15), 143),
+        (StartOutcome(status=3).merge(StartOutcome(status=1)), 3),
+        (StartOutcome(status=1).merge(StartOutcome(status=2)), 2),
     ],
 )
 def test_the_exit_code_says_whether_to_restart(outcome, code):

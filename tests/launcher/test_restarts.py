@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from ftkit.core.exits import Failure, Kind
 from ftkit.launcher.blame import find_blame, symptom_of
-from ftkit.launcher.outcome import KeeperView, Outcome
-from ftkit.launcher.restarts import FORGIVEN_AFTER_S, History, Trial, restart_delay
+from ftkit.launcher.outcome import KeeperView, StartOutcome
+from ftkit.launcher.restarts import FORGIVEN_AFTER_S, History, Replacement, restart_delay
 from ftkit.launcher.spec import LaunchSpec
 from tests.launcher.group import RUN, Group
 from tests.launcher.histories import BUG, CASES, DEVICE, EXITS, MOST_STARTS, VICTIM
@@ -22,9 +22,9 @@ KILLED = [(0, -9, ())]
 
 
 def accused(reported, *exits):
-    outcomes = (Outcome(symptoms=symptom_of("", *one)) for one in exits)
+    outcomes = (StartOutcome(symptoms=symptom_of("", *one)) for one in exits)
     return find_blame(
-        functools.reduce(Outcome.merge, outcomes, Outcome(view=KeeperView(failure=reported))), 2
+        functools.reduce(StartOutcome.merge, outcomes, StartOutcome(view=KeeperView(failure=reported))), 2
     ).accused
 
 
@@ -188,7 +188,7 @@ def test_a_failure_has_followed_the_data_only_if_its_own_node_has_another_host(n
     """The spare may have failed its health check, so that the suspect host has returned."""
     group = Group(2, **RUN)
     for one in group.nodes:
-        one.history = History(furthest=(0, 5), trials=(Trial(node, host, "-11"),))
+        one.history = History(furthest=(0, 5), replacements=(Replacement(node, host, "-11"),))
     assert group.run(EXITS["segfault"], step=5).codes() == [code] * 2
 
 

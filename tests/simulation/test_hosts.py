@@ -5,7 +5,7 @@ import textwrap
 
 import pytest
 
-from ftkit.launcher.attempt import Attempt
+from ftkit.launcher.group_start import GroupStart
 from ftkit.launcher.node import NodeMachine
 from ftkit.launcher.restarts import Review
 from tests.simulation.hosts import OF_A_HOST, OF_THE_SCRIPT, Violation, World
@@ -29,7 +29,7 @@ def test_the_invariants_hold_and_the_report_names_the_true_faults(cause, seeds):
         ("N3", "probe", Review, "_replace_host", "if is_due and", "if False and"),
         ("N3", "hang", Review, "_suspects", "Kind.HANG, ", ""),
         ("N4", "deadlock", Review, "_next_history", " and view.position > before.furthest", ""),
-        ("N4", "slow setup", Attempt, "__init__", "if 0 in self.alive:", "if False:"),
+        ("N4", "slow setup", GroupStart, "__init__", "if 0 in self.alive:", "if False:"),
         ("report", "", NodeMachine, "_run", "self._log_verdict(outcome, blame)", "pass"),
     ],
 )

@@ -17,7 +17,7 @@ import pytest
 from ftkit.core import drift, heal_plan, machine, planned_change, proposing, quorum, rank, seen, vote
 from ftkit.core import events as ev
 from ftkit.core.hang import Activity
-from ftkit.core.loop import Loop
+from ftkit.core.iteration import Iteration
 from ftkit.core.machine import Member
 from ftkit.core.model import BROKEN, Policy, Quorum, Version
 from ftkit.core.rank import Phase, Rank
@@ -295,18 +295,18 @@ def a_question_is_asked_again_though_others_are_elsewhere(patch: pytest.MonkeyPa
 
 def members_step_different_optimizers(patch: pytest.MonkeyPatch) -> None:
     """A member that lost a step moves on to the next optimizer, although its peers repeat that step."""
-    patch.setattr(Loop, "met", lambda self, greetings: None)
+    patch.setattr(Iteration, "met", lambda self, greetings: None)
 
 
 def a_rank_goes_on_without_another_one_of_its_group(patch: pytest.MonkeyPatch) -> None:
     """A rank continues while another rank of its group is still in a step that both have lost."""
-    original = Loop.apply_group_status
+    original = Iteration.apply_group_status
 
-    def apply(self: Loop, status: GroupStatus) -> None:
+    def apply(self: Iteration, status: GroupStatus) -> None:
         original(self, status)
         self.is_ahead = False
 
-    patch.setattr(Loop, "apply_group_status", apply)
+    patch.setattr(Iteration, "apply_group_status", apply)
     # The bug shows when the next quorum forms just as the ranks give up their step, so make that likely.
     patch.setattr(trainer, "SALVAGE_S", 0.02)
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from ftkit.core.model import Version
 from ftkit.core.rank import Fault, Phase
 from ftkit.core.sequence import Predictor
-from ftkit.core.triage import FACTOR, Action, Data, Report, Triage
+from ftkit.core.triage import FACTOR, Action, Data, Measurement, Triage
 from tests.simulation.trainer import COLLECTIVE_S, Process, Trainer
 from tests.simulation.world import Violation
 
@@ -167,7 +167,7 @@ class WrongProcess(Process):
         data = Data.FIXED if "fixed" in kind else Data.LENDABLE if "lanes" in kind else Data.MOVABLE
         scale = 1024.0 if kind == "overflow" else None
         reports = {
-            name: Report([math.nan if norm == NAN else norm], 4 * FACTOR, data, scale)
+            name: Measurement([math.nan if norm == NAN else norm], 4 * FACTOR, data, scale)
             for name, norm in zip(self._members(), norms, strict=True)
         }
         action, names, _ = self.triage.judge(reports, is_trial=self._is_trial)

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 from ftkit.data.lanes.dataset import Lanes
 from ftkit.data.lanes.reader import WAY_ON, warn_once
-from ftkit.data.lanes.table import Cursor, LaneTable, Offer, Owner, Report, Spot
+from ftkit.data.lanes.table import Cursor, LaneReport, LaneTable, Offer, Owner, Spot
 from ftkit.data.lanes.workers import Pool
 from ftkit.data.ledger import Place
 from ftkit.data.positions import parts_of
@@ -210,7 +210,7 @@ class LanedSource:
             answers = self._exchange(msgspec.msgpack.encode(replace(own, skips=skips)))
             if answers is None:
                 return [], list(owners), offered
-            reports = [msgspec.msgpack.decode(answer, type=Report) for answer in answers]
+            reports = [msgspec.msgpack.decode(answer, type=LaneReport) for answer in answers]
             # The ranks that were training stay. The others leave, and count as dead.
             standard = max(reports, key=lambda report: report.is_running)
             if standard.identity != own.identity:
@@ -223,13 +223,13 @@ class LanedSource:
 
     def _report(
         self, table: LaneTable, me: Owner, moved: list[int], *, abstains: bool
-    ) -> tuple[Report, tuple[Any, object]]:
+    ) -> tuple[LaneReport, tuple[Any, object]]:
         """Load the batch whose turn it is. Return the report, and the batch with its place."""
         cursors = table.owned_by(me)
         ready = self._pool.ready(cursors, moved, needs_all=not self._is_running)
         slot = table.owners.index(me)
         identity = zlib.crc32(ascii((table.identity, table.batch_size, table.mix, table.revision)).encode())
-        report = Report(slot, identity, self._loader.num_workers or 1, self._is_running)
+        report = LaneReport(slot, identity, self._loader.num_workers or 1, self._is_running)
         if abstains or not ready:
             return replace(report, seeks=bool(cursors)), (None, None)
         cursor = cursors[key := table.due(ready)]

@@ -81,7 +81,7 @@ class Offer(Struct, frozen=True, array_like=True):
     mark: Mark = (0, 0)
 
 
-class Report(Struct, frozen=True, array_like=True):
+class LaneReport(Struct, frozen=True, array_like=True):
     """What one process tells all others before each batch."""
 
     slot: int
@@ -251,7 +251,7 @@ class LaneTable(Struct):
         active = ready if self.interleaves else sorted(ready)[: self.width]
         return next(key for key in ready if key in active)
 
-    def accept(self, reports: Collection[Report]) -> list[Offer] | None:
+    def accept(self, reports: Collection[LaneReport]) -> list[Offer] | None:
         """Return the offers that make up the next draw, or None if the ranks must report again.
 
         A running job does not wait for a rank that seeks. A job that starts or resumes waits for all ranks.

@@ -42,7 +42,7 @@ A replica needs such a check before it completes or deletes a checkpoint.
 _FIRST_PAUSE_S, _LAST_PAUSE_S = 0.005, 1.0
 
 
-class Outcome(enum.Enum):
+class WriteResult(enum.Enum):
     """The result of one rank's attempt to write a checkpoint."""
 
     COMMITTED = "the checkpoint exists"
@@ -125,17 +125,17 @@ class Attempt:
         self.write_s = time.monotonic() - began
         return self.error is None
 
-    def complete(self, patience_s: float) -> Outcome:
+    def complete(self, patience_s: float) -> WriteResult:
         """Wait until all replicas have written their parts and the checkpoint is committed.
 
         Call this method after `write`. The timeout is `patience_s` seconds or twice the duration of `write`,
         whichever is longer.
         """
-        outcome = Outcome.FAILED if self.commits else Outcome.LOST
+        outcome = WriteResult.FAILED if self.commits else WriteResult.LOST
         with self._catching():
             outcome = self._wait(time.monotonic() + max(patience_s, 2 * self.write_s))
         # Any other rank must keep the files, because the first writer may be committing them right now.
-        if outcome is not Outcome.COMMITTED and (self.commits or self.has_failed_elsewhere):
+        if outcome is not WriteResult.COMMITTED and (self.commits or self.has_failed_elsewhere):
             self.discard()
         return outcome
 
@@ -148,7 +148,7 @@ class Attempt:
                 logger.exception("unexpected error while writing a checkpoint")
             self.error = error
 
-    def _wait(self, until: float) -> Outcome:
+    def _wait(self, until: float) -> WriteResult:
         name, writers, pause = self.assignment.name, self.assignment.writers, _FIRST_PAUSE_S
         while True:
             # The order matters: a writer that left after its write must not look like a missing share.
@@ -157,13 +157,13 @@ class Attempt:
             if self.commits:
                 receipts = self._store.receipts(name)
                 if len(receipts) == self.share.writers * self.share.ranks and self._commit(receipts):
-                    return Outcome.COMMITTED
+                    return WriteResult.COMMITTED
             elif self._store.is_committed(name):
-                return Outcome.COMMITTED
+                return WriteResult.COMMITTED
             if is_stopped or len(remaining) < len(writers):
-                return Outcome.LOST
+                return WriteResult.LOST
             if time.monotonic() > until:
-                return Outcome.LATE
+                return WriteResult.LATE
             self._stopped.wait(pause)
             pause = min(1.2 * pause, _LAST_PAUSE_S)
 

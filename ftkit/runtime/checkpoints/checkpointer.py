@@ -21,7 +21,7 @@ from ftkit.core.rank import Phase
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT, Aborted, CheckpointError, ConfigError, FtkitError, GroupError
 from ftkit.keeper.progress import StepPhase
 from ftkit.runtime.activity.sections import section
-from ftkit.runtime.checkpoints.attempt import Directory, Outcome
+from ftkit.runtime.checkpoints.attempt import Directory, WriteResult
 from ftkit.runtime.checkpoints.claim import Claim
 from ftkit.runtime.checkpoints.contents import PROVISIONAL, Contents, Reason, version_of
 from ftkit.runtime.checkpoints.joiner import JoinerCheck
@@ -375,8 +375,8 @@ class Checkpointer(Feature):
                 if not connections.agree([saver.saved != rank.version or is_early])[0]:
                     return True
                 outcome = saver.save(reason, partial(self._left_s, reason))
-                if outcome is not Outcome.COMMITTED:
-                    is_replaced = outcome is Outcome.LOST and self._quorums.mailbox.fatal is None
+                if outcome is not WriteResult.COMMITTED:
+                    is_replaced = outcome is WriteResult.LOST and self._quorums.mailbox.fatal is None
                     # An unknown exit may be a failure, whose own code must decide on a restart.
                     is_graceful = reason is Reason.EXIT and not self.contents.is_exit_unknown
                     if (reason is Reason.FINAL or is_graceful) and not is_replaced:

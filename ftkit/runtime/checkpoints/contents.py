@@ -21,7 +21,7 @@ from ftkit.core.layout import first_difference
 from ftkit.core.model import BROKEN, Version
 from ftkit.errors import CheckpointDirInUse
 from ftkit.runtime.checkpoints.edits import Edits, comparable, destination, report_overrides
-from ftkit.runtime.checkpoints.loop import LoopWatch
+from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.checkpoints.switch import INNER, Switch, is_local
 from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.registry import STRUCTURE, StateRegistry

@@ -22,7 +22,7 @@ from ftkit.core.checkpoints import Schedule
 from ftkit.core.model import BROKEN, Quorum, QuorumMember, Version
 from ftkit.errors import CheckpointDirInUse, CheckpointError, GroupError, StorageError
 from ftkit.keeper.messages import CheckpointReport
-from ftkit.runtime.checkpoints.attempt import Assignment, Attempt, Directory, Outcome
+from ftkit.runtime.checkpoints.attempt import Assignment, Attempt, Directory, WriteResult
 from ftkit.runtime.checkpoints.contents import DIRECTORY, Contents, Reason
 from ftkit.runtime.checkpoints.staging import Staging, prepare_memory
 from ftkit.runtime.checkpoints.switch import INNER
@@ -218,17 +218,17 @@ class Saver:
         if not (changed or attempt.error) and attempt.write():
             outcome = attempt.complete(self._settings.heal_timeout)
         else:
-            outcome = Outcome.FAILED
+            outcome = WriteResult.FAILED
             attempt.share.release()
             attempt.discard()
-        if outcome is Outcome.LATE:
+        if outcome is WriteResult.LATE:
             attempt.error = CheckpointError(
                 f"the other replicas' checkpoint files did not appear in {self._directory.store.url} within "
                 "heal_timeout. All replicas must see the same checkpoint_dir"
             )
         self._conclude(attempt, outcome, began)
-        if attempt is self._attempt and outcome is not Outcome.COMMITTED:
-            self.has_failed = outcome is Outcome.FAILED or attempt.commits
+        if attempt is self._attempt and outcome is not WriteResult.COMMITTED:
+            self.has_failed = outcome is WriteResult.FAILED or attempt.commits
             if attempt.cannot_be_shared and len(attempt.assignment.writers) > 1:
                 self._schedule.can_share, self._schedule.requested = False, True
             elif attempt.error is None and not attempt.has_failed_elsewhere:
@@ -272,14 +272,14 @@ class Saver:
 
     # -- at once ---------------------------------------------------------------------------------------
 
-    def save(self, reason: Reason, left_s: Callable[[], float]) -> Outcome:
+    def save(self, reason: Reason, left_s: Callable[[], float]) -> WriteResult:
         """Write the current state and block until that is done. All ranks get the same result.
 
         A failed try is repeated as long as `left_s` returns a positive number of seconds on all ranks. The
         result is `LOST` if the job has continued without this replica.
         """
         pause_s = FIRST_PAUSE_S
-        while (outcome := self._try(reason)) in (Outcome.FAILED, Outcome.LATE):
+        while (outcome := self._try(reason)) in (WriteResult.FAILED, WriteResult.LATE):
             if self._quorums.connections.agree([self._is_hopeless or left_s() <= 0])[0]:
                 break
             if pause_s == FIRST_PAUSE_S and self._settings.group_rank == 0:
@@ -290,7 +290,7 @@ class Saver:
         return outcome
 
     @rare_collections()
-    def _try(self, reason: Reason) -> Outcome:
+    def _try(self, reason: Reason) -> WriteResult:
         """Try once to store the current state.
 
         All ranks of the replica group must call this method. The replica does not know whether the other
@@ -310,16 +310,16 @@ class Saver:
             raise
         except Exception as error:
             self._fail(version, error)
-            outcome = self._agree(Outcome.FAILED)  # The other ranks wait for this rank's next result.
-        if outcome is Outcome.COMMITTED:
+            outcome = self._agree(WriteResult.FAILED)  # The other ranks wait for this rank's next result.
+        if outcome is WriteResult.COMMITTED:
             self.saved = version
         return outcome
 
-    def _save(self, state: object, quorum: Quorum, reason: Reason, began: float) -> Outcome:
+    def _save(self, state: object, quorum: Quorum, reason: Reason, began: float) -> WriteResult:
         own = quorum.entry(self._settings.replica_id)
         assert own is not None, "this replica was a member"
-        holders, turn_s, outcome = self.holders(), PATIENCE_S, Outcome.LOST
-        while outcome is Outcome.LOST:
+        holders, turn_s, outcome = self.holders(), PATIENCE_S, WriteResult.LOST
+        while outcome is WriteResult.LOST:
             writers = self._remaining(quorum, holders)
             if own not in writers or len(writers) == 1:
                 break
@@ -330,30 +330,32 @@ class Saver:
             self._used.add(attempt.assignment.name)
             outcome = self._write(attempt, PATIENCE_S, began)
             turn_s = max(turn_s, 2 * attempt.write_s * len(writers))
-        if outcome in (Outcome.COMMITTED, Outcome.FAILED):
+        if outcome in (WriteResult.COMMITTED, WriteResult.FAILED):
             return outcome
         queue, since = holders if own in holders else (*holders, own), time.monotonic()
         while own in (remaining := self._remaining(quorum, queue)):
             found = self._is_stored(reason)
             is_next = time.monotonic() >= since + remaining.index(own) * turn_s
-            decision = self._agree(Outcome.COMMITTED if found else Outcome.LATE if is_next else Outcome.LOST)
-            if decision is Outcome.LATE:
+            decision = self._agree(
+                WriteResult.COMMITTED if found else WriteResult.LATE if is_next else WriteResult.LOST
+            )
+            if decision is WriteResult.LATE:
                 attempt = self._prepare(state, [own], reason, self._random_salt())
                 return self._write(attempt, self._settings.timeout, began)
-            if decision is not Outcome.LOST:
+            if decision is not WriteResult.LOST:
                 return decision
             time.sleep(_POLL_S)
-        return Outcome.LOST
+        return WriteResult.LOST
 
-    def _write(self, attempt: Attempt, patience_s: float, began: float) -> Outcome:
-        if self._agree(Outcome.LOST if attempt.write() else Outcome.FAILED) is Outcome.FAILED:
+    def _write(self, attempt: Attempt, patience_s: float, began: float) -> WriteResult:
+        if self._agree(WriteResult.LOST if attempt.write() else WriteResult.FAILED) is WriteResult.FAILED:
             attempt.discard()
-            self._conclude(attempt, Outcome.FAILED, began)
-            return Outcome.FAILED
-        outcome = attempt.complete(patience_s) if self._settings.group_rank == 0 else Outcome.LOST
+            self._conclude(attempt, WriteResult.FAILED, began)
+            return WriteResult.FAILED
+        outcome = attempt.complete(patience_s) if self._settings.group_rank == 0 else WriteResult.LOST
         if attempt.cannot_be_shared and len(attempt.assignment.writers) > 1:
-            return self._agree(Outcome.LATE)
-        if outcome is Outcome.LATE and len(attempt.assignment.writers) == 1:
+            return self._agree(WriteResult.LATE)
+        if outcome is WriteResult.LATE and len(attempt.assignment.writers) == 1:
             attempt.error = CheckpointError("etcd did not confirm that this replica is still in the job")
         self._conclude(attempt, outcome, began)
         return self._agree(outcome)
@@ -380,12 +382,12 @@ class Saver:
         gone = self._quorums.connections.agree([entry not in found for entry in entries])
         return [entry for entry, is_gone in zip(entries, gone, strict=True) if not is_gone]
 
-    def _agree(self, outcome: Outcome) -> Outcome:
+    def _agree(self, outcome: WriteResult) -> WriteResult:
         """Combine the outcomes of the replica group's ranks, so that all take the same next action.
 
         `COMMITTED` has the highest priority, followed by `FAILED`, `LATE` and `LOST`.
         """
-        order = [Outcome.LOST, Outcome.LATE, Outcome.FAILED, Outcome.COMMITTED]
+        order = [WriteResult.LOST, WriteResult.LATE, WriteResult.FAILED, WriteResult.COMMITTED]
         return order[self._quorums.connections.agree([order.index(outcome)])[0]]
 
     def _random_salt(self) -> str:
@@ -393,9 +395,9 @@ class Saver:
 
     # -- reporting -------------------------------------------------------------------------------------
 
-    def _conclude(self, attempt: Attempt, outcome: Outcome, began: float) -> None:
+    def _conclude(self, attempt: Attempt, outcome: WriteResult, began: float) -> None:
         assignment, seconds = attempt.assignment, time.monotonic() - began
-        if outcome is Outcome.COMMITTED:
+        if outcome is WriteResult.COMMITTED:
             self.saved = max(self.saved, assignment.version)
             self.saved_at = time.monotonic()
             self._schedule.measure(seconds, attempt.write_s, len(assignment.writers))

@@ -13,7 +13,7 @@ from ftkit.core.rank import Fault
 from ftkit.core.role import Role
 from ftkit.errors import FtkitError
 from ftkit.runtime.activity.loading import time_loaders
-from ftkit.runtime.checkpoints.loop import LoopWatch
+from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.drivers.hooks import Hook, HookFeature
 from ftkit.runtime.feature import Event, Feature
 from ftkit.runtime.joining.rehearsal import Rehearsal

@@ -18,7 +18,7 @@ import msgspec
 
 from ftkit.core.model import FRESH, Quorum, Record
 from ftkit.core.rank import OTHERS, Fault
-from ftkit.core.triage import WARM_UP, Action, Finding, Recent, Report, Triage, combine, suspects_of
+from ftkit.core.triage import WARM_UP, Action, Finding, Measurement, Recent, Triage, combine, suspects_of
 from ftkit.errors import FtkitError, GroupError
 from ftkit.runtime.feature import Feature, Numbers
 from ftkit.runtime.features.meter import Meter
@@ -48,7 +48,7 @@ class GradientCheck(Feature):
         settings = step.quorums.settings
         self._triage = Triage(is_on=settings.check_gradients, most_faults=OTHERS * settings.max_retries)
         self._recent = Recent()
-        self._own = Report(())
+        self._own = Measurement(())
         self._is_muted = self._is_trial = False
         self._probation: dict[str, int] = {}
         """For each replica that was excluded, how many clean steps it still owes if it returns."""
@@ -108,7 +108,7 @@ class GradientCheck(Feature):
             return _CALM
         is_finite = step.collectives.finite  # The vote waits for this copy anyway, and it is the last one.
         counts = not (self._is_muted and is_finite)
-        self._own = Report(step.passes.norms.read() if counts else ())
+        self._own = Measurement(step.passes.norms.read() if counts else ())
         if self._triage.is_on:
             self._own = self._own._replace(
                 limit=self._recent.limit,
@@ -134,7 +134,7 @@ class GradientCheck(Feature):
         self._step.rank.dismiss(tuple(reports) if finding.action is Action.GIVE_UP else (), Fault.FAILS, why)
         return False
 
-    def _exchange(self) -> dict[str, Report] | None:
+    def _exchange(self) -> dict[str, Measurement] | None:
         """Return the report of each member. After a failure, return None on all ranks of this group."""
         quorums, encode, decode = self._quorums, msgspec.msgpack.encode, msgspec.msgpack.decode
         data = max(feature.mobility() for feature in quorums.features)
@@ -156,15 +156,15 @@ class GradientCheck(Feature):
             planes = list(map(decode, self._step.in_group(lambda: group.all_gather(encode(planes[0])))))
         if not all(planes):
             return None
-        ranks: dict[str, list[Report]] = {name: [] for name in quorums.members()}
+        ranks: dict[str, list[Measurement]] = {name: [] for name in quorums.members()}
         for part in sorted(
             {part for plane in planes for part in plane}
         ):  # The planes may be one and the same.
-            name, _, report = decode(part, type=tuple[str, int, Report])
+            name, _, report = decode(part, type=tuple[str, int, Measurement])
             ranks[name].append(report)
         return {name: combine(reports) for name, reports in ranks.items()}
 
-    def _announce(self, finding: Finding, reports: Mapping[str, Report]) -> str:
+    def _announce(self, finding: Finding, reports: Mapping[str, Measurement]) -> str:
         """Log and record a finding, and return its description."""
         action, names, _ = finding
         norm = suspects_of(reports)[names[0]]
@@ -191,7 +191,7 @@ class GradientCheck(Feature):
         batches = (feature.describe_batches_of(names) for feature in self._quorums.features)
         return "".join(f". They come from {textwrap.shorten(one, 600)}" for one in batches if one)
 
-    def _count_update(self, finding: Finding, reports: Mapping[str, Report]) -> None:
+    def _count_update(self, finding: Finding, reports: Mapping[str, Measurement]) -> None:
         """Remember a committed step's norms, or count its time as lost if the scaler skips its update."""
         self._num_skips = self._num_skips + 1 if finding.overflows else 0
         if not finding.overflows:

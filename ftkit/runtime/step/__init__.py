@@ -9,7 +9,7 @@
 * `updates.py` lets several optimizers share one vote. The `on_commit` hooks run when all expected optimizers
   have stepped, or at the latest when the next step begins.
 * `turns.py` tracks which optimizer is next in a loop with one backward pass per optimizer. After a failure,
-  `core/loop.py` brings all replicas back to the top of that loop.
+  `core/iteration.py` brings all replicas back to the top of that loop.
 * `watchdog.py` notices timeouts, and replicas that wait at different places in a script.
 
 The report of a death arrives in `Mailbox.deliver`, which calls `TrainingStep.abort`. That wakes the salvager.

@@ -20,7 +20,7 @@ from ftkit.core.model import Version
 from ftkit.core.packing import unpack
 from ftkit.core.rank import Phase
 from ftkit.core.role import Role
-from ftkit.core.vote import Outcome
+from ftkit.core.vote import RankVerdict
 from ftkit.errors import Aborted, FtkitError, GroupError
 from ftkit.groups.ballots import ALL, BallotBox
 from ftkit.keeper.progress import StepPhase
@@ -520,7 +520,9 @@ class TrainingStep:
             agreed = self._agree(agreed)
         results = dict(ballot.results(across, agreed[len(outcome) :]))
         judges = [feature for feature in self._features.using(Feature.approves) if feature in results]
-        is_approved = not unpack(Outcome, agreed).has_failed and all(f.approves(results[f]) for f in judges)
+        is_approved = not unpack(RankVerdict, agreed).has_failed and all(
+            f.approves(results[f]) for f in judges
+        )
         committed = self.rank.conclude(agreed, is_approved=is_approved)
         if committed:
             for feature, numbers in results.items():

@@ -18,8 +18,16 @@ from ftkit.core.exits import Failure, Kind
 from ftkit.errors import LEFT_EXIT
 from ftkit.keeper.processes import describe_code
 from ftkit.launcher.blame import symptom_of
-from ftkit.launcher.messages import Action, Effect, Report
-from ftkit.launcher.outcome import NO_RESTART, STOP_CODES, KeeperView, Outcome, Stage, Symptom, shell_code
+from ftkit.launcher.messages import Action, Effect, NodeReport
+from ftkit.launcher.outcome import (
+    NO_RESTART,
+    STOP_CODES,
+    KeeperView,
+    Stage,
+    StartOutcome,
+    Symptom,
+    shell_code,
+)
 from ftkit.launcher.spec import LaunchSpec
 
 RANKS_GRACE_S = 5.0
@@ -36,7 +44,7 @@ _BRIEF_S = 1.0
 """A shorter suspension, as by a profiler, explains no failure."""
 
 
-class Attempt:
+class GroupStart:
     """One start of a replica group, as one of its nodes sees it."""
 
     def __init__(
@@ -49,15 +57,15 @@ class Attempt:
         host: str = "",
         ranks: Iterable[int] = (),
         others: Iterable[int] = (),
-        is_trial: bool = False,
+        is_last_strike: bool = False,
     ) -> None:
-        """Begin with running `ranks`. `is_trial` means that the next failure may retire a host."""
+        """Begin with running `ranks`. `is_last_strike` means that the next failure may retire a host."""
         self._spec = spec
         self._settings = settings
         self._emit = emit
         self._host = host
-        self._is_trial = is_trial
-        self.outcome = Outcome()
+        self._is_last_strike = is_last_strike
+        self.outcome = StartOutcome()
         self.alive = set(ranks)
         self.others = set(others)
         """The connected nodes whose last report is missing."""
@@ -65,14 +73,14 @@ class Attempt:
         """How long a rank may take to exit after an exception, and after SIGKILL."""
         self.began_at = now
         self.ending_at = self._kill_at = self._killed_at = math.inf
-        self._limits: dict[str | int, tuple[float, Outcome]] = {}
+        self._limits: dict[str | int, tuple[float, StartOutcome]] = {}
         """The running time limits by their name or their rank: when each ends, and the resulting failure."""
         self._suspended_at: dict[int, float] = {}
         self._has_signalled = False
         if 0 in self.alive:
             self._limit_stage(now)
 
-    def note(self, outcome: Outcome) -> None:
+    def note(self, outcome: StartOutcome) -> None:
         """Add a failure or a request to stop. The next `tick` acts on it."""
         self.outcome = self.outcome.merge(outcome)
 
@@ -107,9 +115,9 @@ class Attempt:
         cause = f"{what} within {limit_s:g} s ({setting})"
         host = self._host if self._spec.nodes == 1 else ""
         hang = None if self.outcome.view.failure else (Failure(Kind.HANG, host), cause)
-        self._limits[name] = now + limit_s, Outcome(status=1, cause=cause, failed=True, observed=hang)
+        self._limits[name] = now + limit_s, StartOutcome(status=1, cause=cause, failed=True, observed=hang)
 
-    def hear_node(self, node: int, report: Report) -> None:
+    def hear_node(self, node: int, report: NodeReport) -> None:
         """Take another node's report."""
         self.note(report.outcome)
         if node == 0:
@@ -121,12 +129,12 @@ class Attempt:
     def lose_node(self, node: int, failure: Failure, cause: str) -> None:
         """Fail because the connection to a node has closed before its last report."""
         self.others.discard(node)
-        self.note(Outcome(status=1, cause=cause, failed=True, observed=(failure, cause)))
+        self.note(StartOutcome(status=1, cause=cause, failed=True, observed=(failure, cause)))
 
     def rank_raised(self, rank: int, status: int, now: float) -> None:
         """Limit the exit of a rank whose script has ended with an exception. A thread may keep it alive."""
         cause = f"rank {rank} has raised an exception, but has not exited within {self.exit_s:g} s (timeout)"
-        self._limits[rank] = now + self.exit_s, Outcome(status=status, cause=cause, failed=True)
+        self._limits[rank] = now + self.exit_s, StartOutcome(status=status, cause=cause, failed=True)
 
     def rank_exited(self, rank: int, status: int, traceback: Sequence[str], now: float) -> None:
         """Take the exit of a rank. `status` is negative if a signal has killed it."""
@@ -142,7 +150,7 @@ class Attempt:
             is_leaving = status == LEFT_EXIT or (is_stopped and self.outcome.view.trained)
             symptoms = {} if is_ours or is_leaving else symptom_of(self._host, rank, status, traceback)
             cause = f"rank {rank} failed ({describe_code(status)})"
-            self.note(Outcome(status=status, cause=cause, failed=not is_leaving, symptoms=symptoms))
+            self.note(StartOutcome(status=status, cause=cause, failed=not is_leaving, symptoms=symptoms))
 
     def see_suspended(self, ranks: Collection[int], now: float) -> None:
         """Apply `progress_timeout` to suspended ranks, and name them if the group fails meanwhile."""
@@ -152,7 +160,7 @@ class Attempt:
             if now >= since + (_BRIEF_S if self.outcome.failed else limit_s):
                 cause = f"rank {rank} has been suspended for {now - since:.0f} s (progress_timeout)"
                 symptoms = {"frozen": Symptom(Failure(Kind.FROZEN, self._host, rank), 0, rank, rank)}
-                self.note(Outcome(status=-signal.SIGKILL, cause=cause, failed=True, symptoms=symptoms))
+                self.note(StartOutcome(status=-signal.SIGKILL, cause=cause, failed=True, symptoms=symptoms))
                 self.kill(now)
 
     def kill(self, now: float) -> None:
@@ -175,7 +183,7 @@ class Attempt:
     def _end_ranks(self, now: float) -> None:
         outcome = self.outcome
         # The verdict on a host must not depend on how fast the other nodes reach a bug in the script.
-        decides_on_host = self._is_trial or outcome.status in NO_RESTART
+        decides_on_host = self._is_last_strike or outcome.status in NO_RESTART
         lets_ranks_fail = self._spec.restarts_across_nodes and outcome.failed and decides_on_host
         if now < self.ending_at:  # A second SIGTERM would end a rank in mid-step.
             self.ending_at = now

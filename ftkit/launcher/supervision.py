@@ -28,7 +28,7 @@ from ftkit.launcher.leftovers import folder_prefix, warn_about_leftovers
 from ftkit.launcher.links import FirstNode, OtherNode, Rendezvous
 from ftkit.launcher.messages import Action, Effect, Ended, Exit, Send
 from ftkit.launcher.node import NodeMachine, Phase
-from ftkit.launcher.outcome import Outcome
+from ftkit.launcher.outcome import StartOutcome
 from ftkit.launcher.output import Console
 from ftkit.launcher.places import Places
 from ftkit.launcher.processes import POLL_S, exited, kill, stop_signals, terminate
@@ -264,7 +264,7 @@ class Launcher:
             case Exit():
                 self._exit(machine.name, effect, now)
 
-    def _start_ended(self, machine: NodeMachine, outcome: Outcome) -> None:
+    def _start_ended(self, machine: NodeMachine, outcome: StartOutcome) -> None:
         if self._spec.nodes == 1:  # A restart or another group of this command may still save the result.
             self._summary.start_ended(machine.name, outcome)
         elif machine.node == 0 and has_failed_late(outcome):

@@ -14,7 +14,7 @@ from __future__ import annotations
 from ftkit.core.status import Greeting, GroupStatus
 
 
-class Loop:
+class Iteration:
     """A tracker of which optimizer step of the training loop this rank is at.
 
     For example, one iteration of a GAN steps the discriminator and then the generator. All replicas must be
