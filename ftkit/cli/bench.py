@@ -108,6 +108,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="replay these lines of `milliseconds,add|remove,node` with four replicas, instead of single "
         "kills; github.com/uclasystem/bamboo has traces of AWS in its folder `traces`",
     )
+    goodput.add_argument("--trials", type=int, metavar="N", help="runs of the trace (default 3)")
     goodput.add_argument("--plot", type=Path, metavar="FILE.svg", help="also draw the lost time as a chart")
     # A trace replaces these flags. They stay None unless they are given, and the benchmark fills them in.
     of_kills = ("groups", "kills", "kill_every", "return_after", "failure", "storage_mib_s", "random_faults")

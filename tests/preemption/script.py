@@ -181,7 +181,7 @@ def with_trainer(run: Run) -> None:
             self.net = run.net
 
         def forward(self, index: torch.Tensor, return_loss: bool = True) -> dict[str, torch.Tensor]:
-            if not (self.training or index[0]):
+            if not self.training and index[0] == 2 * run.manager.settings.group_rank:
                 run.begin_validation()
             return {"loss": run.loss(self.net, index, int(trainer.state.epoch))}
 

@@ -20,13 +20,14 @@ from argparse import Namespace
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial
+from typing import NamedTuple
 
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.etcd.ports import free_port
-from ftkit.lab.bench.comparison import group_systems, one_group, replay, systems, trace
+from ftkit.lab.bench.comparison import floor, group_systems, one_group, ranking, replay, systems, trace
 from ftkit.lab.bench.comparison.accounting import Timeline, back_after_s, useful
 from ftkit.lab.bench.comparison.job import Job, Run, started
-from ftkit.lab.bench.comparison.plot import Curve, as_svg, trace_as_svg
+from ftkit.lab.bench.comparison.plot import Curve, as_svg, median_curves, trace_as_svg
 from ftkit.lab.bench.comparison.schedule import Schedule, draw
 from ftkit.lab.bench.figures import Progress, Row, chosen, median, spread
 from ftkit.lab.job import find_script
@@ -37,6 +38,7 @@ BATCH_SIZE = 4
 PERIOD_MS_PER_MIB = 900 / 512
 """How much longer a step is by default for each MiB of extra state. Two cores can keep this pace."""
 PLOT_POINTS = 360
+TRIALS = 3
 INSTALL = (
     "pip install torchft-nightly opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1"
 )
@@ -51,6 +53,15 @@ Result = tuple[systems.System, Row, list[Row], list[float]]
 """A system, its overall results, its results per fault, and the curve of the time that it has lost."""
 
 
+class Comparison(NamedTuple):
+    """One run of each system: the notes for the report, the rows, their details and the curves."""
+
+    notes: Row
+    rows: list[Row]
+    each: list[Row]
+    curves: list[Curve]
+
+
 def measure(args: Namespace, progress: Progress) -> Row:
     """Run ftkit, torchft and torchrun under the same kills, and return one row of results for each."""
     for flag, default in args.kill_defaults.items():
@@ -62,6 +73,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
             )
     if args.trace:
         return _measure_trace(args, progress)
+    if args.trials is not None:
+        raise ConfigError("--trials needs --trace; use --kills to measure more faults")
     args.systems = args.systems or (group_systems.NAMES if args.groups == 1 else systems.NAMES)
     _check(args)
     is_one = args.groups == 1
@@ -105,7 +118,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
 
 
 def _measure_trace(args: Namespace, progress: Progress) -> Row:
-    """Replay a trace against each system."""
+    """Replay a trace against each system. The systems take turns, because a machine's speed drifts."""
     args.systems = args.systems or [name for name in systems.NAMES if not name.endswith("-cold")]
     _check(args)
     periods = trace.read(args.trace)
@@ -114,14 +127,32 @@ def _measure_trace(args: Namespace, progress: Progress) -> Row:
     flags = {**workload, "samples": replay.SAMPLES, "scripts": find_script().parent}
     schedule = Schedule(groups=trace.REPLICAS, every_s=0.0, return_after_s=0.0, kills=(), is_trace=True)
 
-    def run_system(name: str, progress: Progress) -> Result:
+    def run_once(name: str, periods: Sequence[trace.Period], progress: Progress) -> Result:
         system = systems.describe(name, schedule, port := free_port(), flags)
         with started(system, port, trace.REPLICAS, flags, partial(replay.TraceJob, workload=flags)) as job:
-            edges = job.replay(periods, args.undisturbed, args.seed, progress)
+            edges = job.replay(periods, args.undisturbed, args.seed + len(floors), progress)
             row, changes = replay.evaluate(job.commits(), periods, edges, args.undisturbed)
         return system, row, changes, replay.curve(changes, PLOT_POINTS)
 
-    notes, rows, each, curves = _compare(args.systems, run_system, "of machine time", progress)
+    def run_system(name: str, progress: Progress) -> Result:
+        system, row, changes, lost_s = run_once(name, periods, progress)
+        noticed = row
+        if system.takes_notices:
+            progress("again, with notices")
+            _, noticed, more, _ = run_once(name, trace.with_notices(periods), progress)
+            changes += [change | {"with_notices": True} for change in more]
+        row |= {"lost_with_notices_s": noticed["lost_s"], **ranking.most_wrong([row, noticed])}
+        return system, row, changes, lost_s
+
+    floors: list[float] = []
+    trials = []
+    for number in range(1, (args.trials or TRIALS) + 1):
+        progress(f"run {number} of {args.trials or TRIALS}")
+        trials.append(_compare(args.systems, run_system, "of machine time", progress))
+        floors.append(round(floor.floor_s(periods, flags), 1))
+    notes = trials[0].notes
+    rows = [ranking.combine(runs) for runs in zip(*(trial.rows for trial in trials), strict=True)]
+    curves = median_curves([curve for trial in trials for curve in trial.curves])
     if slow := [row["system"] for row in rows if row.get("step_ms", 0) > 1.01 * period_ms]:
         notes["warning"] = _TOO_SLOW.format(", ".join(slow), period_ms)
     if args.plot and curves:
@@ -133,15 +164,18 @@ def _measure_trace(args: Namespace, progress: Progress) -> Row:
         **workload,
         **notes,
         "rows": rows,
-        "ftkit_loss_over_best_peer": replay.over_best_peer(rows),
-        "each": each,
+        "floor_spread_s": spread(floors),
+        "ftkit_loss_over_best_peer": ranking.over_best_peer(rows),
+        "ratio_above_floor": ranking.over_best_peer(rows, "lost_s", median(floors)),
+        "ratio_above_floor_with_notices": ranking.over_best_peer(rows, "lost_with_notices_s", median(floors)),
+        "each": [change | {"run": run} for run, trial in enumerate(trials, 1) for change in trial.each],
     }
 
 
 def _compare(
     names: Sequence[str], run_system: Callable[[str, Progress], Result], unit: str, progress: Progress
-) -> tuple[Row, list[Row], list[Row], list[Curve]]:
-    """Run each installed system. Return the notes for the report, the rows, their details and the curves."""
+) -> Comparison:
+    """Run each installed system."""
     notes: Row = {"cores": len(os.sched_getaffinity(0)), "versions": _versions()}
     if any(name.startswith("torchft") for name in names) and (why_not := _why_no_torchft()):
         notes["skipped"] = f"torchft was skipped because {why_not}; install it with: {INSTALL}"
@@ -162,7 +196,7 @@ def _compare(
         each += [{"system": name, **fault} for fault in faults]
         curves.append(Curve(system=name, label=system.label, lost_s=lost_s))
         progress(f"  lost {row['lost_s']} s {unit}")
-    return notes, rows, each, curves
+    return Comparison(notes, rows, each, curves)
 
 
 def _train(

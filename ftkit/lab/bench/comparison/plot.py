@@ -38,6 +38,13 @@ class Curve:
     """The training seconds lost so far, sampled at even intervals over the period with kills."""
 
 
+def median_curves(curves: Sequence[Curve]) -> list[Curve]:
+    """Return for each system the curve of the run with its median loss."""
+    ordered = sorted(curves, key=lambda curve: (curve.system, curve.lost_s[-1]))
+    by_system = ([*runs] for _, runs in itertools.groupby(ordered, lambda curve: curve.system))
+    return [runs[len(runs) // 2] for runs in by_system]
+
+
 def _tick(extent: float, most_ticks: int) -> int:
     """Return a round distance between the ticks of an axis."""
     ticks = (digit * int(10**zeros) for zeros in itertools.count() for digit in (1, 2, 5))
@@ -58,7 +65,7 @@ def trace_as_svg(curves: Sequence[Curve], periods: Sequence[Period]) -> str:
     """Return the SVG chart of a replay. Each dashed line is a preemption."""
     times = [0.0, *itertools.accumulate(period.seconds for period in periods)]
     marks = [at_s for at_s, period in zip(times, periods, strict=False) if period.lost]
-    title, legend = "Machine time that does not become training", "trains {:.2f}% of the machine time"
+    title, legend = "Machine time lost without notices", "trains {:.2f}% of the machine time"
     return _chart(curves, title, legend, marks, times[-1], available_s(periods))
 
 

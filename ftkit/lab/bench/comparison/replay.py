@@ -3,6 +3,9 @@
 The replay skips quiet time: a period ends as soon as all its nodes train together and have had time to save.
 The skipped time counts as training. A system loses the machine time of the rest that did not become
 training, measured against its own rate without faults.
+
+A node is available until it is gone. Most of a notice is skipped too, but that part counts as training only
+for a node that still trains in the second half of the replayed part.
 """
 
 from __future__ import annotations
@@ -22,15 +25,18 @@ from functools import partial
 from ftkit.errors import FtkitError
 from ftkit.lab.bench.comparison.accounting import Commit, Timeline, useful
 from ftkit.lab.bench.comparison.job import Host, Job
-from ftkit.lab.bench.comparison.trace import EVERY_SLOT, REPLICAS, Period, available_s
+from ftkit.lab.bench.comparison.trace import (
+    EVERY_SLOT,
+    NOTICE_S,
+    REPLAYED_NOTICE_S,
+    REPLICAS,
+    Period,
+    available_s,
+)
 from ftkit.lab.bench.figures import Progress, Row
 
-NOTICE_S = 30.0
-"""The seconds from a notice until the node is gone.
-
-A node counts as taken away from the notice on. A system that ignores the notice gains no time by that.
-"""
-SAMPLES = 1920
+UNCOUNTED = "could not count"
+SAMPLES = 960
 """The size of the dataset. It is small, so that a skipped sample shows within the replay."""
 
 
@@ -49,6 +55,7 @@ class TraceJob(Job):
         edges, numbers, dice = [time.monotonic()], itertools.count(REPLICAS), random.Random(seed)
         time.sleep(undisturbed_s + self.system.cycle_s)
         for number, period in enumerate(periods[1:], 1):
+            have_left = period.has_notice and self._give_notice(period)
             edges.append(time.monotonic())
             self._take_away(period)
             for slot in sorted(period.slots - self.slots):
@@ -59,22 +66,24 @@ class TraceJob(Job):
             end = edges[-1] + period.seconds
             self._wait(partial(self._has_recovered, edges[-1], end), "all nodes to train together")
             quiet_s = (1 + dice.random()) * self.system.cycle_s
-            if not (self.slots or period.has_notice):
+            if not (self.slots or have_left):
                 quiet_s = self.system.forgets_s
             time.sleep(max(0.0, min(quiet_s, end - time.monotonic())))
             took_s = time.monotonic() - edges[-1]
             progress(f"change {number} of {len(periods) - 1}: {len(self.slots)} nodes, {took_s:.1f} s")
         return [*edges, time.monotonic()]
 
+    def _give_notice(self, period: Period) -> bool:
+        """Send SIGTERM to the launchers of the lost nodes, and return whether they have exited in time."""
+        commands = [self.replicas[slot].command for slot in period.lost]
+        for command in commands:
+            command.process.terminate()
+        time.sleep(REPLAYED_NOTICE_S)
+        return all(command.exit_code is not None for command in commands)
+
     def _take_away(self, period: Period) -> None:
         hosts: list[Host] = [self.replicas[slot] for slot in period.lost]
         self.slots.difference_update(period.lost)
-        if period.has_notice:
-            until = time.monotonic() + NOTICE_S
-            for host in hosts:
-                host.command.process.terminate()
-            while time.monotonic() < until and any(host.command.exit_code is None for host in hosts):
-                time.sleep(0.1)
         for pid in [pid for host in hosts for pid in host.pids()]:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGSTOP)  # No process may live to report the death of another.
@@ -108,7 +117,10 @@ def evaluate(
     for number, period in enumerate(periods):
         replayed_s = len(period.slots) * (edges[number + 1] - edges[number])
         lost_s = replayed_s - (batches[number + 1] - batches[number]) / rate
-        lost_s = max(0.0, lost_s) if period.has_notice else lost_s
+        if period.has_notice:
+            late = {c.replica for c in commits if 0 < edges[number] - c.monotonic < REPLAYED_NOTICE_S / 2}
+            skipped_s = max(0.0, min(NOTICE_S, periods[number - 1].seconds) - REPLAYED_NOTICE_S)
+            lost_s += len(period.lost - late) * skipped_s
         each.append(
             {
                 "nodes": len(period.slots),
@@ -126,7 +138,7 @@ def evaluate(
         "lost_s": round(lost_s, 1),
         "share_percent": round(100 - 100 * lost_s / available_s(periods), 3),
         "samples": len(samples),
-        "samples_lost_or_repeated": "could not count" if wrong is None else wrong,
+        "samples_lost_or_repeated": UNCOUNTED if wrong is None else wrong,
     }
     return row, each
 
@@ -136,22 +148,6 @@ def curve(each: Sequence[Row], points: int) -> list[float]:
     starts = [0.0, *itertools.accumulate(period["seconds"] for period in each)]
     lost = [0.0, *itertools.accumulate(period["lost_s"] for period in each)]
     return [lost[bisect.bisect(starts, starts[-1] * n / points, hi=len(each))] for n in range(points + 1)]
-
-
-def over_best_peer(rows: Sequence[Row]) -> dict[str, float | None]:
-    """Return ftkit's loss over that of the better peer, with default settings and with the best ones.
-
-    A ratio is None if one of its runs has failed, or if the better peer has lost nothing.
-    """
-    lost: Row = {row["system"]: row.get("lost_s") for row in rows}
-    found = {}
-    for label, suffix in (("default", "-default"), ("best", "")):
-        peers = [lost[name + suffix] for name in ("torchft", "torchrun") if name + suffix in lost]
-        if f"ftkit{suffix}" in lost and peers:
-            ours = lost[f"ftkit{suffix}"]
-            is_known = ours is not None and None not in peers and min(peers) > 0
-            found[label] = round(ours / min(peers), 2) if is_known else None
-    return found
 
 
 def miscounted(samples: Sequence[int], size: int = SAMPLES) -> int | None:

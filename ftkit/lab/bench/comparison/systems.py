@@ -12,8 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ftkit.core.checkpoints import LEAST_S, SHARE
+from ftkit.core.notice import EXIT_S
 from ftkit.etcd.ports import free_port
 from ftkit.lab.bench.comparison.schedule import Schedule
+from ftkit.lab.bench.comparison.trace import REPLAYED_NOTICE_S
 from ftkit.lab.bench.figures import Row, write_flags
 
 NAMES = (
@@ -27,8 +29,13 @@ FTKIT = ("--restart-delay=0", "--lease-ttl=2", "--gather-window=0", "--no-rehear
 A rehearsal spares the survivors a pause, but keeps the joiner out for some steps. With three
 replicas, a fast link and no compilation, those steps cost more than the pause.
 """
-TAKEOVER = ("--outage-grace=3", "--takeover-after=4")
-"""The further settings with which ftkit resumes soonest after a total loss."""
+ON_SPOT = (
+    "--checkpoint-interval=auto",
+    "--outage-grace=3",
+    "--takeover-after=4",
+    f"--sigterm-notice={REPLAYED_NOTICE_S + EXIT_S - 0.5}",
+)
+"""The further best settings for a trace. The notice is overstated, which cuts ftkit's margin to 0.5 s."""
 LIGHTHOUSE = {
     "min_replicas": 1,
     "heartbeat_timeout_ms": 5000,
@@ -85,6 +92,8 @@ class System:
     cycle_s: float
     """The seconds over which the kills are spread: a step, or the time between two checkpoints."""
     has_standby: bool = False
+    takes_notices: bool = False
+    """Whether a node can leave in order. Otherwise it does best to train until it is gone."""
     first_save_s: float = 0.0
     """The seconds that the first checkpoint takes, which the rate without faults leaves out."""
     lag_s: float = 0.0
@@ -97,7 +106,8 @@ def describe(name: str, schedule: Schedule, port: int, workload: Row) -> System:
     """Return how to run the system `name`, such as "torchft-cold".
 
     A name without a suffix means the best settings. "cold" means the same timeouts, but a restart is a new
-    Python process. "default" changes only what this benchmark needs to restart replicas again and again.
+    Python process. "default" changes only what this benchmark needs to restart replicas again and again,
+    which is nothing for ftkit on a trace. Its script then asks for checkpoints as often as the peers' do.
     """
     system, _, variant = name.partition("-")
     make = {"ftkit": _ftkit, "torchft": _torchft, "torchrun": _torchrun}[system]
@@ -126,14 +136,18 @@ def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, state_m
         *(() if variant == "default" else FTKIT),
         *([f"--standby={__package__}.workload,ftkit.data.loader"] if has_standby else []),
     ]
-    if schedule.is_trace:
-        flags += ["--checkpoint-interval=auto", *(() if variant == "default" else TAKEOVER)]
+    every = 0
+    if schedule.is_trace and variant == "default":
+        flags = []
+        every = _steps_in(_usual_interval_s(state_mib), period_s)
+    elif schedule.is_trace:
+        flags += ON_SPOT
 
     def replica(index: int, workload: Row) -> list[str]:
         place = [f"--first-index={index}", f"--expected-replicas={schedule.groups}"]
         place += [f"--checkpoint-dir={workload['journal'].with_name('saved')}"] if schedule.is_trace else []
         launch = ["launch", "--groups=1", *place, f"--etcd=http://127.0.0.1:{port}", *flags]
-        script = [str(_HERE / "with_ftkit.py"), write_flags(**workload)]
+        script = [str(_HERE / "with_ftkit.py"), write_flags(**workload, checkpoint_every_steps=every)]
         return [sys.executable, "-m", "ftkit.cli.main", *launch, "--", *script]
 
     return System(
@@ -143,7 +157,8 @@ def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, state_m
         replica=replica,
         cycle_s=_usual_interval_s(state_mib) if schedule.is_trace else period_s,
         has_standby=has_standby,
-        forgets_s=110.0 if variant == "default" else 20.0,
+        takes_notices=True,
+        forgets_s=107.0 if variant == "default" else 17.0,
     )
 
 
@@ -180,6 +195,7 @@ def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, state
         coordinator=coordinator(port, lighthouse),
         replica=replica,
         cycle_s=max(1, every) * period_s,
+        forgets_s=lighthouse["heartbeat_timeout_ms"] / 1e3 + 1,
     )
 
 
@@ -214,6 +230,7 @@ def _torchrun(variant: str, schedule: Schedule, port: int, period_s: float, stat
         coordinator=coordinator(port, None),
         replica=replica,
         cycle_s=every * period_s,
+        forgets_s=20.0 if variant else 6.0,
     )
 
 

@@ -1,4 +1,4 @@
-"""Read a trace of spot machines, scale it to four replicas, and add bursts and total losses.
+"""Read a trace of spot machines, scale it to four replicas, and add a burst and a total loss.
 
 A trace is a CSV file without a header. Each line has the time in milliseconds, `add` or `remove`, and the
 name of a node. The authors of Bamboo (NSDI 2023) have published such traces; see `SOURCE`.
@@ -20,8 +20,12 @@ REPLICAS = 4
 EVERY_SLOT = frozenset(range(REPLICAS))
 OUTAGE_S = 120.0
 """For how long the nodes of an added fault stay away."""
-ADDED = [(lost, has_notice) for lost in ({0, 1}, EVERY_SLOT) for has_notice in (True, False)]
+ADDED = (frozenset({0, 1}), EVERY_SLOT)
 """The added faults, which are a burst and a total loss. Each has the slots that it takes."""
+NOTICE_S = 120.0
+"""The seconds from a notice until the node is gone, as on AWS."""
+REPLAYED_NOTICE_S = 4.0
+"""The part of a notice that a replay does not skip."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +37,7 @@ class Period:
     """The slots that have a node. A slot in `lost` may have a new one at once."""
     lost: frozenset[int] = frozenset()
     has_notice: bool = False
+    """Whether the lost nodes had a notice at the end of the previous period."""
 
 
 def read(path: Path) -> list[Period]:
@@ -64,12 +69,17 @@ def with_faults(periods: Sequence[Period]) -> list[Period]:
     The outage makes the trace longer, so that none of its own periods is cut.
     """
     found = [*periods]
-    for lost, has_notice in ADDED:
+    for lost in ADDED:
         at = max(range(len(found)), key=lambda n: (found[n].slots == EVERY_SLOT, found[n].seconds))
         half = replace(found[at], seconds=found[at].seconds / 2)
-        fault = Period(seconds=OUTAGE_S, slots=EVERY_SLOT - lost, lost=frozenset(lost), has_notice=has_notice)
+        fault = Period(seconds=OUTAGE_S, slots=EVERY_SLOT - lost, lost=lost)
         found[at : at + 1] = [half, fault, Period(seconds=half.seconds, slots=EVERY_SLOT)]
     return found
+
+
+def with_notices(periods: Sequence[Period]) -> list[Period]:
+    """Return the same periods with a notice before each preemption."""
+    return [replace(period, has_notice=bool(period.lost)) for period in periods]
 
 
 def available_s(periods: Sequence[Period]) -> float:

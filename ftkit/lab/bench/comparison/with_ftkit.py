@@ -11,6 +11,7 @@ from ftkit.lab.bench.comparison.workload import Workload
 def main() -> None:
     """Train, and log each committed step."""
     work = Workload()
+    every = work.flags.get("checkpoint_every_steps")
     with ftkit.Manager(state={"model": work.model, "optimizer": work.optimizer}) as manager:
         model: nn.Module = work.model
         mesh = work.model.places.device_mesh if work.is_sharded else None
@@ -29,6 +30,8 @@ def main() -> None:
                     manager.num_participants() * manager.settings.group_world_size,
                     loss,
                 )
+                if every and manager.current_step() % every == 0:
+                    manager.save_checkpoint(wait=False)
 
 
 if __name__ == "__main__":
