@@ -10,6 +10,7 @@ The state machine runs in the keeper, the group's helper process that talks to e
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Literal, TypeAlias
 
@@ -60,6 +61,8 @@ class Ready(msgspec.Struct, frozen=True, kw_only=True):
     run: Run = Run()
     num_started: int = 0
     """How many groups have started, if the script's setup has waited in vain for the others. Otherwise 0."""
+    reached_at: float = math.inf
+    """When etcd has answered this host during the script's setup; see `View.reached_at`."""
 
 
 class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):

@@ -157,6 +157,7 @@ class Member:
                 self._previous_exit = self.seen.departed.get(self.replica_id, self._previous_exit)
             case ev.Ready():
                 self.record, self._run_of = event.record, event.run
+                self.seen.reached_at = event.reached_at
                 if 0 < event.num_started < self.policy.expected_replicas:  # I12: nobody is awaited twice
                     policy = msgspec.structs.replace(self.policy, expected_replicas=event.num_started)
                     self._proposing = Proposing(self.replica_id, policy)

@@ -37,7 +37,7 @@ that they have not come back. etcd allows only 128 conditions per transaction.
 """
 
 RETURN_S = 5.0
-"""The seconds for which a replica must itself have missed the members before it takes over early.
+"""The seconds for which a replica must know etcd to be reachable before it takes over early.
 
 Their recent keys also expire while etcd is cut off from everyone. Live members then reconnect within this
 time. It is at most a quarter of `takeover_after`.
@@ -82,6 +82,8 @@ class View(msgspec.Struct, kw_only=True):
     """
     trusts_recent_keys: bool = False
     """Whether this replica may take over early; see `Propose.unless_recent`. An outage of etcd ends that."""
+    reached_at: float = math.inf
+    """A time before the first listing at which etcd has answered this host. `RETURN_S` may count from it."""
 
 
 class Propose(msgspec.Struct, frozen=True, kw_only=True):
@@ -371,7 +373,11 @@ def _early_takeover_at(view: View, unproven: list[QuorumMember], policy: Policy)
     if any(s.replica_id in view.members for s in unproven):
         return math.inf
     since = max(view.gone_since.get(s.replica_id, math.inf) for s in unproven)
-    return since + min(RETURN_S, policy.takeover_after / 4)
+    return_s = min(RETURN_S, policy.takeover_after / 4)
+    # After an outage that has begun since that answer, the members return before their recent keys expire.
+    if since + return_s - policy.takeover_after < view.reached_at < since:
+        since = view.reached_at
+    return since + return_s
 
 
 def _missing_since(view: View, entry: QuorumMember, begun: float | None, now: float) -> float:

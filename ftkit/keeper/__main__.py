@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import select
 import signal
 import sys
 from collections.abc import Iterator
@@ -21,6 +22,7 @@ from ftkit.errors import FtkitError
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.embedded import Embedded
 from ftkit.etcd.settings import etcd_settings
+from ftkit.keeper.first_contact import FirstContact
 from ftkit.keeper.keeper import Keeper
 from ftkit.keeper.messages import StartReply, StartRequest
 from ftkit.telemetry.logs import Origin, PlainFormatter, use_json
@@ -34,6 +36,9 @@ def main() -> int:
     # Ctrl-C and `kill` are meant for the trainers. The keeper must outlive them to report their exit to etcd.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
+    contact = FirstContact()
+    if not select.select([sys.stdin], [], [], 0)[0]:  # This keeper was started ahead of time.
+        contact.start()
     line = sys.stdin.buffer.readline()
     if not line:  # The process that started this keeper has exited without needing it.
         return 0
@@ -43,7 +48,7 @@ def main() -> int:
         try:
             settings = stack.enter_context(_reachable(request.settings))
             etcd = stack.enter_context(Etcd(etcd_settings(settings)))
-            keeper = Keeper(request, etcd)
+            keeper = Keeper(request, etcd, contact.answered_at(settings))
         except FtkitError as error:
             _answer(StartReply(error=str(error), kind=type(error).__name__))
             return 1

@@ -95,13 +95,14 @@ class Keeper:
     ended.
     """
 
-    def __init__(self, request: msg.StartRequest, etcd: Etcd) -> None:
+    def __init__(self, request: msg.StartRequest, etcd: Etcd, reached_at: float) -> None:
         """Open the port to which the group's ranks connect. All other activity starts in `run`."""
         settings = self._settings = request.settings
         self._name = settings.replica_id
         self._request = request
         self._incarnation = request.incarnation
         self._etcd = etcd
+        self._reached_at = reached_at
         self._keys = JobKeys(settings.job, settings.token or etcd.channel.embedded_token)
         self._loop = asyncio.new_event_loop()
         self._loop.set_exception_handler(self._on_crash)
@@ -313,7 +314,9 @@ class Keeper:
         if self._group.complete:
             self._recorder.runs_on(self._group.hosts())
             self._tell_waiting(f"waiting for etcd at {self._etcd.channel.where}")
-            ready = msgspec.structs.replace(self._group.ready(), num_started=self._setup.num_started)
+            ready = msgspec.structs.replace(
+                self._group.ready(), num_started=self._setup.num_started, reached_at=self._reached_at
+            )
             self._core.join(ready, self._admission())
         else:
             missing = ", ".join(str(r) for r in self._group.missing()[:8])

@@ -126,9 +126,7 @@ class Recorder:
                 )
 
     def _scrub(self, text: str) -> str:
-        return text and scrub(
-            text, (self._settings.token, (self._settings.etcd_user or "").partition(":")[2])
-        )
+        return text and scrub(text, (self._settings.token, self._settings.etcd_password))
 
     def _add(self, kind: str, text: str = "", *, at: float = 0.0, **fields: Any) -> None:
         event = Event(time=round(at or time.time(), 3), kind=kind, text=self._scrub(text), **fields)

@@ -2,8 +2,8 @@
 
 A new keeper imports gRPC, which takes about 0.3 s, and then waits for its settings on standard input. Under a
 launcher, `import ftkit` starts the keeper ahead of time, so that a restart does not wait for that import. A
-standby process does the same. The waiting keeper has no connection to etcd, and exits when its standard
-input is closed.
+standby process does the same. The waiting keeper reads from etcd once (`first_contact.py`), and exits when
+its standard input is closed.
 """
 
 from __future__ import annotations

@@ -150,6 +150,13 @@ def test_rule_4_lets_the_recent_keys_decide_early_only_if_they_can_tell() -> Non
     assert "held by c" in reason(decided(entries="ac", live="bc"))
 
 
+@pytest.mark.parametrize(("reached_at", "until"), [(97.0, 102.0), (76.0, None), (74.0, 105.0)])
+def test_rule_4_counts_an_early_contact_unless_a_long_outage_may_have_followed(reached_at, until) -> None:
+    known = {"gone_since": {"a": 100.0}, "trusts_recent_keys": True, "reached_at": reached_at}
+    decision = decide(view("b", [ticket("b", 8)], quorum(7, {"a": V(6, 9)}), **known), POLICY, 100.0)
+    assert decision.unless_recent if until is None else decision.until == until
+
+
 def test_rule_4_proof_of_death_ends_the_wait() -> None:
     current = quorum(7, {"a": V(6, 9)})
     dead = {"a": Departed(replica_id="a", incarnation="1", how="SIGKILL")}
