@@ -84,12 +84,17 @@ class Records:
 
     def log(self, event: Event, directory: str | None) -> None:
         """Write an event with a monotonic time to etcd, and to the job's `checkpoint_dir` if it is known."""
-        secrets = self._settings.token, (self._settings.etcd_user or "").partition(":")[2]
         at = event.time + time.time() - time.monotonic()
         self._directory = directory or self._directory
         for writer, is_known in ((self._in_etcd, self._has_etcd), (self._in_directory, directory)):
             if is_known:
-                writer.add(replace(event, time=at, error=scrub(event.error, secrets)))
+                writer.add(
+                    replace(
+                        event,
+                        time=at,
+                        error=scrub(event.error, (self._settings.token, self._settings.etcd_password)),
+                    )
+                )
                 writer.start()
 
     def late_failure(self, name: str, outcome: StartOutcome) -> None:

@@ -14,8 +14,12 @@ _LATE = "training has finished, but the rest of the script has failed"
 
 
 def has_failed_late(outcome: StartOutcome) -> bool:
-    """Return whether a script has failed after its group has finished the training."""
-    return outcome.view.finished and outcome.status not in (0, LEFT_EXIT) and not outcome.stopped
+    """Return whether a script has failed after its group has finished the training.
+
+    While the launcher stops, only a failure counts that its own signals have not caused.
+    """
+    is_own = bool(outcome.symptoms) or not outcome.stopped
+    return outcome.view.finished and outcome.status not in (0, LEFT_EXIT) and is_own
 
 
 def combine(verdicts: Mapping[str, tuple[int, str]]) -> tuple[int, str]:
@@ -67,7 +71,7 @@ class Summary:
     @property
     def late_failure(self) -> tuple[str, StartOutcome] | None:
         """The group and the start that have failed after the training, if the result may be missing."""
-        return None if self._signals or self._has_result else self._late
+        return None if self._has_result else self._late
 
     def _last_exception(self) -> list[str]:
         """Repeat the traceback of the first group that was given up, because later output has buried it."""
