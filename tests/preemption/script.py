@@ -1,7 +1,7 @@
 """An endless training for each front end, which waits for a preemption at a given moment.
 
 Each epoch ends with one update of an average and a validation. Each committed step reports its samples, and
-by how much the number of those updates differs from the epoch.
+by how much the number of those updates differs from the epoch. A filler at an epoch's end reports no samples.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader
 
 import ftkit
 from ftkit.checkpoint.store import CheckpointStore
+from ftkit.manager import passes_of
 
 SAMPLES, BATCH, EPOCHS = 48, 4, 10**4
 DATA = [{"index": index} for index in range(SAMPLES)]
@@ -84,7 +85,8 @@ class Run:
 
     def loss(self, net: nn.Module, index: torch.Tensor, epoch: int) -> torch.Tensor:
         if torch.is_grad_enabled():
-            self.samples, self.epoch = index.tolist(), epoch
+            self.samples = [] if passes_of(self.manager).stands_in else index.tolist()
+            self.epoch = epoch
             time.sleep(0.1)
         if self.manager.current_step() >= self.args.step:
             self.reach("step" if torch.is_grad_enabled() else "validation")

@@ -45,10 +45,12 @@ class Case:
         choose = random.Random(seed).choice
         front_end = ["plain", "lightning", "trainer", "fabric", "accelerate"][seed % 5]
         can_shard = front_end not in ("trainer", "accelerate")  # They shard only on a GPU.
+        # Few seeds combine these with a framework, which each worker would have to import.
+        rare = ["spawn", "forkserver"] if front_end == "plain" or seed < 20 else ["fork"] * 2
         return cls(
             front_end,
             moment=["validation", "step", "heal", "save", "setup"][(seed + seed // 5) % 5],
-            workers=choose(["", "", *["fork"] * 8, "spawn", "forkserver"]),
+            workers=choose(["", "", *["fork"] * 8, *rare]),
             layout=choose(["single"] * 4 + ["copies"] + ["sharded"] * can_shard),
             signals=choose(["TERM", "HUP", "TERM+HUP"]),
             receivers=choose(["ranks", "processes", "processes"]),
