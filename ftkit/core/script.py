@@ -2,7 +2,7 @@
 
 An epoch has a *head*, data loops and a *tail*. Its body always runs from the top, but a replica may receive
 a state from any point in it. The script then repeats work that the state contains, and that work is undone.
-ARCHITECTURE.md has the diagram. `ftkit.loop` reports the events and carries out the returned actions in
+`script_states.py` names the states. `ftkit.loop` reports the events and carries out the returned actions in
 their order. The runtime only reads.
 
 The *small state* consists of the schedulers, the learning rates and the plain dicts in `state`.
@@ -13,6 +13,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import Enum, IntEnum, auto
 from typing import Any
+
+from ftkit.core.script_states import Event, State
 
 
 class Stage(IntEnum):
@@ -48,7 +50,8 @@ class Do(Enum):
     """An action that the machine asks for."""
 
     MARK = "take a savepoint of the small state"
-    RESTORE = "restore that savepoint"
+    RESTORE = "restore that savepoint; under a Trainer, load the received state again"
+    REPEAT_HEAD = "run a Trainer's hooks for the start of the job's epoch"
     PROTECT = "take a savepoint of the whole state"
     BEGIN_UNCOUNTED = "begin a step that the peers do not see, and that fails"
     RELEASE = "end an uncounted step, and restore the savepoint of the whole state, if there is one"
@@ -73,6 +76,7 @@ class Script:
         self.num_iterations: int | None = None
         """How many iterations of `steps(n, count="iterations")` are committed, if the job counts them."""
         # This script's position.
+        self.state = State.OUTSIDE
         self._running: list[str] = []
         """The kinds of the running loops, from the outermost to the innermost."""
         self._limit = self.num_commits = self.num_loops_left = 0
@@ -82,8 +86,6 @@ class Script:
         """The data loops that had ended in the received state, and that the script has yet to pass."""
         self.uncounted_loop = ""
         """The one among them whose body is running on an example."""
-        self.is_stale = False
-        """Whether the script is in an epoch that the job has left, or further in it than the job."""
         self._cut_short: set[str] = set()
         """The data loops that were ended because their epoch is stale."""
         self._undo = Undo.NEVER
@@ -91,6 +93,14 @@ class Script:
         """Whether the script has saved a checkpoint in this tail, and has broken out of a data loop."""
         self.exit: Exit | None = None
         """It is None in a loop, and if the script has trained since it left the loop."""
+
+    def _handle(self, event: Event) -> None:
+        self.state = self.state.after(event)
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the script is in an epoch that the job has left, or further in it than the job."""
+        return self.state is State.STALE
 
     @property
     def is_running(self) -> bool:
@@ -130,7 +140,7 @@ class Script:
         self.num_loops_left += 1
         if is_closed:
             self.exit = Exit.ALONE if self.is_stale or is_rehearsal else Exit.CLOSED
-        return self.end_stale_epoch()
+        return self.leave_epoch()
 
     def complete(self) -> None:
         """Record that the replicas have run the outermost loop to its end."""
@@ -142,7 +152,9 @@ class Script:
 
     def begin_epoch(self) -> list[Do]:
         """Begin the body of an epoch. If the job is past the head, the head is undone."""
+        self._handle(Event.EPOCH_BEGAN)
         if self.stage > Stage.HEAD:
+            self._handle(Event.JOB_IS_AHEAD)
             self._undo = Undo.DUE
             return [Do.MARK, Do.PROTECT]
         self._undo = Undo.NEVER if self._undo is Undo.DUE else self._undo
@@ -152,14 +164,18 @@ class Script:
         """End the body of an epoch. A stale one is undone, and does not advance the job."""
         if self.is_stale:
             return self.take_back()
+        self._handle(Event.EPOCH_LEFT)
         self.epoch += 1
         self._move(Stage.HEAD, set(), set())
         self.has_broken_out = False
         return [Do.END_EPOCH]
 
-    def end_stale_epoch(self) -> list[Do]:
-        """Continue in the job's epoch."""
-        self.is_stale = False
+    def leave_epoch(self) -> list[Do]:
+        """Leave an epoch that is stale or that has not ended, so that the job's epoch can begin."""
+        return self._return_to_job(Event.EPOCH_LEFT)
+
+    def _return_to_job(self, event: Event) -> list[Do]:
+        self._handle(event)
         self._cut_short = set()
         return [Do.SET_ROLE]
 
@@ -182,6 +198,7 @@ class Script:
         """
         if self.uncounted_loop or name not in self._to_pass or not self._running or in_step:
             return []
+        self._handle(Event.EXAMPLE_BEGAN)
         self.uncounted_loop = name
         return [Do.BEGIN_UNCOUNTED]
 
@@ -191,12 +208,15 @@ class Script:
         A script that asks a loop that was cut short cycles through its loader, and continues from here.
         """
         self.uncounted_loop = ""
-        return self.take_back() + (self.end_stale_epoch() if name in self._cut_short else [])
+        if self.state is State.UNCOUNTED:
+            self._handle(Event.EXAMPLE_ENDED)
+        return self.take_back() + (self._return_to_job(Event.CAUGHT_UP) if name in self._cut_short else [])
 
     def admit(self, name: str, *, has_ended: bool) -> bool:
         """Return whether the data loop `name` goes on. Ask again after each join, which may move the job."""
         if self.is_stale or name in self._to_pass or has_ended:
             return False
+        self._handle(Event.BATCH_ADMITTED)
         if "epochs" in self._running:
             self.stage = Stage.DATA
             self._ended.discard(name)
@@ -220,12 +240,14 @@ class Script:
         A tail that runs without peers starts from the numbers with which they began their last tail. It then
         decides as they did. Otherwise it would count one epoch twice, and might stop early alone.
         """
+        self._handle(Event.DATA_ENDED)
         if self.is_stale:
             self._cut_short.add(name)
             return [Do.PROTECT, Do.REPLAY_TAIL]
         if self._running:  # Otherwise the script only looks at a batch before its loop.
             self._to_pass.discard(name)
         if self._undo is Undo.DUE and (self._to_pass or (self._ended and self.stage is not Stage.TAIL)):
+            self._handle(Event.JOB_IS_AHEAD)
             return []  # The job is in a later data loop, so the code up to that loop is repeated too.
         self.keep()  # A step that spans two epochs must not undo the code between them.
         if "epochs" not in self._running:
@@ -311,7 +333,10 @@ class Script:
         # In the tail stage, the job has not yet run the code after the last loop that has ended.
         is_ahead = stage < self.stage or not (passed < ended if stage is Stage.TAIL else passed <= ended)
         has_moved = epoch != self.epoch or self.stage is Stage.TAIL or is_ahead
-        self.is_stale |= has_moved and "epochs" in self._running
+        if has_moved and "epochs" in self._running:
+            self._handle(Event.JOB_MOVED)
+        elif self.state is State.HEAD and stage > Stage.HEAD:
+            self._handle(Event.JOB_IS_AHEAD)
         self.epoch = epoch
         self._move(stage, ended, ended if has_moved or not self._running else ended - passed)
         self.finished_limit = int(position.get("finished", 0))

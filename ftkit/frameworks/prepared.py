@@ -23,7 +23,6 @@ from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
-from ftkit.core.script import Stage
 from ftkit.data.batches import Batches, planned_world_size, real_loader
 from ftkit.data.counting import announce
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
@@ -282,17 +281,8 @@ class Prepared:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step, the epoch, and the position of each data loader, for a checkpoint."""
-        script, data = self._loops.script, [loader.batches.state_dict() for loader in self._loaders]
-        return {
-            "manager": self.manager.state_dict(),
-            "epoch": script.epoch + (script.stage is Stage.TAIL),
-            "data": data,
-            "pace": self._loops.pace.state_dict(),
-        } | (
-            {"loaders": new}
-            if script.stage is Stage.DATA and (new := self._loops.epoch_loaders.state_dict())
-            else {}
-        )
+        data = [loader.batches.state_dict() for loader in self._loaders]
+        return {"manager": self.manager.state_dict(), "data": data} | self._loops.position_for_framework()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a checkpoint; call this before the first step."""
@@ -428,7 +418,7 @@ class PreparedLoader(LoaderProxy):
             if self._whole_length and self._whole_length != len(self._batches):
                 self._loops.warn(_WHOLE_LENGTH, self._whole_length, len(self._batches))
         if self._is_open and self._batches.has_committed_end:
-            self._loops.script.commit_last_batch(self._source.name)
+            self._loops.commit_last_batch(self._source)
 
     def _end_epoch(self) -> None:
         if self._was_left:

@@ -11,6 +11,8 @@ from typing import Any
 
 import torch
 
+from ftkit.core.script import Do
+from ftkit.core.trainer_script import TrainerScript
 from ftkit.data.proxy import patched
 from ftkit.errors import FtkitError, JobMismatch
 from ftkit.frameworks.torch_inside import host_copy, remember_members
@@ -68,7 +70,7 @@ class SharedState:
     A peer usually sends its state in the middle of an epoch. The joining replica must still run that epoch's
     start hooks, for their side effects in its own process. The received state already includes the hooks'
     changes to the model, the optimizers and the callbacks. To avoid applying those changes twice, the state
-    is kept in host memory and loaded again after the hooks.
+    is kept in host memory and loaded again after the hooks. `script` decides when that happens.
     """
 
     def __init__(self, strategy: Any) -> None:
@@ -80,12 +82,7 @@ class SharedState:
 
         The copy is loaded again after the epoch start hooks. It is dropped when the next batch is read.
         """
-        self.is_behind = False
-        """Whether a peer's state arrived while Lightning's epoch loop was running.
-
-        If so, this replica's loop may still be in an earlier epoch than the peers.
-        """
-        self._is_in_epoch = False
+        self.script = TrainerScript()
         self.was_healed = False
         self._before_validation: dict[str, Any] = {}
         """The parts of the state that the running validation may change, as they were before it."""
@@ -123,7 +120,7 @@ class SharedState:
         strategy, trainer = self._strategy, self._trainer
         module = strategy.lightning_module
         place = save_place(trainer)
-        if self._is_in_epoch:
+        if self.script.is_running:
             progress.end_epoch(place["loops"])
         schedulers = [config.scheduler for config in strategy.lr_scheduler_configs]
         return {
@@ -143,7 +140,7 @@ class SharedState:
             "hooked_batches": strategy.batch_hooks.num_done,
             "should_stop": bool(trainer.should_stop),
             "loaders_epoch": inside.loaders_epoch(trainer),
-            "in_epoch": self._is_in_epoch,
+            "in_epoch": self.script.is_running,
             **self._replaced,
             **({"epoch_metrics": inside.epoch_metrics(trainer)} if self._replaced else {}),
         }
@@ -154,12 +151,13 @@ class SharedState:
         If that replica is in the middle of an epoch, a copy is kept. The epoch start hooks may change the
         state here, so the copy is loaded again after them.
         """
-        self.was_healed, self.is_behind = True, self._is_in_epoch and state["in_epoch"]
+        self.was_healed = True
+        self.script.receive_counters(is_in_epoch=state["in_epoch"])
         self._received = host_copy(state) if state["in_epoch"] else None
         self._load_tensors(state, final=not state["in_epoch"])
-        if not self.is_behind:
+        if not self.script.is_stale:
             self._load_trainer(state, final=not state["in_epoch"])
-            if self._is_in_epoch:  # The first step after a resume may load a final checkpoint once more.
+            if self.script.is_running:  # The first step after a resume may load a final checkpoint again.
                 progress.open_epoch(self._trainer)
 
     def enter_epoch(self) -> None:
@@ -168,10 +166,9 @@ class SharedState:
         This is called after joining, before Lightning's epoch loop starts. It runs the epoch start hooks, and
         then loads the received state again.
         """
-        loop, self._is_in_epoch = self._trainer.fit_loop, True
-        if self.owes_validation or (self._received is not None and not loop.done):
-            self._repeat_epoch_start()
-            self._load_again()
+        actions = self.script.begin_head()
+        if actions and (self.owes_validation or not self._trainer.fit_loop.done):
+            self._carry_out(actions)
             if self.owes_validation:
                 self._repeat_validation()
             if self._received is not None:
@@ -200,7 +197,8 @@ class SharedState:
 
         The final checkpoint then does not count as a checkpoint from the middle of an epoch.
         """
-        self._received, self._is_in_epoch = None, False
+        self._received = None
+        self.script.end_loop()
 
     def follow(self) -> None:
         """Move Lightning's loop counters to the epoch and batch that the other replicas have reached.
@@ -208,28 +206,25 @@ class SharedState:
         This is called at the start of a step. Nothing happens unless another replica has just sent its state.
         """
         state, trainer = self._received, self._trainer
-        if state is None:
-            return
-        epoch = trainer.current_epoch
+        own_epoch = trainer.current_epoch
         if self.owes_validation:  # a step has begun, so it is too late for that validation
             progress.end_epoch(state["loops"])
-        progress.load_progress(trainer, state["loops"])
-        if self.is_behind:
-            if trainer.current_epoch != epoch:
-                self.attributes.load(state["attributes"], layers=False)
-                self._repeat_epoch_start()
-            self._load_again()
-        self._received, self.is_behind = None, False
+        if state is not None:
+            progress.load_progress(trainer, state["loops"])
+        self._carry_out(self.script.catch_up(own_epoch, trainer.current_epoch))
+        self.script.train_in(trainer.current_epoch)
+        self._received = None
 
-    def _repeat_epoch_start(self) -> None:
-        self._strategy.loaders.reload(self._received["loaders_epoch"])
-        self.attributes.observe()
-        with _fixed_structure(self._trainer):
-            inside.run_epoch_start_hooks(self._trainer)
-
-    def _load_again(self) -> None:
-        self._load_tensors(self._received, final=True)
-        self._load_trainer(self._received, final=True)
+    def _carry_out(self, actions: list[Do]) -> None:
+        if Do.REPEAT_HEAD in actions:
+            self.attributes.load(self._received["attributes"], layers=False)
+            self._strategy.loaders.reload(self._received["loaders_epoch"])
+            self.attributes.observe()
+            with _fixed_structure(self._trainer):
+                inside.run_epoch_start_hooks(self._trainer)
+        if Do.RESTORE in actions:
+            self._load_tensors(self._received, final=True)
+            self._load_trainer(self._received, final=True)
 
     def _load_tensors(self, state: Any, *, final: bool) -> None:
         """Load the model and the optimizers from another replica's state.

@@ -79,7 +79,7 @@ class ReplicaStrategy(Steps, Collectives):
         checkpoints.
         """
         return self.manager is not None and (
-            self._shared.is_behind or adapter_interface(self.manager).is_left_out()
+            self._shared.script.is_alone or adapter_interface(self.manager).is_left_out()
         )
 
     # -- one fit -------------------------------------------------------------------------------------

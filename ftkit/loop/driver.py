@@ -187,7 +187,7 @@ class Loops(Feature):
         with self._loop("epochs", number, lambda: script.epoch) as runs:
             while runs and script.epoch < number:
                 self._driver.join()
-                self._carry_out(script.end_stale_epoch())
+                self._carry_out(script.leave_epoch())
                 if script.epoch >= number:
                     break
                 if script.has_tail_mark:
@@ -370,6 +370,10 @@ class Loops(Feature):
         if Do.MARK_TAIL in actions and may_repeat and not (self._is_rehearsal or self._driver.is_local):
             self._state.rewind.mark(lambda: self.script.has_tail_mark and "stage" in self._position())
 
+    def commit_last_batch(self, source: Source[Any]) -> None:
+        """Record that the last step of the source's data loop is committed."""
+        self.script.commit_last_batch(source.name)
+
     def break_out(self) -> None:
         """Record that the script has broken out of a data loop, possibly after a failed step."""
         if name := self.script.uncounted_loop:
@@ -473,6 +477,14 @@ class Loops(Feature):
         """
         repeats = not self._step.passes.has_framework or (is_replicated and self._state.rewind.is_interrupted)
         return self.script.position(has_finished=self._driver.has_finished, skips_tail=not repeats)
+
+    def position_for_framework(self) -> dict[str, Any]:
+        """Return what `move_to` needs from a framework's own checkpoint, after which the head counts."""
+        epoch = self.script.position(has_finished=False, skips_tail=True)["epoch"]
+        found = {"epoch": epoch, "pace": self.pace.state_dict()}
+        if self.script.stage is Stage.DATA and (loaders := self.epoch_loaders.state_dict()):
+            found["loaders"] = loaders
+        return found
 
     def save_entries(self) -> Mapping[str, object]:
         """Return the position in the loops, with what a receiver needs to continue within the epoch."""

@@ -17,6 +17,9 @@ from ftkit.accelerate.options import ddp_options
 from ftkit.accelerate.processes import Processes
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
+from ftkit.core.script import Exit
+from ftkit.core.script_states import State
+from ftkit.core.trainer_script import TrainerScript
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks.group import any_in_group, first_rank_folders
@@ -65,14 +68,8 @@ class Run:
         self._position: dict[str, Any] | None = None
         """The step number and the data position from the checkpoint that is being resumed, or None."""
         self._resumes_data = not trainer.args.ignore_data_skip
-        self._has_loader = self._has_begun = self._has_warned = False
-        self._was_complete: bool | None = None
-        """Whether training was already complete when this replica joined the job. None until it joins."""
-        self._epoch: int | None = None
-        """The epoch of the Trainer's loop, or None before the first step of that loop."""
-        self._has_ended_epoch = False
-        self._is_outdated = False
-        """Whether the epoch that the Trainer has ended last was outdated; see `_end_epoch`."""
+        self._has_loader = self._has_begun = self._has_joined = self._has_warned = False
+        self._script = TrainerScript()
         self._before_evaluation: dict[str, Any] = {}
         """What a checkpoint needs to repeat the running evaluation; see `TrainerParts.unfinished`."""
         self._runtime.declare_validation()
@@ -82,6 +79,11 @@ class Run:
 
         The Trainer still holds the batch of the failed attempt. `track_tokens` counts this batch instead.
         """
+
+    @property
+    def _was_complete(self) -> bool:
+        """Whether training was already complete when this replica joined the job."""
+        return self._script.exit is Exit.COMPLETED
 
     # -- before training ---------------------------------------------------------------------------------
 
@@ -179,14 +181,16 @@ class Run:
         The Trainer's `method` also counts the tokens in the batches. That count is summed over the replicas.
         No batches are returned if the job has resumed from a state in which training is complete.
         """
-        if self._was_complete is None:
+        if not self._has_joined:
+            self._has_joined = True
             self._runtime.join()
             if not self._runtime.counts:
                 self._choose_writer()
                 if self._limits.are_reached:  # The rest of the script needs the job's own result.
                     self._manager.join()
             is_stopped = bool(self._parts.unfinished) and self._repeat_evaluation()
-            self._was_complete = is_stopped or self._limits.are_reached
+            if is_stopped or self._limits.are_reached:
+                self._script.skip_training()
         if self._was_complete:
             logger.warning("training has already finished at step %d", self._trainer.state.global_step)
             self._trainer.control.should_training_stop = True
@@ -274,9 +278,8 @@ class Run:
         self._warn_of_extra_passes()
         epochs, steps = divmod(state.global_step, loader.steps_per_epoch)
         state.epoch = epochs + steps / loader.steps_per_epoch
-        if self._epoch is None or steps == 0:
-            self._epoch = loader.epoch_of_last_step
-        if steps == 0 or self._epoch != loader.epoch_of_last_step or loader.stream_has_ended:
+        self._script.end_step(loader.epoch_of_last_step, is_last=steps == 0)
+        if steps == 0 or self._script.is_stale or loader.stream_has_ended:
             control.should_epoch_stop = True
 
     def _warn_of_extra_passes(self) -> None:
@@ -287,26 +290,21 @@ class Run:
 
     def _begin_epoch(self, method: Method, *args: Any, **kwargs: Any) -> Any:
         """Call the callbacks' `on_epoch_begin`, unless this replica continues an epoch that has begun."""
-        self._epoch, self._has_ended_epoch = None, False
+        self._script.begin_head()
         with self._epoch_callbacks():
             return method(*args, **kwargs)
 
     def _end_epoch(self, method: Method, *args: Any, **kwargs: Any) -> Any:
-        """Call the callbacks' `on_epoch_end`, and let the Trainer evaluate and save, unless that is outdated.
-
-        An epoch is outdated if this replica has received the state of a later one, or if training was already
-        complete when it joined. That state contains the effects of the epoch's end and of the next beginning.
-        """
+        """Call the callbacks' `on_epoch_end`, and let the Trainer evaluate and save, unless it is stale."""
         control = self._trainer.control
-        is_left = self._epoch != self._loader.epoch_of_last_step and not control.should_training_stop
-        self._has_ended_epoch, self._is_outdated = True, is_left or bool(self._was_complete)
-        if self._is_outdated:
+        self._script.begin_tail(self._loader.epoch_of_last_step, is_last=control.should_training_stop)
+        if not self._script.counts:
             control.should_log = control.should_evaluate = control.should_save = False
         with self._epoch_callbacks():
             return method(*args, **kwargs)
 
     def _epoch_callbacks(self) -> AbstractContextManager[None]:
-        return patched(self._trainer.callback_handler, callbacks=[]) if self._is_outdated else nullcontext()
+        return nullcontext() if self._script.counts else patched(self._trainer.callback_handler, callbacks=[])
 
     # -- between steps -----------------------------------------------------------------------------------
 
@@ -321,7 +319,7 @@ class Run:
         if not before and self._runtime.joined and self._manager.settings.checkpoint_dir is not None:
             todo = {
                 "control": dataclasses.asdict(self._trainer.control),
-                "has_ended_epoch": self._has_ended_epoch,
+                "has_ended_epoch": self._script.state is State.TAIL or self._was_complete,
                 "ignore_keys": kwargs.get("ignore_keys"),
             }
             before = {**self._parts.counters(), "evaluation": todo}
@@ -347,7 +345,9 @@ class Run:
         trainer, handler = self._trainer, self._trainer.callback_handler
         todo = self._parts.unfinished.pop("evaluation")
         vars(trainer.control).update(todo["control"])
-        self._epoch = self._loader.epoch_of_last_step
+        self._script.train_in(self._loader.epoch_of_last_step)
+        if todo["has_ended_epoch"]:
+            self._script.begin_tail(self._loader.epoch_of_last_step, is_last=True)
         self._processes.distribute(True)
         self._choose_writer()
         inside.evaluate_and_save(trainer, todo["ignore_keys"])

@@ -3,7 +3,8 @@
 A script is a list of parts, and each part appends its name to a log in the state. The real `Script` decides,
 and `Replica` carries its actions out as `ftkit.loop.driver` does. A first run without faults supplies the
 states that a peer or a checkpoint could hold. However often a replica then receives one, its final log must
-be that of a plain loop: each head, batch and tail has taken effect exactly once.
+be that of a plain loop: each head, batch and tail has taken effect exactly once. The machine's state
+must also name the part that is running.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from ftkit.core.script import Do, Exit, Script
+from ftkit.core.script_states import State
 from tests.simulation.world import Violation
 
 
@@ -184,7 +186,7 @@ class Replica:
         while script.epoch < self.program.num_epochs:
             self.offer_state()
             self.join()
-            self.carry_out(script.end_stale_epoch())
+            self.carry_out(script.leave_epoch())
             if script.epoch < self.program.num_epochs:
                 self.carry_out(script.begin_epoch())
                 yield script.epoch
@@ -198,6 +200,11 @@ class Replica:
 
     # -- the script ------------------------------------------------------------------------------------
 
+    def expect(self, *states: State) -> None:
+        self.seen[self.script.state] += 1
+        if self.script.state not in states:
+            raise Violation("state", f"{self.program} is in {self.script.state} instead of {states}")
+
     def do(self, part: str) -> None:
         self.small.append(part)
         if self.has_faults and self.dice.random() < 0.02:
@@ -206,17 +213,20 @@ class Replica:
     def run(self) -> None:
         program = self.program
         for epoch in self.epochs():
+            self.expect(State.REPEATED_HEAD if f"head {epoch}" in self.large else State.HEAD)
             self.do(f"head {epoch}")
             self.large.append(f"head {epoch}")
             for loop in range(len(program.lengths)):
                 self.run_data_loop(epoch, loop)
                 self.do(f"after {epoch}.{loop}")
             self.run_tail(epoch)
+        self.expect(State.OUTSIDE)
 
     def run_data_loop(self, epoch: int, loop: int) -> None:
         has_run, before_loop = False, self.num_received
         while (index := self.next_batch(loop)) is not None:
             has_run = True
+            self.expect(*([State.UNCOUNTED, State.STALE] if self.is_uncounted else [State.DATA]))
             self.do(f"batch {epoch}.{loop}.{index}")
             if (index + 1) % self.program.batches_per_step:
                 continue
@@ -231,6 +241,8 @@ class Replica:
             raise Violation("variables", f"the tail of epoch {epoch} follows a data loop that has never run")
 
     def run_tail(self, epoch: int) -> None:
+        if not self.program.breaks_at_end:
+            self.expect(State.TAIL, State.STALE)
         is_alone = self.script.is_stale or self.is_rehearsal
         if is_alone and not self.program.breaks_at_end and self.tails != self.tails_before_last:
             raise Violation("early stop", f"a tail without peers counts on from {self.tails}")
