@@ -89,7 +89,7 @@ _STAGES = {
 }
 _SYSTEMS = {
     f"{system}{suffix}": Row(f"{system}, {settings}", f"--systems {system}{suffix}", _losses)
-    for suffix, settings in (("-default", "default"), ("", "best"))
+    for suffix, settings in (("-default", "untuned"), ("", "best"))
     for system in ("ftkit", "torchft", "torchrun")
 }
 _RESTARTS = {

@@ -171,6 +171,21 @@ def test_a_leaving_replica_sends_its_updates_first(etcd_url: str, local: Make) -
 
 
 @pytest.mark.slow
+@pytest.mark.extended
+def test_a_replica_takes_part_in_rounds_during_its_notice(etcd_url: str, local: Make) -> None:
+    cluster = local(etcd_url, sigterm_notice=30, expected_replicas=2)
+    stayer, leaver = groups = [cluster.start(f"trainer-{i}") for i in range(2)]
+    cluster.wait(lambda: len(rounds(leaver)) > 10, "rounds to measure", groups)
+    before = len(rounds(leaver))
+    leaver.signal(signal.SIGTERM)
+    cluster.wait(lambda: not leaver.alive, "its end", [stayer])
+    assert leaver.process.returncode == 0, leaver.stderr()
+    assert len(rounds(leaver)) > before + 4
+    cluster.finish([stayer])
+    check(cluster)
+
+
+@pytest.mark.slow
 @pytest.mark.timing
 def test_a_frozen_replica_delays_the_others_only_briefly_and_rejoins(etcd_url: str, local: Make) -> None:
     """It loads the current global parameters, and the samples of its last steps are reassigned."""
