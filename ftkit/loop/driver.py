@@ -66,6 +66,10 @@ _READ_EARLY = (
     "current_step() was last read before this replica joined, and the job was already at step %d. If the "
     "loop counts from that value, use `for step in manager.steps(n)`, or call manager.join() first"
 )
+_WENT_BACK = (
+    "the script has loaded a state after %d %s, but the job's state after %d has replaced it. To continue "
+    "from the script's state, stop all replicas, load it on each, and use a new checkpoint_dir"
+)
 _COMPLETE = (
     "skipping the loop, because the job has already completed its %d %s. Variables that only the loop sets, "
     "such as the last loss, do not exist; keep them in a dict in Manager(state=...). To train again, pass a "
@@ -262,7 +266,11 @@ class Loops(Feature):
             self._lone_exit.close()
             self._tail_numbers = {}  # A tail that has left its loop must not be replayed.
             self._carry_out(script.approach_loop())
+            loaded = 0 if driver.joined else position()
             self._join(driver.join)
+            # The script may have saved in a tail that the job has not counted yet.
+            if position() + (kind == "epochs" and script.stage is Stage.TAIL) < loaded:
+                logger.warning(_WENT_BACK, loaded, kind, position())
             if position() < limit <= script.finished_limit:
                 logger.warning(_FINISHED, script.finished_limit)
             if 0 < limit <= position() and not script.num_commits:
