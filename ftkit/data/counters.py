@@ -4,7 +4,9 @@ A joiner has iterated less often than its peers, and a replica that opens an epo
 often. Each therefore sets these attributes to the values with which the job has begun the epoch:
 
 * integers that grow by one with an iteration;
-* generators of `random` and NumPy. `randomness.py` handles those of torch.
+* generators of `random` and NumPy. `randomness.py` handles those of torch;
+* generators of all three in a stream's helpers, if they draw for its first batches. Any other generator that
+  a helper can reach may belong to the model, and must stay this rank's own.
 """
 
 from __future__ import annotations
@@ -17,7 +19,9 @@ from typing import Any
 
 import numpy as np
 
+from ftkit.data.helper_generators import generators_of_helpers
 from ftkit.data.streaming_libraries import EPOCH_COUNTERS, library_of
+from ftkit.runtime.state.generators import RandomGenerator
 
 Values = dict[str, Any]
 
@@ -30,6 +34,8 @@ class Counters:
     def __init__(self) -> None:
         self._owners: dict[str, Any] = {}
         self._counters: set[str] = set()
+        self._drawing: set[str] = set()
+        """The generators of helpers that are known to draw for the stream."""
         self._starts: dict[int, Values] = {}
         self._before: dict[int, Values] = {}
         """For each epoch that is being read, the values just before its iteration began."""
@@ -38,13 +44,16 @@ class Counters:
         self._own: Values = {}
         """The values that a received state has replaced."""
 
-    def follow(self, parts: list[Any], left_out: tuple[str, ...], *, is_shared: bool) -> None:
+    def follow(
+        self, parts: list[Any], left_out: tuple[str, ...], *, is_shared: bool, is_stream: bool
+    ) -> None:
         """Watch the attributes of these parts, except those named in `left_out`.
 
         Unless the data `is_shared`, a seed may depend on the rank. Only the counters' growth then counts.
         """
         distinct = {id(part): part for part in parts if hasattr(part, "__dict__")}.values()
         self._owners = {f"{at} {type(part).__name__}": part for at, part in enumerate(distinct)}
+        self._of_helpers = generators_of_helpers(self._owners) if is_shared and is_stream else {}
         self._left_out = left_out
         self._kinds = (int, *_GENERATORS) if is_shared else (int,)
         self._of_libraries = {
@@ -58,7 +67,7 @@ class Counters:
             self._offsets = {key: value for key, value in self._get().items() if "seed" in key}
 
     def _get(self) -> Values:
-        found = {}
+        found: Values = {key: generator.state_dict() for key, generator in self._of_helpers.items()}
         for label, part in self._owners.items():
             scopes = map(vars, (*reversed(type(part).__mro__), part))
             for name, value in dict(item for scope in scopes for item in scope.items()).items():
@@ -66,23 +75,32 @@ class Counters:
                 if key in self._of_libraries:
                     found[key] = getattr(part, name)
                 elif type(value) in self._kinds and name not in self._left_out:
-                    found[key] = value - self._offsets.get(key, 0) if type(value) is int else _state_of(value)
+                    if type(value) is int:
+                        found[key] = value - self._offsets.get(key, 0)
+                    else:
+                        found[key] = RandomGenerator(value).state_dict()
         return found
 
     def _set(self, values: Values) -> None:
         for key, own in self._get().items() if values else ():
             label, _, name = key.rpartition(".")
-            part, value = self._owners[label], values.get(key, own)
+            value = values.get(key, own)
             if value == own or type(value) is not type(own):
                 continue
-            if isinstance(value, int):
-                object.__setattr__(part, name, value + self._offsets.get(key, 0))
+            if key in self._of_helpers:
+                self._of_helpers[key].load_state_dict(value)
+            elif isinstance(value, int):
+                object.__setattr__(self._owners[label], name, value + self._offsets.get(key, 0))
             else:
-                _load(getattr(part, name), values[key])
+                RandomGenerator(getattr(self._owners[label], name)).load_state_dict(value)
 
     def _replicated(self, values: Values) -> Values:
-        known = self._counters | self._of_libraries
-        return {key: value for key, value in values.items() if key in known or not isinstance(value, int)}
+        known = self._counters | self._of_libraries | self._drawing
+        return {
+            key: value
+            for key, value in values.items()
+            if key in known or not (isinstance(value, int) or key in self._of_helpers)
+        }
 
     def begin(self, epoch: int) -> None:
         """Restore the values with which the job has begun an epoch, or record them."""
@@ -96,6 +114,7 @@ class Counters:
         self._before[epoch] = before = self._get()
         yield
         self._counters |= self._grown_since(before)
+        self._drawing |= {key for key, one in self._of_helpers.items() if one.state_dict() != before[key]}
 
     def end(self, epoch: int) -> None:
         """Find the counters of an iteration that has ended. Others have only looked like one at its start."""
@@ -132,6 +151,7 @@ class Counters:
         """Take another rank's result of `start_of`, and return whether the epoch must be opened again."""
         values = json.loads(start)
         self._counters |= values.keys()
+        self._drawing |= values.keys() & self._of_helpers.keys()
         own = json.loads(self.start_of(epoch))
         if epoch in self._starts and own | values == own:
             return False
@@ -145,21 +165,3 @@ class Counters:
             self._received = set(values)
             self._set(values)
         return bool(values)
-
-
-def _state_of(generator: Any) -> str:
-    if isinstance(generator, random.Random):
-        return json.dumps(generator.getstate())
-    is_legacy = isinstance(generator, np.random.RandomState)
-    state = generator.get_state(legacy=False) if is_legacy else generator.bit_generator.state
-    return json.dumps(state, default=np.ndarray.tolist)
-
-
-def _load(generator: Any, text: str) -> None:
-    state = json.loads(text)
-    if isinstance(generator, random.Random):
-        generator.setstate((state[0], tuple(state[1]), state[2]))
-    elif isinstance(generator, np.random.RandomState):
-        generator.set_state(state)
-    else:
-        generator.bit_generator.state = state

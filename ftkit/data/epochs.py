@@ -130,14 +130,15 @@ class Epochs:
         """Find the parts of the loader that determine its order."""
         parts, is_shared = sharding.samplers_of(loader), self.source.is_shared
         restored: tuple[str, ...] = ()  # These attributes are in the source's own state.
+        is_stream = isinstance(self.source, StreamedSource) and not self.lanes
         if isinstance(self.source, IndexedSource) and is_shared:
             restored = ("seed", "initial_seed", *["epoch"] * self._is_plain)
-        elif isinstance(self.source, StreamedSource) and not self.lanes:
+        elif is_stream:
             parts = parts_of(loader, in_workers=True)
             if is_shared:
                 undivide(loader)
         self._has_persistent_workers = any(getattr(part, "persistent_workers", False) for part in parts)
-        self._counters.follow(parts, restored, is_shared=is_shared)
+        self._counters.follow(parts, restored, is_shared=is_shared, is_stream=is_stream)
 
     def replace(self, loader: Any) -> None:
         """Replace the wrapped loader with one that the framework has built for a new epoch."""

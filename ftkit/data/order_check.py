@@ -26,8 +26,9 @@ _ALIKE = 0.6
 _DIFFERS = (
     "the loader {name!r} of {replica} yields other batches in epoch {epoch} than {source} has read, in "
     "{fields}. {effect}. Its files or its number of workers differ, or its order depends on state that ftkit "
-    "cannot restore. Derive the order from a seed and `set_epoch`. To resume with a changed stream, pass it "
-    "to ftkit.Lanes with `revision=1` (docs/data.md#checking-the-order)"
+    "cannot restore. Derive the order from a seed and `set_epoch`, and keep the generator of an "
+    "augmentation in an attribute. To resume with a changed stream, pass it to ftkit.Lanes with "
+    "`revision=1` (docs/data.md#checking-the-order)"
 )
 _STOPS = "This replica stops, because it would repeat some samples and lose others"
 _CONTINUES = "Unless the difference is random, some samples are now repeated and others lost"

@@ -3,7 +3,9 @@
 import itertools
 import random
 import threading
+from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
@@ -14,6 +16,7 @@ from ftkit.errors import JobMismatch
 from ftkit.runtime.step.channel import Channel
 from tests.algorithms.conftest import replicas
 from tests.data.jobs import Script
+from tests.data.test_counters import plain
 
 __all__ = ["replicas"]
 
@@ -168,6 +171,70 @@ def test_a_resume_of_augmented_data_stops_only_for_another_order(
     else:
         with pytest.raises(JobMismatch, match=r"other batches in epoch 1 .*batch\[1\]"):
             run([seed], checkpoint_dir=tmp_path, job=job)
+
+
+class Shift:
+    """Adds a random multiple of `SIZE` to each value, so that no field of a batch stays as it was."""
+
+    def __init__(self, generator):
+        self.generator = generator
+
+    def apply(self, value):
+        is_torch = isinstance(self.generator, torch.Generator)
+        drawn = torch.rand((), generator=self.generator) if is_torch else self.generator.random()
+        return value + SIZE * int(1000 * drawn)
+
+
+class Augmented(IterableDataset):
+    def __init__(self, *transforms):
+        self.transforms = transforms
+
+    def set_epoch(self, epoch):
+        pass
+
+    def __iter__(self):
+        values = iter(range(SIZE))
+        for transform in self.transforms:
+            values = map(transform, values)
+        return values
+
+
+def collate(values, shift):
+    return torch.tensor([*map(shift.apply, values)])
+
+
+AUGMENTED = {
+    "python": lambda: DataLoader(Augmented(Shift(random.Random(0)).apply), 4),
+    "torch": lambda: DataLoader(Augmented(Shift(torch.Generator().manual_seed(0)).apply), 4),
+    "numpy": lambda: DataLoader(
+        Augmented(), 4, collate_fn=partial(collate, shift=Shift(np.random.default_rng(0)))
+    ),
+}
+
+
+@pytest.mark.slow
+def test_a_seeded_transform_that_changes_every_field_stops_nobody(replicas, tmp_path, job, caplog):
+    """The first replicas agree on each value, because they have read equally often. A new process has not."""
+    create = AUGMENTED["python"]
+    replicas(2, lambda one, _: Script(create(), manager=one, stop=9).run(), checkpoint_dir=str(tmp_path))
+    assert Script(create(), checkpoint_dir=tmp_path, job=job).run() == plain(create(), 2)[SIZE + 24 :]
+    assert "other batches" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", AUGMENTED)
+def test_the_generator_of_a_transform_continues_as_in_plain_torch(kind, tmp_path):
+    create = AUGMENTED[kind]
+    runs = [Script(create(), stop=stop, checkpoint_dir=tmp_path).run(3) for stop in (15, 24, None)]
+    assert [*itertools.chain(*runs)] == plain(create(), 3)
+
+
+def test_a_generator_that_the_stream_does_not_use_is_left_alone(tmp_path):
+    for stop in (15, None):
+        stream = Augmented()
+        stream.model = Shift(random.Random(stop))
+        before = stream.model.generator.getstate()
+        Script(DataLoader(stream, 4), stop=stop, checkpoint_dir=tmp_path).run()
+        assert stream.model.generator.getstate() == before
 
 
 def test_batches_that_cannot_be_compared_are_reported_once(tmp_path, caplog):
