@@ -95,7 +95,8 @@ def __getattr__(name: str) -> object:
     collects = gc.isenabled()
     gc.disable()  # otherwise the collector repeatedly scans the million objects that importing torch creates
     try:
-        return getattr(importlib.import_module(_HOMES[name]), name)
+        with importlib.import_module("ftkit.runtime.private_names").explaining_imports():
+            return getattr(importlib.import_module(_HOMES[name]), name)
     finally:
         if collects:
             gc.enable()

@@ -3,6 +3,9 @@
 from ftkit.accelerate import Accelerator  # instead of: from accelerate import Accelerator
 """
 
-from ftkit.accelerate.accelerator import Accelerator
+from ftkit.runtime.private_names import explaining_imports
+
+with explaining_imports():
+    from ftkit.accelerate.accelerator import Accelerator
 
 __all__ = ["Accelerator"]

@@ -16,6 +16,7 @@ from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel.distributed import _find_tensors
 
 from ftkit.errors import ConfigError
+from ftkit.runtime.private_names import check_once
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, ignored_by_ddp
 
 P = ParamSpec("P")
@@ -230,6 +231,7 @@ def shard_groups(module: torch.nn.Module) -> list[ShardGroup]:
     found: dict[int, ShardGroup] = {}
     for place, part in enumerate(module.modules()):
         if isinstance(part, FSDPModule):
+            check_once("torch.distributed.fsdp")
             state: Any = part._get_fsdp_state()
             groups = getattr(state, "_fsdp_param_groups", None)
             if groups is None:  # older torch releases have at most one group
@@ -243,6 +245,7 @@ class ScheduleStep:
     """One call of a pipeline schedule's `step` method."""
 
     def __init__(self, schedule: Any, options: Mapping[str, object]) -> None:
+        check_once("torch.distributed.pipelining")
         stages = schedule._stages if hasattr(schedule, "_stages") else [schedule._stage]
         self.stages: list[torch.nn.Module] = [stage.submod for stage in stages]
         """The stages on this rank."""

@@ -16,6 +16,7 @@ import torch
 from ftkit.errors import ConfigError
 from ftkit.frameworks import numbers
 from ftkit.manager import Manager
+from ftkit.runtime.private_names import check_once
 
 
 def metrics_in(item: object) -> list[Any]:
@@ -30,6 +31,7 @@ class SharedMetric:
     """Replaces the `update` method of a metric, and saves and loads its totals."""
 
     def __init__(self, manager: Manager, metric: Any) -> None:
+        check_once("torchmetrics")
         for name, total in metric.metric_state.items():
             reduction = getattr(metric._reductions[name], "__name__", "")
             if not (isinstance(total, list) or reduction.endswith(("sum", "max", "min"))):

@@ -89,12 +89,14 @@ def first_of(packages: Iterable[str]) -> Any:
 @lru_cache(maxsize=4)
 def _strategy_of(package: Any, shard: bool | None) -> Any:
     """Return the strategy's class. If `shard` is None, Lightning's `ModelParallelStrategy` shards."""
-    from ftkit.lightning.lightning_inside import early_end  # this imports torch
+    check_private_names("torch")  # The following imports need some of these names.
+    from ftkit.lightning.lightning_inside import early_end
     from ftkit.lightning.parallel import TrainerWithinGroup
     from ftkit.lightning.sharded import GroupStrategy, ShardedStrategy
     from ftkit.lightning.strategy import ReplicaStrategy
 
     check_private_names("lightning", package.__name__)
+    check_private_names("torchmetrics")
     members = {"_stop": early_end(package), "_reset_seed": staticmethod(package.strategies.ddp.reset_seed)}
     if shard is None:
         bases = (GroupStrategy, TrainerWithinGroup, package.strategies.ModelParallelStrategy)

@@ -4,6 +4,9 @@ The adapter builds on `ftkit.accelerate`. `run.py` votes after the last backward
 gradient clipping.
 """
 
-from ftkit.transformers.callback import FtkitCallback
+from ftkit.runtime.private_names import explaining_imports
+
+with explaining_imports():
+    from ftkit.transformers.callback import FtkitCallback
 
 __all__ = ["FtkitCallback"]
