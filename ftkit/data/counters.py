@@ -88,11 +88,11 @@ class Counters:
             if value == own or type(value) is not type(own):
                 continue
             if key in self._of_helpers:
-                self._of_helpers[key].load_state_dict(value)
+                self._of_helpers[key].load_state_dict(values[key])
             elif isinstance(value, int):
                 object.__setattr__(self._owners[label], name, value + self._offsets.get(key, 0))
             else:
-                RandomGenerator(getattr(self._owners[label], name)).load_state_dict(value)
+                RandomGenerator(getattr(self._owners[label], name)).load_state_dict(values[key])
 
     def _replicated(self, values: Values) -> Values:
         known = self._counters | self._of_libraries | self._drawing

@@ -34,7 +34,7 @@ DATA_LIBRARIES = {"datasets", "litdata", "streaming", "webdataset"}
 def unchecked(project, used):
     """Return the private names in the text `used` that are neither in a project's tables nor excepted."""
     tables = [(name, table) for name, table in NAMES.items() if name.partition(".")[0] == project]
-    return {*re.findall(r"\b_\w+", used)} - {*re.findall(r"\w+", f"{tables} {[*UNCHECKED.values()]}")}
+    return {*re.findall(r"\b_[a-zA-Z]\w*", used)} - {*re.findall(r"\w+", f"{tables} {[*UNCHECKED.values()]}")}
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,8 @@ def test_each_private_name_that_an_adapter_uses_is_checked():
     assert unchecked("torch", "_version _restart_stage") == {"_restart_stage"}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.timeout(300)
 def test_the_check_imports_nothing():
     script = (
         "import sys, ftkit.manager; before = {*sys.modules}; ftkit.manager.check_private_names('torch'); "
