@@ -15,8 +15,6 @@ from datetime import datetime
 from email.utils import parsedate_to_datetime
 from http.client import HTTPConnection, HTTPException
 
-from transport.threads import start_daemon
-
 ADDRESS = "169.254.169.254"
 """All three providers serve the metadata at this address. It must not be reached through a proxy."""
 USUAL_S = {"aws": 120.0, "gcp": 30.0, "azure": 30.0}
@@ -43,7 +41,7 @@ class Notices:
     def __enter__(self) -> Notices:
         if self._provider is not None:
             poll = {"aws": self._aws, "gcp": self._gcp, "azure": self._azure}[self._provider]
-            start_daemon("ftkit-notices", self._watch, poll)
+            threading.Thread(target=self._watch, args=[poll], name="ftkit-notices", daemon=True).start()
         return self
 
     def __exit__(self, *error: object) -> None:
