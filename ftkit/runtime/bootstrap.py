@@ -23,7 +23,7 @@ from torch.distributed.rendezvous import rendezvous
 from ftkit.config import Settings, agent_store, launch_pipe, own_run, restart_count
 from ftkit.config.addresses import Address
 from ftkit.config.private import host_secret
-from ftkit.errors import ConfigError, EtcdUnavailable, KeeperError, Left, Overtaken
+from ftkit.errors import ConfigError, EtcdUnavailable, GroupOver, KeeperError, Left, Overtaken
 from ftkit.groups.store import RendezvousStore
 from ftkit.keeper.client import KeeperAddress, KeeperClient
 from ftkit.keeper.messages import AskSetup, Hello, Moved, SetupStatus, Welcome
@@ -42,6 +42,8 @@ _NO_ETCD = (
     "train.py`, which runs an etcd, or in one process with `FTKIT_ALONE=1 python train.py`. To join a job "
     "elsewhere, set FTKIT_ETCD"
 )
+
+_LEFT_EARLY = "this replica was asked to leave before it had joined the job"
 
 _starts = itertools.count()
 """A counter of the `Manager` objects that this process has created."""
@@ -261,7 +263,7 @@ class Bootstrap:
             # Each question reads one key per replica, so the replicas of a large job ask less often.
             self._mailbox.wait(interrupted, min(waited_s / 10, 1.0) + question.planned_replicas / 100)
             if interrupted():
-                raise Left("this replica was asked to leave before it had joined the job")
+                raise Left(_LEFT_EARLY)
         self.setup = status
         return status
 
@@ -274,6 +276,14 @@ class Bootstrap:
             FtkitError: the keeper refused the group, for example for its name, its model or its settings.
             EtcdUnavailable: etcd did not answer within `timeout`.
         """
+        try:
+            return self._join(interrupted)
+        except (GroupOver, KeeperError):
+            if interrupted():  # A faster rank of this group has followed the same request.
+                raise Left(_LEFT_EARLY) from None
+            raise
+
+    def _join(self, interrupted: Callable[[], bool]) -> Welcome:
         if not self._joined:
             self.keeper.connect(self._address or self.keeper.address())
             self._joined = True
@@ -284,7 +294,7 @@ class Bootstrap:
         mailbox.check()
         welcome = mailbox.welcome
         if welcome is None and interrupted():
-            raise Left("this replica was asked to leave before it had joined the job")
+            raise Left(_LEFT_EARLY)
         if welcome is None:
             raise EtcdUnavailable(
                 f"could not join job {self._settings.job!r} within {self._settings.timeout:g} s (timeout): "

@@ -388,7 +388,6 @@ class Engine:
             raise
         quorums.progress.open(welcome.progress_file, self.settings.group_rank)
         self._compilations.mark(quorums.progress, quorums.timer, self.opened)
-        self._connect_group()
         if self.checkpoints is not None and not self.settings.alone:
             self.checkpoints.joiner.run(lambda: bool(self.step.signalled) or self.driver.closed)
         if self._copies.differ and self.settings.init_sync:

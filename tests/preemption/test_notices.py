@@ -22,6 +22,19 @@ from tests.runtime.test_validation import reasons
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
+SLOW_RANK = """
+import os, signal, sys, time, ftkit.runtime.engine
+
+def wait_for_rank_0():
+    while manager.settings.group_rank and not os.path.exists(sys.argv[sys.argv.index("--until") + 1]):
+        time.sleep(0.01)
+
+ftkit.runtime.engine.warm_up = wait_for_rank_0
+with ftkit.Manager(state={"counters": {}}, replicated_ranks=False) as manager:
+    signal.raise_signal(signal.SIGTERM)
+    for _ in manager.steps(1):
+        raise AssertionError("the rank has joined")
+"""
 ISOLATED = ("unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
 
 
@@ -53,6 +66,21 @@ def test_replicas_train_through_a_notice_and_only_the_last_holders_save_early(
         assert hosts.steps()[-1] < last_step(first)
     finally:
         hosts.kill(first + second)
+
+
+def test_a_rank_that_joins_slowly_leaves_in_order_after_the_others(
+    tmp_path: Path, etcd_url: str, job: str
+) -> None:
+    hosts = Hosts(Cluster(tmp_path, etcd_url, job), etcd_url, Case(layout="copies"))
+    hosts.cluster.env["FTKIT_TIMEOUT"] = "5"
+    hosts.cluster.train_with(SLOW_RANK)
+    ranks = hosts.boot(0)
+    try:
+        hosts.expect_exit(ranks[:1])
+        hosts.cluster.until.touch()
+        hosts.expect_exit(ranks)
+    finally:
+        hosts.kill(ranks)
 
 
 def test_a_replica_leaves_when_its_deadline_is_near(tmp_path: Path) -> None:
