@@ -6,6 +6,7 @@ With `original`, each is the script for torchrun. Further arguments plant portin
 import functools
 import math
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -81,6 +82,56 @@ def validated():
             torch.save(net.state_dict(), "last.pt")
             if log:
                 print(epoch, loss, file=log)
+
+
+def queued():
+    """Keep the gathered batches in a queue, as MoCo does."""
+
+    def forward(batch):
+        rows = ftkit.all_gather(manager, batch).rows
+        start = step * len(rows) % 32
+        if has("slices"):
+            net.queue[start : start + len(rows)] = rows
+        else:
+            net.queue[(start + torch.arange(len(rows))) % 32] = rows
+        return nn.Linear.forward(net, batch)
+
+    net.register_buffer("queue", torch.zeros(32, 4))
+    net.forward = forward
+    manager, model, optimizer = set_up()
+    for step in manager.steps(24):
+        manager.seed(step)
+        train(model, optimizer, torch.randn(4, 4))
+
+
+def scaled():
+    """Scale the loss, and once set the rate from it."""
+    manager, model, optimizer = set_up()
+    scaler = prepared(None if has("unprepared-scaler") else manager, torch.amp.GradScaler("cpu"))
+    for step in manager.steps(24):
+        manager.seed(step)
+        optimizer.zero_grad()
+        loss = (model(torch.randn(4, 4)) - 3).square().mean()
+        mean = loss.item() if has("own-loss") else manager.average_metrics({"loss": loss})["loss"]
+        scaler.scale(loss).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        if step == 4:
+            optimizer.param_groups[0]["lr"] = mean / 1000
+
+
+def streamed():
+    """Read lanes whose replay takes longer than a step."""
+
+    def batches(lane, num_lanes):
+        for batch in points[lane::num_lanes].split(1):
+            time.sleep(0.04)
+            yield batch
+
+    manager, model, optimizer = set_up()
+    loader = iter(prepared(manager, DataLoader(ftkit.Lanes(batches, 2), batch_size=None)))
+    for _ in manager.steps(24):
+        train(model, optimizer, next(loader))
 
 
 class SummingSGD(torch.optim.Optimizer):

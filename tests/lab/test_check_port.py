@@ -121,7 +121,7 @@ MISTAKES = {
     "unprepared-scheduler": ("kill and rejoin", RATE, "scheduler"),
     "unprepared-loader": ("kill and rejoin", r"step \d+: the batch differs", "ftkit.prepare"),
     "range": ("total loss", "the number of optimizer steps is 32 instead of 24", "manager.epochs"),
-    "rank-zero": ("undisturbed", "step 8: several replicas write best.pt", "is_checkpoint_writer"),
+    "rank-zero": ("undisturbed", "step 8: several replicas write best.pt", "manager.writer"),
     "logger-of-first-writer": ("absent replica", "step 16: .* UnboundLocalError", "become the writer"),
     "summary-of-first-writer": ("absent replica", "step 24: replica 1 .* KeyError", "become the writer"),
     "old-length": ("reference", RATE, "prepared loader"),
@@ -147,6 +147,8 @@ def test_a_planted_mistake_is_reported_with_its_step_value_and_fix(check, mistak
 LOOP_MISTAKES = {
     "validated prepared-validation": "undisturbed .* a pass without training.*validation loader unprepared",
     "validated first-writers-log": "absent replica +FAILED .* has not continued log.txt.*become the writer",
+    "scaled unprepared-scaler": "undisturbed +FAILED .* GradScaler is not in the state.*ftkit.prepare",
+    "scaled own-loss": "undisturbed +FAILED .* differ without a fault.*average_metrics",
     "rounds counts-updates": 'kill and rejoin +FAILED.*fix: .*count="iterations" to',
     "rounds counts-updates compared": 'reference +FAILED .* 16 instead of 32.*count="iterations" to',
     "unwrapped loss-scale compared": "reference +FAILED  step .: the optimizer's result differs",
@@ -173,9 +175,19 @@ def test_a_mistake_in_another_kind_of_loop_is_named(check, mistake):
 
 
 @extended
+def test_a_queue_that_assumes_a_fixed_global_batch_is_named_although_no_run_crashes(check):
+    code, output = check_loop(check, "queued slices")
+    assert code == 3, output
+    assert "a queue is written in slices of 8 gathered rows" in output
+
+
+@extended
 @pytest.mark.parametrize(
     ("variant", "remark"),
     [
+        ("scaled", "a survivor as the writer"),
+        ("streamed", "a survivor as the writer"),
+        ("queued", "a survivor as the writer"),
         ("validated stored-writer", "a survivor as the writer"),
         ("rounds", "a survivor as the writer"),
         ("unwrapped compared", "changes of the weights"),

@@ -445,6 +445,22 @@ def test_a_reference_that_averages_in_its_optimizer_is_compared_by_its_updates(s
     assert verdict(base, reference) == expected
 
 
+@pytest.mark.parametrize(
+    ("gradient", "speed", "expected"), [(0, 1.03, "OK"), (0.03, 1.03, "FAILED"), (0, 0.5, "FAILED")]
+)
+def test_such_an_optimizer_may_amplify_the_rounding_errors_of_equal_gradients(gradient, speed, expected):
+    """Adam does so for a weight that the loss does not depend on, such as a scale before a norm."""
+    base = make(
+        trained=lambda s: {WEIGHTS: tensor(speed * s / 100)}, incoming=lambda s: tensor(gradient).sketch
+    )
+    reference = make(
+        Kind.REFERENCE,
+        each=lambda s, p: {"trained": {WEIGHTS: tensor(s / 100)}, "incoming": tensor(p - 0.5).sketch},
+        reduces_in_optimizer=lambda s: True,
+    )
+    assert verdict(base, reference) == expected
+
+
 def saving(*steps):
     """Return the fields of a writer that runs a frozen model in each step, and evaluates in every fourth."""
     return lambda s: {
@@ -492,15 +508,58 @@ def test_a_divided_pass_without_training_fails_unless_it_may_collect_the_trainin
 
 @pytest.mark.parametrize("gathers", [False, True])
 def test_a_shape_that_fails_with_a_smaller_global_batch_is_blamed_on_a_queue(gathers):
-    run = make(Kind.ABSENCE, num_collectives=lambda s: gathers)
+    run = make(Kind.ABSENCE, num_collectives=lambda s: 1)
     run.error = "replica 1 has failed with RuntimeError: The expanded size of the tensor (4) must match"
-    assert ("queue" in fix(make(), run)) == gathers
+    assert ("queue" in fix(make(num_gathered=lambda s: 8 * gathers), run)) == gathers
+
+
+@pytest.mark.parametrize(
+    ("places", "is_named"),
+    [(lambda s: {8 * s % 32}, True), (lambda s: {8 * s % 36}, False), (lambda s: {0, 8}, False)],
+    ids=["whole batches", "has wrapped around", "no queue"],
+)
+def test_a_queue_of_whole_global_batches_is_named_without_a_crash(places, is_named):
+    findings = judge(make(num_gathered=lambda s: 8, queue_places=places), make(Kind.ABSENCE))
+    assert [one.verdict for one in findings if "queue" in one.fix] == [Verdict.INCONCLUSIVE] * is_named
 
 
 @pytest.mark.parametrize(("state", "expected"), [({}, "INCONCLUSIVE"), ({"scheduler.last_epoch": "1"}, "OK")])
 def test_an_unprepared_scheduler_is_not_ok_because_its_period_divides_the_faults_epoch(state, expected):
     fields = {"has_scheduler": lambda s: True, "state": lambda s: state}
     assert verdict(make(**fields), make(Kind.LOSS, **fields)) == expected
+
+
+@pytest.mark.parametrize("changes", [False, True])
+def test_a_registered_dict_that_never_changes_may_have_been_replaced(changes):
+    base = make(own=lambda s: {"stats.mean": str(s * changes)}, trained=lambda s: {GRADIENTS: tensor()})
+    run = make(Kind.KILL, trained=lambda s: {GRADIENTS: tensor(s >= FAULT)})
+    assert ("in place" in fix(base, run)) != changes
+
+
+@pytest.mark.parametrize(("name", "fails"), [("model.bias", True), ("scaler._growth_tracker", False)])
+def test_torchs_scaler_must_be_in_the_state_although_its_scale_has_not_changed(name, fails):
+    base = make(has_plain_scaler=lambda s: True, state=lambda s: {name: "1"})
+    assert alarms(base, base) == ["step 0: a GradScaler is not in the state"] * fails
+
+
+@pytest.mark.parametrize(("name", "is_counted"), [("step-16.pt", True), ("last-model.pt", False)])
+def test_a_missing_file_is_blamed_on_a_counter_only_if_its_name_has_a_number(name, is_counted):
+    base = with_writer(lambda s: {"written": {name: False} if s == 16 else {}})
+    assert ("counters" in fix(base, make(Kind.LOSS))) == is_counted
+
+
+def test_a_replicas_own_statistic_is_not_blamed_for_another_result_from_the_same_gradient():
+    base = make(each=lambda s, p: {"own": {"loss": str(p)}, "trained": {WEIGHTS: tensor()}})
+    assert not fix(base, make(Kind.REFERENCE, trained=lambda s: {WEIGHTS: tensor(s >= FAULT)}))
+
+
+@pytest.mark.parametrize("saves", [False, True])
+def test_a_log_of_all_replicas_does_not_hide_a_survivor_that_saves_nothing(saves):
+    base = make(written=lambda s: {"main.log": True})
+    base.ends[0] = Update(index=20, written={"final.pt": False})
+    run = make(Kind.ABSENCE, written=lambda s: {"main.log": True})
+    run.ends[1] = Update(index=20, written={"final.pt": False} if saves else {})
+    assert bool(alarms(base, run)) != saves
 
 
 def test_forced_settings_override_arguments_and_variables():

@@ -9,11 +9,12 @@ NEW_WRITER = (
     "any replica can become the writer, so open loggers with manager.writer.only(), and define what the "
     "writer needs on first use"
 )
-ASK = "the writer can change, so ask {writer} each time, or store {manager}.writer"
+ASK = "the writer can change, so test {writer} each time, instead of storing the result of a test"
 ALL_CHANGE = "change the model and the state on every replica, and only log and save under {writer}"
 RESTART = "a restarted replica enters the loop in the middle, so define what the loop needs before the loop"
 SCHEDULER = "pass the scheduler to {prepare}"
 OPTIMIZER = "pass the optimizer to {prepare}"
+SCALER = "pass the GradScaler to ftkit.prepare, and use the scaler that it returns"
 LOOP = "replace range() with {epochs}"
 COUNTER = "a restart resets your own counters, so count with {counters}"
 ITERATIONS = 'not every iteration makes exactly one update, so pass count="iterations" to {manager}.steps()'
@@ -35,6 +36,13 @@ AVERAGE = "put the EMA into {state}"
 BEST = "keep the best metric in {state}"
 PATIENCE = "keep what decides about an early stop, such as a patience counter, in {state}"
 HIDDEN = "a variable that a restart resets has changed it; put that into {state}, or count with {counters}"
+IN_PLACE = (
+    f"{HIDDEN}. If that variable is in a registered dict, update the dict in place instead of replacing it"
+)
+ALIKE = (
+    "make each change of a rate or a weight on every replica, from values that have passed through "
+    "{manager}.average_metrics; torch.distributed covers only one replica"
+)
 METRIC = "update it on every replica, from values that have passed through {manager}.average_metrics"
 ALL_REDUCE = "replace the original's all_reduce or all_gather with {collectives}"
 PLANNED = "set planned_epochs=True"
@@ -47,7 +55,7 @@ _PLAIN = {
     "loader": "ftkit.prepare",
     "epochs": "manager.epochs() or manager.steps()",
     "counters": "manager.current_step(), manager.steps() or ftkit.enumerate(loader)",
-    "writer": "manager.is_checkpoint_writer()",
+    "writer": "manager.writer",
     "state": "Manager(state=...)",
     "committed": "if optimizer.committed is true",
     "collectives": "manager.allreduce or ftkit.all_gather",

@@ -65,7 +65,7 @@ def judge(base: Run, run: Run, repeated: Run | None = None) -> list[Finding]:
         Kind.ABSENCE: check_absence(base, run),
     }
     found = []
-    for finding in (*checks.get(kind, check_recovery(base, run, repeated)), *_crash(run)):
+    for finding in (*checks.get(kind, check_recovery(base, run, repeated)), *_crash(base, run)):
         if finding.verdict is Verdict.FAILED:
             framework = next((update.framework for update in base.updates.values()), "")
             return [finding._replace(fix=advice.worded(finding.fix, framework))]
@@ -73,14 +73,16 @@ def judge(base: Run, run: Run, repeated: Run | None = None) -> list[Finding]:
     return sorted(dict.fromkeys(found), key=lambda finding: finding.verdict)
 
 
-def _crash(run: Run) -> Iterator[Finding]:
+def _crash(base: Run, run: Run) -> Iterator[Finding]:
     if not run.error:
         return
     step = max((update.step + 1 for update in run.updates.values()), default=max(run.plan.fault_step, 0))
     fix = next((fix for pattern, fix in _CRASHES.items() if re.search(pattern, run.error)), "")
-    communicates = any(update.num_collectives for update in run.of_process(run.plan.ranks)[1:3])
-    if not fix and run.plan.kind is Kind.ABSENCE and communicates and _MISFIT.search(run.error):
+    gathers = any(update.num_gathered for update in base.updates.values())
+    if not fix and run.plan.kind is Kind.ABSENCE and gathers and _MISFIT.search(run.error):
         fix = advice.QUEUE
+    if run.plan.kind is Kind.UNDISTURBED and "StateDiffers" in run.error:
+        fix = advice.ALIKE
     if not fix and _MISSING.search(run.error):
         # Only the run with an absence changes the writer, and the earlier runs have tested a restart.
         if run.plan.kind is Kind.ABSENCE:

@@ -16,7 +16,7 @@ import textwrap
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from pathlib import Path
 from typing import IO, Any
 
@@ -24,13 +24,16 @@ import msgspec
 import safetensors.torch
 import torch
 
+from ftkit.algorithms.amp import GradScaler
 from ftkit.config import REPLICA_INDEX, child_environment
 from ftkit.core.script import Exit
 from ftkit.data.batches import Batches
+from ftkit.data.lanes.workers import Pool
 from ftkit.data.loader import DataLoader
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.lab.port import files
 from ftkit.lab.port.loops import watch_loops
+from ftkit.lab.port.queues import watch_queues
 from ftkit.lab.port.recorder import Recorder
 from ftkit.lab.port.records import (
     AGAIN,
@@ -61,6 +64,7 @@ from ftkit.manager import (
 from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.library_check import LibraryCheck
+from ftkit.runtime.telemetry import TimelineEvent
 
 _ADAPTERS = ("transformers", "accelerate", "lightning/fabric", "lightning")
 """The paths of the adapters, each before those that it calls."""
@@ -105,7 +109,11 @@ class Probe(Recorder, Feature):
             self.count(owner, name, field)
         if self.plan.kind is Kind.UNDISTURBED:
             surround(LibraryCheck, "harmful", self._check_all_objects)
+            surround(torch.amp.GradScaler, "scale", self._scale)
             watch_loops(self)
+            watch_queues(self)
+        if self.plan.kind in (Kind.KILL, Kind.LOSS):
+            surround(Pool, "ready", _finish_replays)
 
     def _create(self, original: Callable[..., None], manager: Manager, *args: Any, **kwargs: Any) -> None:
         if self.update.index:  # The check covers the first training of a script.
@@ -113,6 +121,7 @@ class Probe(Recorder, Feature):
             os._exit(0)
         original(manager, *args, **kwargs | {"replica_id": None})
         self._manager = manager
+        manager.on_event(self._note_event)
         callers = " ".join(frame.filename for frame in traceback.extract_stack())
         self._framework = next((name for name in _ADAPTERS if f"ftkit/{name}" in callers), "")
         if self.plan.shares_devices:
@@ -132,6 +141,13 @@ class Probe(Recorder, Feature):
         """Search the heap, because a loss without the peers' negatives is equally wrong in all runs."""
         self.update.harmful = original(check, gc.get_objects())
         return self.update.harmful
+
+    def _scale(self, original: Callable[..., Any], scaler: torch.amp.GradScaler, outputs: object) -> Any:
+        self.update.has_plain_scaler |= scaler.is_enabled() and not isinstance(scaler, GradScaler)
+        return original(scaler, outputs)
+
+    def _note_event(self, event: TimelineEvent) -> None:
+        self.update.has_diverged |= event.kind == "drifted"
 
     def on_begin(self) -> None:
         """Summarize the state."""
@@ -227,6 +243,16 @@ class Probe(Recorder, Feature):
         }
         self._averages.written.clear()
         return True
+
+
+def _finish_replays(
+    original: Callable[..., list[int]], pool: Pool, cursors: Sized, moved: list[int], **_: bool
+) -> list[int]:
+    """Wait for a rank's lanes. A real job trains on during a replay, so its batches depend on the timing."""
+    while True:
+        keys = original(pool, cursors, moved, needs_all=True)
+        if len(keys) == len(cursors):
+            return keys
 
 
 def _wait(condition: Callable[[], object]) -> None:

@@ -25,7 +25,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from ftkit.lab.port.generators import GENERATORS
 from ftkit.lab.port.logs import OpenFiles
-from ftkit.lab.port.records import GRADIENTS, WEIGHTS, Kind, Plan, Update
+from ftkit.lab.port.records import GRADIENTS, WEIGHTS, Fingerprint, Kind, Plan, Update
 from ftkit.lab.port.state import describe
 from ftkit.lab.port.torch_inside import control_loaders, surround
 from ftkit.runtime.state.digest import plain_tensors
@@ -174,8 +174,11 @@ class Recorder:
                     if weights[0].requires_grad:
                         self._seed()
 
-    def _before_update(self, *_: object) -> None:
+    def _before_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         self._depth += 1
+        is_compared = self.plan.has_reference and self.plan.kind in (Kind.UNDISTURBED, Kind.REFERENCE)
+        if is_compared and self._depth == 1:
+            self.update.incoming = _gradients(optimizer).sketch
 
     def _after_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         self._depth -= 1
@@ -188,8 +191,7 @@ class Recorder:
             update.rates[name] = f"{float(group.get('lr') or 0):.9g}"
             update.has_scheduler |= self._has_scheduler and "initial_lr" in group
         weights = parameters_of(optimizer)
-        gradients = (weight.grad for weight in weights if weight.grad is not None)
-        update.trained = {GRADIENTS: describe(_whole(gradients)), WEIGHTS: describe(_whole(weights))}
+        update.trained = {GRADIENTS: _gradients(optimizer), WEIGHTS: describe(_whole(weights))}
         update.is_on_gpu = any(weight.is_cuda for weight in weights)
         self._group = dist.group.WORLD
         update.world_size = dist.get_world_size() if dist.is_initialized() else 1
@@ -205,6 +207,10 @@ class Recorder:
                 if state is not None:
                     module.seed(zlib.crc32(str(state).encode()))
         self.begin(update.index + 1)
+
+
+def _gradients(optimizer: torch.optim.Optimizer) -> Fingerprint:
+    return describe(_whole(weight.grad for weight in parameters_of(optimizer) if weight.grad is not None))
 
 
 def _hash(tensor: torch.Tensor) -> int:

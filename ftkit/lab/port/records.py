@@ -124,6 +124,8 @@ class Update(msgspec.Struct, kw_only=True):
     """The classes of the objects that take one replica group for the whole job."""
     trained: Values = {}
     """The optimizer's gradients, and its weights after the update."""
+    incoming: tuple[float, ...] = ()
+    """The sketch of the gradients before the update, for a comparison with the reference."""
     streams: dict[str, int] = {}
     """For each global generator, a hash of the states that the script has given it so far."""
     drawn: set[str] = set()
@@ -132,6 +134,10 @@ class Update(msgspec.Struct, kw_only=True):
     """The seed that the script has given torch before the forward pass."""
     num_collectives: int = 0
     """How often the script has communicated, apart from the averaging of gradients."""
+    num_gathered: int = 0
+    """The number of rows in the result of its latest `all_gather`."""
+    queue_places: set[int] = set()
+    """The starts of the slices of that length to which it has assigned."""
     reduces_in_optimizer: bool = False
     """Whether the reference has communicated within `optimizer.step()`."""
     world_size: int = 1
@@ -142,6 +148,10 @@ class Update(msgspec.Struct, kw_only=True):
     is_counted: bool = False
     """Whether the script is in a loop that the job counts, such as `manager.epochs`."""
     has_scheduler: bool = False
+    has_plain_scaler: bool = False
+    """Whether the script has scaled its loss with a GradScaler that is not ftkit's."""
+    has_diverged: bool = False
+    """Whether the job has found that a replica's state differs from its peers'."""
     num_plateau_steps: int = 0
     is_indexed: bool = False
     """Whether the batches come from a DataLoader over a map-style dataset, whose seeds the check controls."""

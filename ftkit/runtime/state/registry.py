@@ -244,10 +244,13 @@ class StateRegistry:
         """Warn if a learning rate scheduler is in use but is missing from `state`.
 
         A joining replica would otherwise restart the schedule. The key `initial_lr` proves no scheduler,
-        because scripts that compute the rate from the step use it too.
+        because scripts that compute the rate from the step use it too. It is the only trace of timm's
+        schedulers, so it counts if the script has imported them.
         """
         nested = [one for optimizer in self._optimizers for one in nested_optimizers(optimizer).values()]
         is_scheduled = any(map(has_scheduler, (*self._optimizers, *nested, *self._wrappers)))
+        if "timm.scheduler" in sys.modules:
+            is_scheduled |= any("initial_lr" in one.param_groups[0] for one in self._optimizers)
         if is_scheduled and not _has_key(state, SCHEDULER_KEYS):
             logger.warning(
                 "the learning rate follows a schedule, but the scheduler is not in the replicated state. "

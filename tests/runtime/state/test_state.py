@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
+from types import ModuleType
 
 import pytest
 import torch
@@ -44,6 +46,17 @@ def test_a_state_callback_may_use_a_collective_of_its_group(cluster: MakeCluster
         same = hashes[0].keys() & hashes[1].keys()
         assert same
         assert all(hashes[0][v] == hashes[1][v] for v in same)
+
+
+@pytest.mark.parametrize("saved", [{}, {"base_values": [0.1]}])
+def test_a_base_rate_counts_as_a_scheduler_if_timms_are_imported(saved, caplog, monkeypatch) -> None:
+    """They do not wrap the optimizer's `step`, as torch's do. timm is not among the tests' dependencies."""
+    monkeypatch.setitem(sys.modules, "timm.scheduler", ModuleType("timm.scheduler"))
+    registry = StateRegistry()
+    registry.declare_optimizer(torch.optim.SGD([{"params": [torch.ones(1)], "initial_lr": 0.1}]))
+    registry.register("user", lambda _: None, lambda: saved)
+    registry.save()
+    assert ("the learning rate follows a schedule" in caplog.text) == (not saved)
 
 
 def test_a_scheduler_missing_from_the_state_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:

@@ -59,6 +59,7 @@ def check_absence(base: Run, run: Run) -> Iterator[Finding]:
     if len(victim) < len(before) + 2 and not first.has_loader:
         text = "the replica has returned too late to show whether it repeats its batches; use more steps"
         yield Finding(Verdict.INCONCLUSIVE, text)
+    yield from _fixed_queue(usual)
     if survivor_has_ended(run):
         yield from _idle_writer(base, run)
         yield from _abandoned_logs(base, run)
@@ -69,23 +70,41 @@ def check_absence(base: Run, run: Run) -> Iterator[Finding]:
         yield Finding(Verdict.INCONCLUSIVE, "the job has not ended with a survivor as the writer")
 
 
+def _fixed_queue(usual: list[Update]) -> Iterator[Finding]:
+    """Name a queue that advances by whole global batches. It may have survived one absence by chance."""
+    writes = [update for update in usual if update.queue_places]
+    sizes = {update.num_gathered for update in writes}
+    advances = len({max(update.queue_places) for update in writes}) > 1
+    if advances and len(sizes) == 1:
+        rows = sizes.pop()
+        if all(place % rows == 0 for update in writes for place in update.queue_places):
+            text = (
+                f"a queue is written in slices of {rows} gathered rows, so a smaller step can make one cross "
+                f"its end; if the script handles that, check with a short queue that {rows} does not divide"
+            )
+            yield Finding(Verdict.INCONCLUSIVE, text, advice.QUEUE)
+
+
 def _idle_writer(base: Run, run: Run) -> Iterator[Finding]:
     """Check that the survivor has taken over the writer's files.
 
     A model that is saved whenever it has improved proves nothing, but a log or a final model does.
     """
     updates = base.of_process(0)
+    # A file that every replica writes, such as Hydra's log, says nothing about the writer.
+    common = _touched(base.with_end(base.plan.ranks)).keys()
     written = files_of(base, 0, since=1)
+    written = {path: keeps for path, keeps in written.items() if _VARYING.sub("#", path) not in common}
     # The names of a script's best models may differ in their numbers.
     earlier = {NUMBER.sub("", path) for update in updates for path in update.written}
     has_final = any(NUMBER.sub("", path) not in earlier for path in written)
-    if (
-        written
-        and (has_final or _asks_once(base) or any(written.values()))
-        and not _touched(run.with_end(base.plan.ranks)[1:])
-    ):
+    survivor = run.with_end(base.plan.ranks)[1:]
+    has_written = _touched(survivor).keys() - common
+    if written and (has_final or _asks_once(base) or any(written.values())) and not has_written:
         text = f"the survivor has become the writer, but has written no file such as {min(written)}"
         yield Finding(Verdict.FAILED, text, advice.ASK)
+    if any(one.num_saves for one in updates[1:]) and not any(one.num_saves for one in survivor):
+        yield Finding(Verdict.NOT_COMPARED, "the saves of a new writer, because it has made none")
 
 
 def _asks_once(base: Run) -> bool:

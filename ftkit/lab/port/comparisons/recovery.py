@@ -12,7 +12,6 @@ from ftkit.lab.port import advice
 from ftkit.lab.port.comparisons.common import (
     GROSS,
     LATER,
-    NUMBER,
     SOON,
     STATISTICS,
     compare_lengths,
@@ -183,7 +182,7 @@ def _missing_files(base: Run, run: Run, repeated: Run, fault: int) -> Iterator[F
         renumbered = re.compile("^" + re.sub(r"\d+", r"\\d+", re.escape(folder)) + "/")
         missing -= {folder + path[same.end() - 1 :] for path in found if (same := renumbered.match(path))}
     if missing:
-        fix = advice.COUNTER if any(NUMBER.search(path) for path in missing) else ""
+        fix = advice.COUNTER if any(re.search(r"\d", path) for path in missing) else ""
         yield Finding(Verdict.FAILED, f"the resumed job has not written {listed(missing)}", fix)
 
 
@@ -198,6 +197,12 @@ def _may_be_noise(name: str, usual: Value, value: Value, update: Update) -> bool
 def _is_uncounted(update: Update) -> bool:
     """Return whether a script has a loop of its own that the job does not count."""
     return not update.is_counted and update.framework not in TRAINERS
+
+
+def _has_constant_value(base: Run) -> bool:
+    """Return whether a value in a registered dict never changes, as in one that the script has replaced."""
+    counts = Counter(name for name, _ in {item for one in base.of_process(0) for item in one.own.items()})
+    return any(count == 1 for name, count in counts.items() if name not in (SAVES, UNREGISTERED))
 
 
 def _cause(base: Run, name: str, usual: Update, update: Update, in_survivor: bool, is_private: bool) -> str:
@@ -216,5 +221,6 @@ def _cause(base: Run, name: str, usual: Update, update: Update, in_survivor: boo
         (is_rate, advice.COUNTER),
         (name == SAVES, advice.BEST if saves_best else advice.COUNTER),
         (name == WEIGHTS and not any(".state." in one for one in update.state), advice.OPTIMIZER),
+        (_has_constant_value(base), advice.IN_PLACE),
     )
     return next((fix for applies, fix in causes if applies), advice.HIDDEN)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from statistics import fmean
 
 from ftkit.lab.port import advice
 from ftkit.lab.port.comparisons.common import (
@@ -25,6 +26,7 @@ from ftkit.lab.port.records import (
     BATCH,
     GRADIENTS,
     WEIGHTS,
+    Fingerprint,
     Run,
     Update,
 )
@@ -82,6 +84,8 @@ def _training(base: Run, reference: Run, repeated: Run) -> Iterator[Finding]:
                 errors = {name: error(usual.trained[name], value) for name, value in update.trained.items()}
             else:
                 errors = {WEIGHTS: _error_of_change(reference, usual, update)}
+                if errors[WEIGHTS] < GROSS:  # Adam turns the rounding error of a zero gradient into a step.
+                    errors[WEIGHTS] = min(errors[WEIGHTS], _error_of_mean(pairs))
             for name, found in errors.items():
                 value = update.trained[name]
                 num_rounded += name == leading and 0 < found < _ROUNDING / 100
@@ -97,11 +101,12 @@ def _training(base: Run, reference: Run, repeated: Run) -> Iterator[Finding]:
     fix = advice.SIZE if base.updates[0, 0].has_loader else advice.LOADER
     yield from compare_lengths(reference, base, fix, verdict)
     if not has_gradients:
-        yield Finding(Verdict.NOT_COMPARED, "the gradients of the reference, whose optimizer averages them")
+        text = f"differences below {percent(GROSS)} in the updates from equal gradients"
+        yield Finding(Verdict.NOT_COMPARED, f"{text}, because the reference's optimizer averages them")
     if noise.too_large & {BATCH, GRADIENTS} or worst > LIMIT:
         yield Finding(Verdict.INCONCLUSIVE, "the gradients vary too much between two undisturbed runs")
     elif is_comparable and not reference.error:
-        results = ", gradients and weights" if has_gradients else " and changes of the weights"
+        results = ", gradients and weights" if has_gradients else " and gradients or changes of the weights"
         text = f"reference: the rates, batches, random streams{results}, within {percent(worst)}"
         yield Finding(Verdict.COMPARED, text)
 
@@ -126,6 +131,12 @@ def _error_of_change(reference: Run, usual: Update, update: Update) -> float:
         return error(theirs, ours)
     change = max(distance(first.trained[WEIGHTS], theirs), _LEAST_CHANGE * size(theirs))
     return distance(theirs, ours) / (change or 1)
+
+
+def _error_of_mean(pairs: list[tuple[Update, Update]]) -> float:
+    """Return the error of the port's gradient against the mean of the reference's. Sketches are linear."""
+    mean = map(fmean, zip(*(usual.incoming for _, usual in pairs), strict=False))
+    return error(Fingerprint("reference", tuple(mean)), Fingerprint("port", pairs[0][0].incoming))
 
 
 def _evaluation(base: Run, reference: Run) -> Iterator[Finding]:
@@ -163,7 +174,8 @@ def _other_gradient(
     text = difference(name, theirs, ours)
     if update.index == 0 and error(usual.trained[WEIGHTS], update.trained[WEIGHTS]) > 5 * GROSS:
         yield failure(update, "the initial weights differ", advice.MODEL_SEED)
-    yield from lost_average(base, update, text, noise)
+    if name == GRADIENTS:
+        yield from lost_average(base, update, text, noise)
     is_multiple = abs(size(ours) - size(theirs)) > 0.9999 * distance(ours, theirs)
     if is_multiple and name == GRADIENTS and update.index == 0:
         yield failure(

@@ -40,8 +40,14 @@ def check_alone(base: Run) -> Iterator[Finding]:
         is_shared = not differs
         if one.num_plateau_steps and one.state and not any("num_bad_epochs" in name for name in one.state):
             yield failure(one, "a ReduceLROnPlateau is not in the state", advice.SCHEDULER)
+        # A scale first grows after 2,000 steps, so no run of the check may show that it was lost.
+        if one.has_plain_scaler and one.state and not any("_growth_tracker" in name for name in one.state):
+            yield failure(one, "a GradScaler is not in the state", advice.SCALER)
     if own := (_changed(first) - _changed(second)) & private_values(base):
         yield Finding(Verdict.FAILED, f"only the writer changes {listed(own)}", advice.ALL_CHANGE)
+    # The job heals such a replica in every run alike, so no comparison shows it.
+    if diverged := [update for update in (*first, *second) if update.has_diverged]:
+        yield failure(diverged[0], "the replicas' rates or weights differ without a fault", advice.ALIKE)
     if first[0].has_loader and not base.plan.has_reference:
         yield from shared_samples(base)
     if not base.has_ended:
