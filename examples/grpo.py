@@ -4,6 +4,10 @@ ftkit launch --groups 2 -- examples/grpo.py
 
 The task is to answer a digit with the next digit. Each round samples answers from the policy, and then
 makes several updates on them. docs/loops.md explains the loop.
+
+If a round is too long to repeat, use `manager.epochs(ROUNDS)` around `manager.steps((number + 1) * UPDATES)`.
+A replica can then join before any update, so sample from a frozen copy in `state`, and refresh that copy only
+if `manager.current_step() == number * UPDATES`.
 """
 
 import torch

@@ -12,6 +12,8 @@ may still be divided by hand, so the ranks count as copies only if two of these 
 * The model is wrapped in ftkit's DDP, LocalSGD or DiLoCo.
 
 `RankCheck` warns if the remaining cases train apart.
+It also warns if the ranks seem to repeat each other's samples. `ftkit.prepare` takes the ranks for copies, so
+a script that divides plain tensors by hand cannot pass its model to it.
 """
 
 from __future__ import annotations
