@@ -32,6 +32,12 @@ LEAVE_S = 1.0
 The delay lets the other members continue without losing a step.
 """
 
+ITERATION_S = 10.0
+"""The seconds for which a leaving member keeps training to complete an iteration with several updates.
+
+A resume begins at the top of the loop, so it skips the updates that the last checkpoint's iteration lacks.
+"""
+
 ALL_LEAVE = 1 << 60
 """A special quorum id with which a replica announces that it wants to leave the job.
 
@@ -386,10 +392,12 @@ class Rank:
         """Return whether a replica group that wants to leave should stop waiting and go.
 
         The group normally keeps training until the other replicas have a quorum without it. It waits for at
-        most `LEAVE_S` seconds. The only member of a quorum does not wait at all.
+        most `LEAVE_S` seconds. The only member of a quorum waits only for the end of its iteration.
         """
         if not self.leaving or self.quorum is None:
             return False
+        if self.loop.place:
+            return now >= self._leaving_since + ITERATION_S
         return len(self.quorum.members) == 1 or now >= self._leaving_since + LEAVE_S
 
     def leave_quorum(self, why: str) -> None:
@@ -736,7 +744,8 @@ class Rank:
         self._next = None if self.loop.place or self._cannot_serve else ready
         whole = ok and not self.error and self.version >= FRESH  # I5
         whole = whole and self.quorum.finished_at is None  # I11
-        following = self._next.id if self._next is not None else ALL_LEAVE if self.leaving else self.quorum.id
+        leaves = self.leaving and not self.loop.place
+        following = self._next.id if self._next is not None else ALL_LEAVE if leaves else self.quorum.id
         step = self.version.step
         return ballot(
             ok=whole, next=following, quorum_id=self.quorum.id, step=step, digest=digest, taken=taken

@@ -6,7 +6,7 @@ import pytest
 
 from ftkit.core.iteration import Iteration
 from ftkit.core.model import BROKEN, FRESH, Quorum, QuorumMember, Version
-from ftkit.core.rank import ALL_LEAVE, LEAVE_S, SERVES_AGAIN, Phase, Rank
+from ftkit.core.rank import ALL_LEAVE, ITERATION_S, LEAVE_S, SERVES_AGAIN, Phase, Rank
 
 MINE = Version(6, 99)
 
@@ -120,6 +120,20 @@ def test_a_leaving_member_waits_briefly_for_a_quorum_without_it() -> None:
     assert go_on(rank, 10.0) is Phase.READY
     assert go_on(rank, 10.0 + LEAVE_S) is Phase.LEAVING
     assert not rank.planned
+
+
+def test_a_leaving_member_completes_an_iteration_with_several_updates_unless_that_takes_long() -> None:
+    """The last checkpoint of a preempted GAN would otherwise hold the critic's update alone."""
+    rank = ready()
+    rank.begin()
+    rank.leave("SIGTERM", 10.0)
+    rank.loop.end(1)
+    assert ALL_LEAVE not in rank.ballot(ok=True, ready=None)
+    assert not rank.leaves_now(10.0 + LEAVE_S)
+    assert rank.leaves_now(10.0 + ITERATION_S)
+    rank.loop.end(0)
+    assert ALL_LEAVE in rank.ballot(ok=True, ready=None)
+    assert rank.leaves_now(10.0 + LEAVE_S)
 
 
 @pytest.mark.parametrize("switch", [False, True])
