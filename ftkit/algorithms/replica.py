@@ -409,6 +409,8 @@ class Replica:
             own = self._model.ignored_tensors()
             own += [] if self._options.syncs_initial_buffers else self.buffers.tensors()
             self._initial = [(tensor, tensor.detach().clone()) for tensor in own]
+        if state_of(self._manager).received and (loaded := self._passes.received_for(self)):
+            return loaded  # A replica may serve a state that it has just loaded, before `_healed` runs.
         return {"buffers": self.buffers.state_dict(), "written": self._writes.state_dict()}
 
     def _healed(self) -> None:
