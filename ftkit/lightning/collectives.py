@@ -27,7 +27,9 @@ class Collectives(Sections):
 
         For example, the value is None before the first step, during the sanity check, and after an interrupt.
         """
-        if self.manager is None or not self.joined or self._is_outdated:
+        if self.manager is None or not self.joined or self._shared.script.is_alone:
+            return None
+        if adapter_interface(self.manager).is_left_out(on_all_ranks=True):
             return None
         trainer = self.lightning_module.trainer
         return None if trainer.sanity_checking or trainer.interrupted else self.manager

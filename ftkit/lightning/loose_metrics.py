@@ -79,7 +79,8 @@ class _Job:
     def gather(self, tensor: torch.Tensor, group: Any = None) -> list[torch.Tensor]:
         """Return a metric's state from each process."""
         manager = self._prepared.manager
-        return [tensor] if adapter_interface(manager).is_left_out() else gather(manager, tensor)
+        is_alone = adapter_interface(manager).is_left_out(on_all_ranks=True)
+        return [tensor] if is_alone else gather(manager, tensor)
 
 
 def connect_metrics(prepared: Prepared) -> None:

@@ -59,14 +59,19 @@ class Standing:
         index = self.participating_rank() * copies + self._step.quorums.settings.group_rank % copies
         return index, self._step.num_copies()
 
-    def is_left_out(self) -> bool:
+    def is_left_out(self, *, on_all_ranks: bool = False) -> bool:
         """Return whether the peers have continued without this replica group.
 
         That happens while a group is suspended, is cut off from the network, or rehearses. The group's state,
         or the script's epoch, is then out of date. The group heals before its next step.
+
+        Several ranks learn of an exclusion at different times. With `on_all_ranks`, the answer holds only
+        what they all know, so it may decide about a collective. `ask_survivors` then finds the exclusion.
         """
         if not self._step.rank.role.may_decide:
             return True
+        if on_all_ranks and self._step.quorums.settings.group_world_size > 1:
+            return False
         if self.quorum_id:
             self._step.quorums.mailbox.catch_up()
         return self._step.rank.left_out

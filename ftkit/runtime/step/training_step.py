@@ -435,9 +435,9 @@ class TrainingStep:
         self._is_behind |= self._owes_heal
         while not self._is_behind:
             answer = self.ask(question)
-            (failed,) = self._agree([int(answer is None)])
-            if not failed:
-                return answer
+            failed, stays_out = self._agree([int(answer is None), int(answer is None and self._stays_out())])
+            if not failed or stays_out:
+                return None if failed else answer
             self.rank.note_question(self._num_questions)
             try:
                 self._advance()
@@ -445,6 +445,13 @@ class TrainingStep:
                 self.rank.note_question(0)
             (self._is_behind,) = map(bool, self._agree([int(not self.rank.all_ask)]))
         return None
+
+    def _stays_out(self) -> bool:
+        """Return whether this group is left out, and heals only at its framework's next step."""
+        if not self.passes.has_framework or self._connections.group_votes is None:
+            return False
+        self._mailbox.catch_up()
+        return self.rank.left_out
 
     def _agree(self, numbers: list[int]) -> list[int]:
         """Return the elementwise maximum over the ranks of this group."""
