@@ -248,6 +248,9 @@ class Cursor(Feed):
             self._runtime.start_step()
             follows = bool(self.draws) and not self._voted
             start = self.ledger.head if loop is None else self.ledger.head.continued_by(loop)
+            if loop and self.stream.total is None and start.within == StreamPosition():
+                # A loader that is first used in a later epoch must not catch up on the earlier passes.
+                start = Place(0, StreamPosition(loop * self.stream.length), loop)
             if not start.within.ended(self.stream.total):
                 return self._draw_at(start)
             if follows:

@@ -217,6 +217,15 @@ def test_a_script_with_its_own_checkpoint_names_its_first_epoch_and_step(script:
     assert [*manager.epochs(4, start=2)] == [2, 3]
 
 
+@pytest.mark.parametrize("start", [0, 2])
+def test_ftkits_loader_makes_one_pass_in_the_epoch_in_which_it_is_first_used(script: Any, start: int) -> None:
+    """That epoch is a later one after the script's own resume, and in the second phase of a training."""
+    manager, model, optimizer = script[0], *ftkit.prepare(*script)
+    first, second = (ftkit.DataLoader(manager, DATA, 2, name=name) for name in ("first", "second"))
+    for epoch in manager.epochs(4, start=start):
+        assert sorted(run(model, optimizer, first if epoch < 2 else second)) == DATA.flatten().tolist()
+
+
 def test_steps_without_an_update_raise_an_error_instead_of_looping_forever(script: Any) -> None:
     with pytest.raises(FtkitError, match="inner loop"):
         [*script[0].steps(5)]
