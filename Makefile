@@ -11,7 +11,7 @@
 #   make docs    build the manual and the API reference into build/site
 #   make chaos   inject each fault into 2 and 5 groups, then etcd faults, partitions and a random plan; verify the logs
 #   make soak    inject a fault every few seconds for MINUTES=30, chosen by SEED
-#   make generated  compare 2,000 generated scripts with plain torch, and score the port check; takes hours
+#   make generated  compare all pairs of features and 2,000 seeds with plain torch, and score the port check; takes hours
 #   make benchmarks  measure everything on an idle machine, and rewrite the tables of docs/benchmarks.md
 #   make newest  run the check with the newest release of every dependency, in a separate environment
 #   make emulated run the GPU tests on an emulated device; downloads the CUDA build of TORCH=2.15.0 (gigabytes)
@@ -92,6 +92,7 @@ soak: $(STAMP)
 	@$(BIN)/python scripts/chaos.py --default-settings --audit --groups 3 --seconds $$(($(MINUTES) * 60)) --seed $(SEED) $(ARGS)
 
 generated: $(STAMP)
+	@$(BIN)/python scripts/generate.py --pairs $(ARGS)
 	@$(BIN)/python scripts/generate.py --seeds 2000 --start $(SEED) --shrink $(ARGS)
 	@$(BIN)/python scripts/wrong_ports.py
 

@@ -1,5 +1,7 @@
 """Generate training scripts, run each through a plan of faults, and compare it with plain torch.
 
+python scripts/generate.py --pairs
+python scripts/generate.py --pairs --row 17 --shrink
 python scripts/generate.py --seeds 200 --start 0
 python scripts/generate.py --seed 17 --show
 python scripts/generate.py --seed 17 --shrink
@@ -10,7 +12,9 @@ from __future__ import annotations
 
 import argparse
 import ast
+import contextlib
 import itertools
+import json
 import shutil
 import sys
 import tempfile
@@ -24,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.launcher.guardian import die_with_parent
-from tests.generated import render
+from tests.generated import pairs, render
 from tests.generated.judge import Verdict, judge
 from tests.generated.shrink import shrink
 from tests.generated.spec import FRONTS, Fault, Spec, draw, objection
@@ -54,8 +58,13 @@ def read_spec(text: str) -> Spec:
 def main() -> int:
     """Parse the command line and run."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--pairs", action="store_true", help="run each pair of features instead of seeds")
+    parser.add_argument("--row", type=int, nargs="+", default=[], help="run these rows of --pairs only")
+    parser.add_argument(
+        "--journal", type=Path, help="keep the verdicts in this file, and skip the scripts that have passed"
+    )
     parser.add_argument("--seeds", type=int, default=100, help="how many seeds to run")
-    parser.add_argument("--start", type=int, default=0, help="the first seed")
+    parser.add_argument("--start", type=int, default=0, help="the first seed, or the seed of --pairs")
     parser.add_argument("--seed", type=int, nargs="+", default=[], help="run these seeds only")
     parser.add_argument("--spec", type=read_spec, nargs="+", default=[], help="run these specs only")
     parser.add_argument("--front", choices=FRONTS, nargs="+", default=FRONTS, help="skip other front ends")
@@ -67,6 +76,9 @@ def main() -> int:
     arguments = parser.parse_args()
     seeds = range(arguments.start, arguments.start + arguments.seeds)
     specs = {f"seed-{seed}": draw(seed) for seed in arguments.seed or (() if arguments.spec else seeds)}
+    if arguments.pairs:
+        rows = enumerate(pairs.array(arguments.start))
+        specs = {f"row-{number}": spec for number, spec in rows if number in (arguments.row or [number])}
     specs |= {f"spec-{number}": spec for number, spec in enumerate(arguments.spec)}
     specs = {name: spec for name, spec in specs.items() if spec.front in arguments.front}
     if arguments.show:
@@ -87,6 +99,7 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
     deadline = time.monotonic() + arguments.seconds
     counts: Counter[str] = Counter()
     tries = itertools.count()
+    verdicts = read_journal(arguments.journal)
 
     def run(spec: Spec, name: str) -> tuple[Verdict, Path]:
         folder = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=output))
@@ -95,6 +108,8 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
         except Exception as error:  # One unforeseen record must not end a run of hours.
             traceback.print_exc()
             verdict = Verdict("failed", f"judge: {error!r}")
+        if verdict.outcome == "refused" and not pairs.refused_pair(spec, verdict):
+            verdict = Verdict("failed", f"refusal: {verdict.reason}")
         if verdict.outcome != "failed":
             shutil.rmtree(folder, ignore_errors=True)
         return verdict, folder
@@ -114,10 +129,14 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
         print(f"{name} shrunk: {describe(spec, *smallest)}", flush=True)
 
     def try_spec(name: str) -> None:
-        if time.monotonic() > deadline:
-            return
         spec, begun = specs[name], time.monotonic()
+        if begun > deadline or spec in verdicts:
+            return
         verdict, folder = run(spec, name)
+        verdicts[spec] = verdict
+        if arguments.journal:
+            with arguments.journal.open("a") as file:
+                file.write(json.dumps({"spec": repr(spec), **vars(verdict)}) + "\n")
         outcome = verdict.outcome
         counts.update([outcome] + ["faults"] * len(verdict.struck) + ["default"] * spec.has_default_settings)
         text = describe(spec, verdict, folder) if verdict.reason else f"{len(verdict.struck)} faults"
@@ -125,14 +144,33 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
         if outcome == "failed" and arguments.shrink:
             reduce(spec, name, verdict, folder)
 
+    wants_all_pairs = arguments.pairs and not arguments.row and set(arguments.front) == set(FRONTS)
     with ThreadPoolExecutor(arguments.workers) as pool:
         list(pool.map(try_spec, specs))
+        # A job may end before a fault, so further rows get the pairs that have not counted.
+        for attempt in range(1, 4) if wants_all_pairs and not counts["failed"] else ():
+            rows = pairs.cover(pairs.missing(verdicts), arguments.start + attempt)
+            specs = {f"extra-{attempt}-{number}": spec for number, spec in enumerate(rows)}
+            list(pool.map(try_spec, specs))
     faults, default = counts.pop("faults", 0), counts.pop("default", 0)
     outcomes = ", ".join(f"{count} {outcome}" for outcome, count in sorted(counts.items()))
     print(f"{counts.total()} scripts, {default} with default settings, {faults} faults: {outcomes}")
     if not any(output.iterdir()) and not arguments.output:
         output.rmdir()
-    return int(counts["failed"] > 0)
+    if wants_all_pairs:
+        print(*pairs.report(verdicts), sep="\n")
+    return int(counts["failed"] > 0 or bool(wants_all_pairs and pairs.missing(verdicts)))
+
+
+def read_journal(path: Path | None) -> dict[Spec, Verdict]:
+    """Return the verdicts of an interrupted run, apart from its failures."""
+    lines = path.read_text().splitlines() if path and path.exists() else []
+    verdicts = {}
+    for found in map(json.loads, lines):
+        with contextlib.suppress(argparse.ArgumentTypeError):  # The generator may have changed since.
+            spec = read_spec(found.pop("spec"))
+            verdicts[spec] = Verdict(**found)
+    return {spec: verdict for spec, verdict in verdicts.items() if verdict.outcome != "failed"}
 
 
 def describe(spec: Spec, verdict: Verdict, folder: Path) -> str:

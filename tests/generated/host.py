@@ -1,7 +1,8 @@
 """Run a generated script unchanged in this process, record its steps, and inject the planned faults.
 
 The script knows nothing of this module. The records come from torch's global hooks and the manager's public
-hooks, and a fault may strike before any line of the script.
+hooks, and a fault may strike before any line of the script. Local training has no hooks for its rounds, so
+`LocalReplica` wraps three private methods.
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ from pathlib import Path
 import numpy as np
 import torch
 import torch.distributed as dist
+from torch.distributed.tensor import DTensor
 from torch.nn.modules.module import register_module_forward_hook
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from tests.generated.spec import Fault
+from tests.generated.spec import Fault, Spec
 
 
 class Host:
@@ -30,23 +32,33 @@ class Host:
 
     def __init__(self, order: dict) -> None:
         self.order = order
+        self.spec = Spec(**order["spec"] | {"faults": [Fault(**fault) for fault in order["spec"]["faults"]]})
         self.script: dict = {"__name__": "__main__"}
         """The script's global variables."""
         self.batches: list[list[int]] = []
         """The samples whose gradients the model holds."""
+        self.fillers: list[bool] = []
+        """Which of those batches have got no gradient."""
         self.update: dict = {}
 
     def run(self) -> None:
         register_module_forward_hook(self._after_forward)
-        register_optimizer_step_post_hook(self.on_update)
+        register_optimizer_step_post_hook(self._after_step)
         # Each process starts with other random numbers, as it does without a seed, but a failure repeats.
         for seed in (torch.manual_seed, random.seed, np.random.seed):
             seed(self.order["seed"])
         torch.set_default_dtype(torch.float64)
         path = str(Path(self.order["script"]).resolve())
         exec(compile(Path(path).read_text(), path, "exec", dont_inherit=True), self.script)
-        found = {name: self.script.get(name, {}) for name in ("net", "ema", "stats")}
+        found = {name: self.script.get(name, {}) for name in ("ema", "stats", "smoothing", "scaler")}
+        found["net"] = {name: self.part_of(value) for name, value in self.script["net"].state_dict().items()}
         self.note("end", values=dict(_flatten(found, "")))
+
+    def part_of(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return what this rank holds of a tensor in the ported script."""
+        if isinstance(tensor, DTensor):
+            return tensor.to_local()
+        return tensor.chunk(self.spec.ranks)[self.order["rank"]] if self.spec.shards else tensor
 
     def note(self, kind: str, **what: object) -> None:
         with Path(f"{self.order['name']}.jsonl").open("a") as file:
@@ -55,17 +67,29 @@ class Host:
     def _after_forward(self, module: torch.nn.Module, inputs: tuple, output: torch.Tensor) -> None:
         if module is getattr(self.script.get("net"), "first", None) and output.requires_grad:
             rows = torch.cdist(inputs[0], self.script["features"]).argmin(1).tolist()
-            output.register_hook(lambda _: self.on_backward(module.weight.grad, rows))
+            output.register_hook(lambda gradient: self.on_backward(rows, is_filler=not gradient.any()))
 
-    def on_backward(self, gradient: torch.Tensor | None, rows: list[int]) -> None:
-        self.batches = [*(self.batches if gradient is not None and gradient.any() else []), rows]
+    def on_backward(self, rows: list[int], *, is_filler: bool) -> None:
+        gradient = self.script["net"].first.weight.grad
+        is_hidden = (self.spec.shards or self.spec.loader == "lanes") and self.spec.accumulate > 1
+        if not is_hidden and (gradient is None or not gradient.any()):
+            self.forget_batches()
+        self.batches.append(rows)
+        self.fillers.append(is_filler)
 
-    def on_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        self.update = {
-            "rate": optimizer.param_groups[0]["lr"],
-            "weights": sum(weight.norm().item() for weight in self.script["net"].parameters()),
-            "usage": [*self.script.get("usage", ())],
-        }
+    def forget_batches(self) -> None:
+        self.batches, self.fillers = [], []
+
+    def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if not _is_second(optimizer):
+            self.update = {"rate": optimizer.param_groups[0]["lr"], "usage": [*self.script.get("usage", ())]}
+        if _is_second(optimizer) or self.spec.second_optimizer == "none":
+            weights = map(self.part_of, self.script["net"].parameters())
+            self.update["weights"] = sum(weight.norm().item() for weight in weights)
+            self.on_update(optimizer)
+
+    def on_update(self, optimizer: torch.optim.Optimizer) -> None:
+        """Act after the last update of a step. Optimizers that take turns count as one step here."""
 
 
 class Oracle(Host):
@@ -76,22 +100,35 @@ class Oracle(Host):
         self._step = 0
         self._groups: list[object] = []
         self._planned_rate = None
+        self._batches_before = 0
         register_optimizer_step_pre_hook(self._impose_rate)
 
-    def on_backward(self, gradient: torch.Tensor | None, rows: list[int]) -> None:
-        super().on_backward(gradient, rows)
+    def _weigh(self, gradient: torch.Tensor) -> torch.Tensor:
+        return gradient * self._factor
+
+    def _after_forward(self, module: torch.nn.Module, inputs: tuple, output: torch.Tensor) -> None:
+        super()._after_forward(module, inputs, output)
+        if self.order["factors"] and module is self.script.get("net") and torch.is_grad_enabled():
+            for weight in () if self._groups else module.parameters():
+                weight.register_hook(self._weigh)
+            micro = len(self.batches) if self.spec.accumulate > 1 else 0
+            self._factor = self.order["factors"][self._batches_before + micro]
+
+    def on_backward(self, rows: list[int], *, is_filler: bool) -> None:
+        super().on_backward(rows, is_filler=is_filler)
         # DDP's reducer can deadlock if it drops the last reference to a group that the script has destroyed.
         self._groups.append(dist.group.WORLD)
 
     def _impose_rate(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        if self._step < len(self.order["rates"]):
+        if self._step < len(self.order["rates"]) and not _is_second(optimizer):
             self._planned_rate = optimizer.param_groups[0]["lr"]
             optimizer.param_groups[0]["lr"] = self.order["rates"][self._step]
 
-    def on_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        super().on_update(optimizer)
+    def on_update(self, optimizer: torch.optim.Optimizer) -> None:
         self.note("update", batches=self.batches, planned_rate=self._planned_rate, **self.update)
         self._step += 1
+        self._batches_before += len(self.batches)
+        self.forget_batches()
 
 
 class Replica(Host):
@@ -99,10 +136,10 @@ class Replica(Host):
 
     def __init__(self, order: dict) -> None:
         super().__init__(order)
-        self._faults = [Fault(**fault) for fault in order["faults"]]
+        self._faults = self.spec.faults
         self._armed: int | None = None
         """The number of the fault that this process is about to suffer."""
-        self._delay = self._steps_alone = 0
+        self._delay = self._steps_alone = self._done = 0
 
     def run(self) -> None:
         import ftkit
@@ -112,12 +149,16 @@ class Replica(Host):
         def create_and_observe(manager: ftkit.Manager, *arguments: object, **settings: object) -> None:
             create(manager, *arguments, **settings)
             self._manager = manager
-            manager.on_vote(self._on_vote)
-            manager.on_commit(self._on_commit)
+            self.observe()
             Path(f"ready-{self.order['after']}").touch()
 
         ftkit.Manager.__init__ = create_and_observe
         super().run()
+
+    def observe(self) -> None:
+        self._manager.on_vote(self._on_vote)
+        self._manager.on_commit(self._on_commit)
+        self._manager.on_abort(self.forget_batches)
 
     def _arm(self, number: int) -> None:
         """Count the points from here on. Tracing slows all calls down, so it begins only now."""
@@ -133,29 +174,50 @@ class Replica(Host):
             self._pass(f"line {frame.f_lineno}", is_in_step=False)
         return self._trace
 
-    def on_backward(self, gradient: torch.Tensor | None, rows: list[int]) -> None:
-        super().on_backward(gradient, rows)
+    def on_backward(self, rows: list[int], *, is_filler: bool) -> None:
+        super().on_backward(rows, is_filler=is_filler)
         self._pass("the backward pass", is_in_step=True)
 
     def _on_vote(self) -> None:
         manager, script = self._manager, self.script
         if manager.is_participating():
             epoch = getattr(script.get("trainer"), "current_epoch", script.get("epoch"))
-            self.note("vote", step=manager.version.step, epoch=epoch, batches=self.batches)
+            self.note(
+                "vote", version=manager.version.step, epoch=epoch, batches=self.batches, fillers=self.fillers
+            )
         self._pass("the vote", is_in_step=True)
 
+    def on_update(self, optimizer: torch.optim.Optimizer) -> None:
+        """Count in the optimizer's state where the job's step includes undone updates, or starts again."""
+        if self.spec.second_optimizer == "turns" or (self.spec.own_resume and self.spec.front == "plain"):
+            state = optimizer.state[optimizer.param_groups[0]["params"][0]]
+            self.update["done"] = state["updates"] = state.get("updates", 0) + 1
+
     def _on_commit(self) -> None:
+        if "weights" not in self.update:  # The second optimizer's turn follows.
+            return
+        self.forget_batches()
         if not self._manager.is_participating():
             return
-        done, members = self._manager.version.step, self._manager.members()
-        self.note("commit", step=done - 1, members=members, **self.update)
+        version, members = self._manager.version.step, self._manager.members()
+        done = self.update.get("done", version)
+        self.note("commit", step=done - 1, version=version - 1, members=members, **self.update)
+        self.follow_plan(done, members)
+
+    def follow_plan(self, done: int, members: tuple[str, ...]) -> None:
+        """Prepare the next fault, or wait for the end of the last one."""
+        self._done = done
         number = len([*Path().glob("struck-*")])
-        if len(members) < self.order["replicas"]:
+        if self.spec.snapshots:  # A snapshot must be able to finish between two faults.
+            time.sleep(0.04)
+        if len(members) < self.spec.replicas:
             self._await_victim(number - 1)
+        elif self.spec.notices and number and not Path(f"back-{number - 1}").exists():
+            time.sleep(0.25)  # The job must outlast the notice.
         elif number < len(self._faults) and self._armed is None:
             self._steps_alone = 0
             fault, back = self._faults[number], Path(f"back-{number - 1}")
-            is_victim = fault.victim == self.order["replica"] and self.order["is_last_rank"]
+            is_victim = fault.victim == self.order["replica"] and self.order["rank"] == self.spec.ranks - 1
             has_recovered = not number or (back.exists() and done >= _struck_at(number - 1) + 2)
             if is_victim and has_recovered and done >= fault.step:
                 self._arm(number)
@@ -178,8 +240,8 @@ class Replica(Host):
             return
         self._armed = None
         sys.settrace(None)
-        self.note("fault", number=number, place=place, step=self._manager.version.step)
-        Path("striking").write_text(str(self._manager.version.step))
+        self.note("fault", number=number, place=place, step=self._done)
+        Path("striking").write_text(str(self._done))
         Path("striking").rename(f"struck-{number}")
         if fault.kind == "error":
             self._manager.report_error(RuntimeError("a planned fault"))
@@ -188,6 +250,48 @@ class Replica(Host):
             os.kill(os.getpid(), signal.SIGKILL)
         else:
             _wait(Path(f"signalled-{number}").exists)
+
+
+class LocalReplica(Replica):
+    """One rank in local training. It records its inner steps and its part in the rounds for `rounds.py`."""
+
+    def observe(self) -> None:
+        from ftkit import DiLoCo
+
+        for kind in ("offer", "merge", "adopt"):
+            setattr(DiLoCo, f"_{kind}", self._recorded(kind, getattr(DiLoCo, f"_{kind}")))
+
+    def _recorded(self, kind: str, method: Callable) -> Callable:
+        def call(local) -> None:
+            if kind == "offer":  # The peers may merge it before this call returns.
+                self.note(kind, round=local.last_round.number + 1)
+                return method(local)
+            method(local)
+            place = local.last_round
+            found = {"round": place.number, "members": place.members, "inner_steps": place.inner_steps}
+            return self.note(kind, weights=self._weights(), since=local._round.since, **found)
+
+        return call
+
+    def _weights(self) -> list[float]:
+        return torch.cat([self.part_of(one).flatten() for one in self.script["net"].parameters()]).tolist()
+
+    def on_update(self, optimizer: torch.optim.Optimizer) -> None:
+        place = self.script["local"].last_round
+        self.follow_plan(place.inner_steps, place.members)
+
+    def run(self) -> None:
+        register_optimizer_step_pre_hook(self._before_step)
+        super().run()
+
+    def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if not _is_second(optimizer):
+            self.note("step", batches=self.batches)
+            self.forget_batches()
+
+
+def _is_second(optimizer: torch.optim.Optimizer) -> bool:
+    return isinstance(optimizer, torch.optim.Adamax)
 
 
 def _struck_at(number: int) -> int:
@@ -201,7 +305,7 @@ def _wait(condition: Callable[[], bool]) -> None:
 
 def _flatten(value: object, name: str):
     """Yield the name, and the type and the content, of each tensor, number and text."""
-    if isinstance(value, torch.nn.Module):
+    if hasattr(value, "state_dict"):
         value = value.state_dict()
     if isinstance(value, dict | list | tuple):
         for key, part in value.items() if isinstance(value, dict) else enumerate(value):
@@ -212,7 +316,14 @@ def _flatten(value: object, name: str):
         yield name, (type(value).__name__, [value])
 
 
+def main() -> None:
+    order = json.loads(sys.argv[1])
+    os.chdir(order["folder"])
+    # gloo's I/O thread spins if it preempts the script, which wastes most of a busy machine's time.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    kind = Replica if order["spec"]["local"] == "none" else LocalReplica
+    (kind if "replica" in order else Oracle)(order).run()
+
+
 if __name__ == "__main__":
-    _order = json.loads(sys.argv[1])
-    os.chdir(_order["folder"])
-    (Replica if "faults" in _order else Oracle)(_order).run()
+    main()

@@ -5,7 +5,10 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
+import subprocess
+import sys
 import threading
 import time
 import uuid
@@ -13,13 +16,22 @@ import zlib
 from dataclasses import asdict
 from pathlib import Path
 
+from ftkit.core.notice import EXIT_S
 from ftkit.etcd.ports import free_port
+from ftkit.launcher.guardian import die_with_parent
 from tests.generated.spec import JOINS, Spec
 from tests.runtime import warm
 
 PATIENCE_S = float(os.environ.get("GENERATED_PATIENCE", 100))
 """A job hangs if none of its processes records anything for this long."""
-_OWN = ("tests.generated.host",)
+_OWN = (
+    "tests.generated.host",
+    "torchdata.stateful_dataloader",
+    "torch.distributed.checkpoint.state_dict",
+    "ftkit.local.local_sgd",
+    "ftkit.runtime.checkpoints.checkpointer",
+    "fsspec.implementations.local",
+)
 _LIGHTNING = (*_OWN, "lightning", "ftkit.lightning.strategy", "ftkit.lightning.fabric")
 _HUGGING_FACE = (*_OWN, "transformers.trainer", "ftkit.accelerate", "ftkit.transformers")
 IMPORTS = {
@@ -47,11 +59,22 @@ class Process:
     def __init__(self, spec: Spec, folder: Path, env: dict[str, object], **order: object) -> None:
         self.order, self._path = order, folder / str(order["name"])
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("FTKIT_")}
+        inherited.pop("PYTHONDONTWRITEBYTECODE", None)  # The fork server must have the same variables.
         env = {"OMP_NUM_THREADS": 1, "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": 1} | env
-        words = [str(Path(__file__).with_name("host.py")), json.dumps(order | {"folder": str(folder)})]
+        words = [str(Path(__file__).with_name("host.py"))]
+        words.append(json.dumps(order | {"folder": str(folder), "spec": asdict(spec)}))
         log = self._path.with_suffix(".log")
-        with _starting:
-            self.child = warm.start(words, inherited | env, log, log, IMPORTS[spec.front])
+        with _starting, log.open("ab") as output:
+            self.child = warm.Child(
+                [sys.executable, *words],
+                loaded=IMPORTS[spec.front],
+                env=inherited | env,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,  # as under the launcher
+                preexec_fn=die_with_parent(),
+            )
 
     def log(self) -> str:
         return self._path.with_suffix(".log").read_text(errors="replace")
@@ -104,13 +127,17 @@ class _Processes:
 class Torchrun(_Processes):
     """The unported script, with as many ranks as all replicas have together."""
 
-    def run(self, seed: int, rates: list[float]) -> None:
-        """Run to the end. All ranks start from `seed`, and `rates` override the script's learning rates."""
+    def run(self, seed: int, rates: list[float], factors: list[list[float]]) -> None:
+        """Run to the end. All ranks start from `seed`, and `rates` override the script's learning rates.
+
+        `factors` are the weights of each rank's batches, which are 1 by default.
+        """
         size = self.spec.world
         env = {"WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size, "GROUP_RANK": 0, "TORCHELASTIC_RUN_ID": "oracle"}
         env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port()}
         for rank in range(size):
             order = {"name": f"rank{rank}", "script": "train.py", "seed": seed, "rates": rates}
+            order |= {"rank": rank % self.spec.ranks, "factors": factors and factors[rank]}
             own = env | {"RANK": rank, "LOCAL_RANK": rank}
             self.processes.append(Process(self.spec, self.folder, own, **order))
         while running := [process for process in self.processes if not process.notes("end")]:
@@ -136,6 +163,14 @@ class Job(_Processes):
             self._settings["MIN_REPLICAS"] = spec.replicas
         if spec.checkpoint_every:
             self._settings |= {"CHECKPOINT_DIR": "checkpoints", "CHECKPOINT_EVERY": spec.checkpoint_every}
+        if spec.snapshots:
+            self._settings |= {"CHECKPOINT_DIR": "checkpoints", "SNAPSHOT_INTERVAL": 0.02}
+        if spec.notices:
+            self._settings["SIGTERM_NOTICE"] = EXIT_S + 1
+        if spec.checks_gradients:
+            self._settings["CHECK_GRADIENTS"] = 1
+        if spec.transport != "http":
+            self._settings["TRANSPORT"] = spec.transport
         self._replicas = {index: self._start(index, after=-1) for index in range(spec.replicas)}
         number = 0
         while True:
@@ -152,6 +187,8 @@ class Job(_Processes):
     def _start(self, index: int, *, after: int) -> list[Process]:
         spec = self.spec
         own = self._settings | {"REPLICA_ID": f"trainer-{index}", "REPLICA_INDEX": index}
+        if spec.snapshots:
+            own["SNAPSHOT_DIR"] = self.folder / f"snapshots-{index}"
         env = {f"FTKIT_{name}": value for name, value in own.items()}
         if spec.ranks > 1:
             env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port()}
@@ -159,10 +196,12 @@ class Job(_Processes):
         for rank in range(spec.ranks):
             name = f"trainer-{index}-rank{rank}-process{len(self.processes)}"
             order = {"name": name, "script": "train.py", "seed": zlib.crc32(name.encode()), "after": after}
-            order |= {"replica": index, "replicas": spec.replicas, "rank": rank}
-            order |= {"is_last_rank": rank == spec.ranks - 1, "faults": [*map(asdict, spec.faults)]}
+            order |= {"replica": index, "rank": rank}
+            if spec.shards and rank:  # FSDP2 does not broadcast the initial weights.
+                order["seed"] = self.processes[-1].order["seed"]
             ranks = {"RANK": rank, "LOCAL_RANK": rank} if spec.ranks > 1 else {}
             self.processes.append(Process(spec, self.folder, env | ranks, **order))
+        self._progress = -1  # The wait for a fork server is no hang.
         return self.processes[-spec.ranks :]
 
     def _has_exited(self, index: int) -> bool:
@@ -174,7 +213,9 @@ class Job(_Processes):
         if not failed or (unless and unless.exists()):
             return
         error = failed[0].error()
-        if error.startswith("ConfigError") and not any(one.notes("commit") for one in self.processes):
+        if error.startswith("ConfigError") and not any(
+            one.notes("commit") or one.notes("step") for one in self.processes
+        ):
             raise Refused(error)
         raise Broken(f"crash: {error} ({failed[0].order['name']})")
 
@@ -195,6 +236,8 @@ class Job(_Processes):
         if fault.kind in ("sigterm", "preemption"):
             # After the last step, a script has no handler any more, or its framework exits with 143.
             self._check_exits(index for index in victims if not self._has_heeded_sigterm(index))
+        if fault.kind == "total loss":  # The victim's host is replaced.
+            shutil.rmtree(self.folder / f"snapshots-{fault.victim}", ignore_errors=True)
         due = self.folder / f"due-{number}"
         while not (self.spec.waits or due.exists() or all(map(self._has_exited, others))):
             self._check_exits(others)

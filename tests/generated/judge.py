@@ -13,7 +13,7 @@ import math
 import re
 from collections import Counter
 from dataclasses import dataclass
-from itertools import groupby, pairwise
+from itertools import cycle, groupby, pairwise
 from pathlib import Path
 
 from tests.generated import render
@@ -31,6 +31,9 @@ class Verdict:
     reason: str = ""
     struck: tuple[str, ...] = ()
     """The faults that have happened. A job may end before its last planned fault."""
+    survived: tuple[str, ...] = ()
+    """The kinds of those faults after which all replicas have trained together again."""
+    loaded_snapshot: bool = False
 
     @property
     def kind(self) -> str:
@@ -49,6 +52,8 @@ class Step:
     """What those ranks have recorded after the update, unless they died first."""
     seeds: list[int]
     """The seed with which each rank's process has started. It identifies the process."""
+    fillers: list[list[bool]]
+    """Which micro-batches have got no gradient, because the rank had run out of lanes."""
 
 
 def judge(spec: Spec, folder: Path, etcd: str, source: str | None = None) -> Verdict:
@@ -56,12 +61,40 @@ def judge(spec: Spec, folder: Path, etcd: str, source: str | None = None) -> Ver
     with Job(spec, folder / "ftkit", source or render.port(spec)) as job:
         try:
             job.run(etcd)
-            _compare(job, folder / "torch")
+            _check_drift(job)
+            if spec.local == "none":
+                _compare(job, folder / "torch")
+            else:
+                from tests.generated import rounds  # It imports torch, which takes seconds.
+
+                rounds.compare(job)
         except Refused as error:
             return Verdict("refused", str(error))
         except Broken as error:
             return Verdict("failed", str(error), _struck(job))
-        return Verdict("equal", "", _struck(job))
+        return Verdict("equal", "", _struck(job), _survived(job), _has_loaded_snapshot(job))
+
+
+def _survived(job: Job) -> tuple[str, ...]:
+    together = [
+        (note["time"], process.order["after"])
+        for process in job.processes
+        for note in process.notes("commit") + process.notes("merge")
+        if len(note["members"]) == job.spec.replicas
+    ]
+    found = []
+    for note in (note for process in job.processes for note in process.notes("fault")):
+        kind = job.spec.faults[note["number"]].kind
+        start = -1 if kind in ("error", "freeze") else note["number"]
+        if any(time > note["time"] and after >= start for time, after in together):
+            found.append(kind)
+    return tuple(found)
+
+
+def _has_loaded_snapshot(job: Job) -> bool:
+    return any(
+        re.search(r"resumed at step \d+ from the snapshot", process.log()) for process in job.processes
+    )
 
 
 def _struck(job: Job) -> tuple[str, ...]:
@@ -78,20 +111,24 @@ def _require(condition: object, otherwise: str) -> None:
         raise Broken(otherwise)
 
 
-def _compare(job: Job, folder: Path) -> None:
-    spec, steps = job.spec, _committed(job)
+def _check_drift(job: Job) -> None:
     for process in job.processes:
         drift = re.search(r"(held another state than|diverged from) .*", process.log())
         _require(not drift, f"drift: a replica {drift and drift[0][:120]}")
-    is_whole = all(len(step.batches) == spec.world for step in steps)
+
+
+def _compare(job: Job, folder: Path) -> None:
+    spec, steps = job.spec, _committed(job)
+    is_whole = all(len(step.batches) == spec.world and not any(map(any, step.fillers)) for step in steps)
     _check_samples(spec, steps, is_whole=is_whole)
     replays = not (is_whole and _has_fixed_order(spec))
     # In a longer epoch, a schedule waits at the end of its plan. No script for torchrun does that.
-    is_longer = not is_whole and spec.scheduler == "step" and not _has_fixed_length(spec)
+    is_longer = not is_whole and spec.scheduler == "step" and not spec.has_fixed_epochs
+    is_longer &= spec.loader != "lanes"  # They have no plan, so the schedule runs on.
     rates = [next(iter(step.commits.values()))["rate"] for step in steps] if is_longer else []
     with Torchrun(spec, folder, render.original(spec, replays=replays)) as oracle:
         (folder / "batches.json").write_text(json.dumps(_replay(spec, steps)))
-        oracle.run(steps[0].seeds[0], rates)
+        oracle.run(steps[0].seeds[0], rates, _factors(spec, steps))
     updates = [process.notes("update") for process in oracle.processes]
     _check_steps(spec, steps, updates)
     if is_longer:
@@ -102,12 +139,8 @@ def _compare(job: Job, folder: Path) -> None:
 
 def _has_fixed_order(spec: Spec) -> bool:
     if spec.front in ("fabric", "lightning", "trainer"):
-        return not spec.is_dealt
+        return spec.divides_stream or not spec.is_dealt
     return spec.loader == "sampler" or (spec.front == "accelerate" and spec.loader == "sequential")
-
-
-def _has_fixed_length(spec: Spec) -> bool:
-    return spec.planned_epochs or spec.front == "trainer" or spec.loader == "none"
 
 
 def _since_total_loss(job: Job) -> list[Process]:
@@ -135,7 +168,7 @@ def _committed(job: Job) -> list[Step]:
         latest = {
             (f"trainer-{process.order['replica']}", process.order["rank"]): (vote, process)
             for vote, process in votes
-            if vote["step"] == number and vote["time"] < last["time"]
+            if vote["version"] == last["version"] and vote["time"] < last["time"]
         }
         places = [(member, rank) for member in last["members"] for rank in range(spec.ranks)]
         _require(latest.keys() >= set(places), f"steps: not all members have voted in step {number}")
@@ -151,7 +184,8 @@ def _committed(job: Job) -> list[Step]:
         epoch = {"trainer": number // spec.steps_per_epoch}.get(spec.front, epochs.pop())
         epoch = number if spec.loader == "none" else epoch
         seeds = [process.order["seed"] for _, process in ranks]
-        steps.append(Step(epoch, [vote["batches"] for vote, _ in ranks], own, seeds))
+        fillers = [vote["fillers"] for vote, _ in ranks]
+        steps.append(Step(epoch, [vote["batches"] for vote, _ in ranks], own, seeds, fillers))
     return steps
 
 
@@ -165,8 +199,22 @@ def _ranks_of(spec: Spec, step: Step) -> list[list[list[int]]]:
     A rank for which the epoch has no batch left runs a copy of another rank's batch, which has no weight.
     """
     real = _distinct(step.batches)
-    batches = step.batches if spec.world % len(real) else real
+    batches = step.batches if spec.world % len(real) or spec.loader == "lanes" else real
     return batches * (spec.world // len(batches))
+
+
+def _factors(spec: Spec, steps: list[Step]) -> list[list[float]]:
+    """Return the weight of each batch of each planned rank. A step averages over the ranks that have data."""
+    if spec.loader != "lanes":
+        return []
+    factors: list[list[float]] = [[] for _ in range(spec.world)]
+    for step in steps:
+        size = spec.ranks if spec.shards else 1  # The ranks of a sharded model have one weight.
+        idle = [all(map(all, step.fillers[at : at + size])) for at in range(0, len(step.fillers), size)]
+        weight = len(idle) / idle.count(False)
+        for own, fillers in zip(factors, cycle(step.fillers)):
+            own += [0 if is_filler else weight for is_filler in fillers]
+    return factors
 
 
 def _replay(spec: Spec, steps: list[Step]) -> list[list[list[list[int]]]]:
@@ -187,24 +235,32 @@ def _check_samples(spec: Spec, steps: list[Step], *, is_whole: bool) -> None:
     passes = []
     for epoch, group in groupby(steps, lambda step: step.epoch):
         found = [*group]
-        if is_whole or _has_fixed_length(spec):
+        if is_whole or spec.has_fixed_epochs:
             length = len(found)
             _require(length == spec.steps_per_epoch, f"epochs: epoch {epoch} has {length} steps")
         passes.append([rows for step in found for rows in _distinct([*_dealt(step)])])
     size = spec.batches * spec.world
-    if _has_fixed_length(spec) and not is_whole:  # The next epoch continues the pass over the data.
+    continues = (spec.has_fixed_epochs or spec.loader == "ftkit") and not is_whole
+    if continues:  # The next epoch continues the pass over the data.
         batches = [rows for found in passes for rows in found]
         passes = [batches[start : start + size] for start in range(0, len(batches), size)]
     for number, batches in enumerate(passes):
         samples = [sample for rows in batches for sample in rows]
-        is_last = number == len(passes) - 1 and _has_fixed_length(spec) and not is_whole
+        is_last = number == len(passes) - 1 and continues
         _require(is_last or len(batches) == size, f"samples: pass {number} has {len(batches)} batches")
         padding = max(size * BATCH - spec.samples, spec.world - 1 if spec.samples % spec.world else 0)
         least = len(samples) - padding if is_last or spec.drop_last else spec.samples
         different = len(set(samples))
         _require(different >= least, f"samples: pass {number} has {different} different samples, not {least}")
     repeats_order = spec.renews_loader and spec.front == "fabric"  # Each new loader sets the epoch 0.
-    if spec.loader in ("sampler", "shuffle", "generator") and not repeats_order:
+    repeats_order |= spec.renews_loader and (spec.front, spec.loader) == ("lightning", "stateful")
+    # A script's own checkpoint holds no generator, and a worker counts in its own copy of the stream.
+    repeats_order |= spec.own_resume and spec.front == "plain" and spec.loader not in ("sampler", "ftkit")
+    repeats_order |= spec.loader == "counting stream" and spec.workers > 0
+    if (
+        spec.loader in ("sampler", "shuffle", "generator", "stateful", "counting stream", "ftkit")
+        and not repeats_order
+    ):
         orders = [sorted(batches) for batches in passes]
         _require(len(_distinct(orders)) == len(orders), "samples: two passes were shuffled alike")
     return None
@@ -213,7 +269,9 @@ def _check_samples(spec: Spec, steps: list[Step], *, is_whole: bool) -> None:
 def _dealt(step: Step):
     """Yield the batches of a step in the order in which they were dealt out."""
     for micro in range(max(map(len, step.batches))):
-        yield from (rank[micro] for rank in step.batches if micro < len(rank))
+        for rank, fillers in zip(step.batches, step.fillers, strict=True):
+            if micro < len(rank) and not fillers[micro]:
+                yield rank[micro]
 
 
 def _close(found: object, expected: object) -> bool:
@@ -233,6 +291,7 @@ def _check_steps(spec: Spec, steps: list[Step], updates: list[list[dict]]) -> No
         for place, commit in step.commits.items():
             own = step.batches[place]
             expected = ranks[place if batches[place] == own else batches.index(own)]
+            expected = expected | {"weights": ranks[place]["weights"]}  # The ranks may hold shards.
             # Lightning's hook reads the counts of the previous step, which a new process does not have.
             is_new = spec.front == "lightning" and number and steps[number - 1].seeds != step.seeds
             for name in ("rate", "weights") if is_new else ("rate", "weights", "usage"):
@@ -251,12 +310,12 @@ def _check_rates(spec: Spec, rates: list[float], planned: list[float]) -> None:
 
 def _check_ends(job: Job, oracle: list[Process]) -> None:
     """Compare what each process holds at the end of its script, unless it has come too late to join."""
-    expected = oracle[0].notes("end")[0]["values"]
     ended = [process for process in _since_total_loss(job) if process.notes("end")]
     _require(ended, "end: no replica has reached the end of its script")
     for process in ended:
         if not (process.notes("commit") or job.spec.checkpoint_every) and process.order["after"] >= 0:
             continue
+        expected = oracle[process.order["rank"] if job.spec.shards else 0].notes("end")[0]["values"]
         found, who = process.notes("end")[0]["values"], process.order["name"]
         for name in sorted(found.keys() | expected.keys()):
             ours, theirs = found.get(name), expected.get(name)

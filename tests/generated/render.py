@@ -7,7 +7,7 @@ from pathlib import Path
 
 import jinja2
 
-from tests.generated.spec import BATCH, OWN_LOOP, Spec
+from tests.generated.spec import BATCH, OWN_LOOP, STREAMS, Spec
 
 
 def port(spec: Spec) -> str:
@@ -37,8 +37,10 @@ _TEMPLATES = jinja2.Environment(
 def _render(spec: Spec, **form: bool) -> str:
     name = "steps" if spec.loader == "none" else "epochs" if spec.front in OWN_LOOP else spec.front
     work = {*spec.head, *spec.tail}
-    has_stats = bool(spec.values or work - {"shrink", "barrier"})
-    template = _TEMPLATES.get_template(f"{name}.py.jinja")
+    has_stats = bool(spec.values or work - {"shrink", "barrier", "freeze"})
+    template = _TEMPLATES.get_template(f"{name if spec.local == 'none' else 'local'}.py.jinja")
+    form |= {"is_stream": spec.loader in STREAMS, "has_second": spec.second_optimizer != "none"}
+    form["is_sharded"] = spec.shards and form["ported"]  # The oracle of a sharded model is DDP.
     source = template.render(**vars(spec), **form, spec=spec, batch=BATCH, work=work, has_stats=has_stats)
     return tidy(source)
 

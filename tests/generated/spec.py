@@ -10,9 +10,13 @@ FRONTS = ("plain", "accelerate", "fabric", "lightning", "trainer")
 OWN_LOOP = FRONTS[:3]
 """The front ends in which the script has the loop."""
 BATCH = 4
+UNDECLARED = ("stream", "sized stream", "counting stream", "stateful stream")
+"""The streams without lanes. A counting one shuffles by its number of iterations, and a stateful one keeps
+its position for a `StatefulDataLoader`."""
+STREAMS = (*UNDECLARED, "lanes")
 VALUES = ("number", "list", "text", "nested", "keys", "tensor", "large tensor", "array", "large array")
 WORK = ("reset", "anneal", "shrink", "validate", "history", "barrier")
-"""What a script may do at the head or at the tail of an epoch."""
+"""What a script may do at the head or at the tail of an epoch. A head may also "freeze" a parameter."""
 JOINS = {
     "default": {},
     "heal": {"REHEARSE": 0, "COPY_AHEAD": 0, "DIGEST_EVERY": 2},
@@ -49,7 +53,8 @@ class Spec:
     front: str = "plain"
     loader: str = "sampler"
     """A `DistributedSampler`, or "sequential", "shuffle", "generator" (a shuffle with its own seed),
-    "stream", or "none" for a loop over steps that draws random batches."""
+    a "stateful" loader of torchdata, one of `STREAMS`, the loader of "ftkit", or "none" for a loop over steps
+    that draws random batches."""
     samples: int = 32
     drop_last: bool = False
     workers: int = 0
@@ -61,6 +66,9 @@ class Spec:
     accumulate: int = 1
     optimizer: str = "sgd"
     """Also "adamw", or "rounding", which draws random numbers in its update."""
+    second_optimizer: str = "none"
+    """The last layer's own optimizer steps "together" with the first, or in "turns" after its own pass."""
+    scaler: bool = False
     scheduler: str = "none"
     """Also per "step", per "epoch", on a "plateau", or a rate set by hand from the "count" or the "index"."""
     scales_rate: bool = False
@@ -69,6 +77,8 @@ class Spec:
     values: tuple[str, ...] = ()
     """The kinds of values that each batch changes in a dict of the state."""
     ema: bool = False
+    objects: bool = False
+    """Whether the loss depends on an object with a `state_dict`, which changes after each update."""
     buffers: str = "none"
     """Also "batchnorm", or a "counter" that a hook of the optimizer reads."""
     hooks: tuple[str, ...] = ()
@@ -85,11 +95,21 @@ class Spec:
     """Whether one gradient has a random relative error of 2e-7, as it would on a GPU."""
     replicas: int = 2
     ranks: int = 1
-    """The ranks per replica, which hold copies of the model."""
+    """The ranks per replica, which hold copies of the model unless they shard it."""
+    shards: bool = False
+    local: str = "none"
+    """The class for local training: "DiLoCo" or "LocalSGD"."""
     join: str = "default"
     waits: bool = False
     """Whether `min_replicas` makes the survivors wait for an absent replica."""
     checkpoint_every: int = 0
+    snapshots: bool = False
+    own_resume: bool = False
+    """Whether the script or its framework saves after each epoch, and loads that file when it starts."""
+    notices: bool = False
+    """Whether a replica trains on for some steps after SIGTERM."""
+    checks_gradients: bool = False
+    transport: str = "http"
     faults: tuple[Fault, ...] = ()
 
     @property
@@ -110,7 +130,21 @@ class Spec:
         """Whether the port's loader makes the batches of one rank, which ftkit deals out in turn."""
         if self.loader == "sampler":
             return self.front == "fabric"
-        return self.front == "plain"
+        return self.front == "plain" or self.loader == "lanes" or self.divides_stream
+
+    @property
+    def has_length(self) -> bool:
+        return self.loader not in STREAMS or self.loader == "sized stream"
+
+    @property
+    def has_fixed_epochs(self) -> bool:
+        """Whether an epoch keeps its number of steps while a replica is absent."""
+        return (self.planned_epochs and self.has_length) or self.front == "trainer" or self.loader == "none"
+
+    @property
+    def divides_stream(self) -> bool:
+        """Whether the script divides a stream among the ranks, because Lightning and Fabric do not."""
+        return self.loader in UNDECLARED and self.front in ("fabric", "lightning")
 
     @property
     def steps_per_epoch(self) -> int:
@@ -127,29 +161,89 @@ class Spec:
 
 def objection(spec: Spec) -> str:
     """Return why a spec is no right script or has no oracle, or "" if it is fine."""
+    return next(iter(objections(spec)), "")
+
+
+def objections(spec: Spec) -> list[str]:
+    """Return all reasons against a spec."""
     has_loop, work = spec.front in OWN_LOOP, {*spec.head, *spec.tail}
     validates = "validate" in spec.tail
     has_epochs = spec.planned_epochs or spec.scheduler in ("epoch", "index") or work or spec.workers
     kinds = {fault.kind for fault in spec.faults}
+    has_state = spec.values or spec.ema or spec.objects or work
+    has_two, is_local = spec.second_optimizer != "none", spec.local != "none"
     reasons = {
-        "only a plain loop over steps draws its own batches": spec.loader == "none"
-        and (spec.front != "plain" or has_epochs or spec.drop_last or spec.seeding == "rank"),
+        "the adapters offer no local training": is_local and spec.front != "plain",
+        "local training has no loop over epochs or steps": is_local
+        and (
+            work
+            or spec.planned_epochs
+            or spec.renews_loader
+            or spec.loader == "none"
+            or spec.scheduler not in ("none", "step")
+        ),
+        "in local training, this state is each replica's own, so it has no oracle": is_local
+        and (has_state or spec.buffers != "none"),
+        "an inner step has no vote that an error could fail": is_local and "error" in kinds,
+        "the template for local training lacks this": is_local
+        and (spec.own_resume or spec.logger != "none" or spec.second_optimizer == "turns"),
+        "a loop that draws its own batches is plain, seeds each step, and has no loader or epochs": (
+            spec.loader == "none"
+            and (spec.front != "plain" or has_epochs or spec.drop_last or spec.seeding == "rank")
+        ),
+        "ftkit's loader is for plain loops, and is created once": spec.loader == "ftkit"
+        and (spec.front != "plain" or spec.renews_loader),
+        "the template does not count the micro-batches of ftkit's loader": spec.loader == "ftkit"
+        and spec.accumulate > 1
+        and (spec.values or spec.scheduler in ("step", "count", "index")),
         "only a loop over epochs can renew its loader, and a seeded one would repeat its order": (
-            spec.renews_loader and (not has_loop or spec.loader in ("none", "generator"))
+            spec.renews_loader and (spec.front == "trainer" or spec.loader in ("none", "generator"))
         ),
         "a new loader cannot continue the pass of the previous one": spec.renews_loader
         and spec.planned_epochs
         and not spec.waits,
         "the framework makes the sampler": spec.loader == "sampler"
         and spec.front in ("accelerate", "trainer"),
-        "Trainer makes the loader": spec.front == "trainer" and spec.loader in ("generator", "stream"),
-        "Lightning and Fabric do not divide a stream": spec.loader == "stream"
-        and spec.front in ("fabric", "lightning"),
-        "a stream has no length, and each worker would read all of it": spec.loader == "stream"
-        and (spec.planned_epochs or spec.workers or spec.accumulate > 1 or spec.drop_last),
-        "the batches that are dealt out must be whole": spec.is_dealt and spec.samples % (spec.world * BATCH),
+        "Trainer makes the loader": spec.front == "trainer"
+        and spec.loader in ("generator", "stateful", "stateful stream"),
+        "Trainer has no epochs without a length": spec.front == "trainer"
+        and not spec.has_length
+        and (work or spec.logger != "none" or spec.accumulate > 1 or spec.own_resume),
+        "a stream that the script divides loses an absent replica's batches": spec.divides_stream
+        and not spec.waits,
+        "the rate needs the loader's length": spec.scheduler == "index" and not spec.has_length,
+        "the oracle needs whole batches where they are dealt out": spec.is_dealt
+        and spec.samples % (spec.world * BATCH),
         "a rate that the script computes needs planned epochs": spec.scheduler in ("count", "index")
-        and not (spec.planned_epochs or spec.loader == "none"),
+        and not (spec.has_fixed_epochs or (spec.planned_epochs and spec.waits)),
+        "Lightning repeats a step without the hooks between its batches": spec.front == "lightning"
+        and spec.objects
+        and spec.accumulate > 1,
+        "Trainer has one optimizer": spec.front == "trainer" and has_two,
+        "the template for manual optimization lacks this": spec.front == "lightning"
+        and has_two
+        and (spec.accumulate > 1 or spec.clips or spec.scaler or spec.scheduler != "none"),
+        "the template for turns neither accumulates nor counts updates": spec.second_optimizer == "turns"
+        and (spec.accumulate > 1 or (spec.scheduler == "count" and spec.loader != "none")),
+        "Accelerate and Trainer have no scaler on a CPU": spec.scaler
+        and spec.front in ("accelerate", "trainer"),
+        "Fabric unscales for one optimizer": spec.front == "fabric" and spec.scaler and has_two,
+        "sharding needs several ranks": spec.shards and spec.ranks == 1,
+        "FSDP2 neither shares buffers nor keeps a parameter's hooks": spec.shards
+        and (spec.buffers != "none" or "gradient" in spec.hooks),
+        "the template leaves sharded checkpoints to the frameworks": spec.shards
+        and spec.own_resume
+        and spec.front == "plain",
+        "Trainer's checkpoints omit a callback's state": spec.front == "trainer"
+        and spec.own_resume
+        and has_state,
+        "the start of an epoch restores neither the step nor an unfinished pass": spec.own_resume
+        and spec.front == "plain"
+        and spec.loader != "none"
+        and (
+            spec.scheduler == "count"
+            or (not spec.waits and (spec.planned_epochs or spec.scheduler == "step"))
+        ),
         "Trainer has one kind of schedule": spec.front == "trainer"
         and (spec.scheduler not in ("none", "step") or spec.scales_rate or spec.planned_epochs),
         "Lightning counts the batches": spec.front == "lightning" and spec.scheduler == "index",
@@ -170,16 +264,21 @@ def objection(spec: Spec) -> str:
         and not has_loop,
         "the oracle cannot repeat a step of two out of three replicas": spec.replicas > 2 and not spec.waits,
         "a frozen replica only delays a job that waits for it": "freeze" in kinds and spec.waits,
-        "a job needs checkpoints to survive the loss of all replicas": not spec.checkpoint_every
+        "a job needs checkpoints to survive the loss of all replicas": not (
+            spec.checkpoint_every or spec.snapshots or spec.own_resume
+        )
         and any(fault.hits_all for fault in spec.faults),
         "the victim does not exist": any(fault.victim >= spec.replicas for fault in spec.faults),
         "an epoch needs two steps": spec.steps_per_epoch < 2,
     }
-    return next((reason for reason, applies in reasons.items() if applies), "")
+    return [reason for reason, applies in reasons.items() if applies]
 
 
 def draw(seed: int) -> Spec:
-    """Return the spec of a seed. Two thirds of all seeds use ftkit's default settings."""
+    """Return the spec of a seed. Two thirds of all seeds use ftkit's default settings.
+
+    CI runs fresh seeds, so they keep to the features that many seeds have passed. `pairs.py` has the rest.
+    """
     dice = random.Random(seed)
     front = dice.choices(FRONTS, (4, 3, 2, 2, 2))[0]
     is_default = seed % 3 > 0
@@ -221,10 +320,16 @@ def draw(seed: int) -> Spec:
         "stops_early": chance(0.3),
         "logger": dice.choice(("none", "file", "best", "tracker", "tracker")),
     }.items():
-        spec = changed(spec, **{name: value})
+        new = changed(spec, **{name: value})
+        spec = spec if _has_rare_stream(new) else new
     if spec.loader == "sequential" and chance(0.6):
         spec = changed(spec, loader="shuffle")
-    return changed(_with_faults(spec, dice), renews_loader=chance(0.25))
+    return changed(_with_faults(spec, dice), renews_loader=chance(0.25) and front in OWN_LOOP)
+
+
+def _has_rare_stream(spec: Spec) -> bool:
+    has_options = spec.planned_epochs or spec.workers or spec.accumulate > 1 or spec.drop_last
+    return spec.loader == "stream" and bool(has_options or spec.front not in ("plain", "accelerate"))
 
 
 def _with_faults(spec: Spec, dice: random.Random) -> Spec:

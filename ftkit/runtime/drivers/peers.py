@@ -441,5 +441,5 @@ def refuse_shared(*names: str) -> None:
         raise ConfigError(
             f"LocalSGD and DiLoCo synchronize only the global parameters, not the state {names[0]!r}; "
             "create ftkit's DataLoader after LocalSGD or DiLoCo, and use torch's own optimizer and "
-            "GradScaler"
+            "GradScaler. ftkit.prepare and the frameworks' adapters do not work with local training"
         )
