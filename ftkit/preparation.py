@@ -90,6 +90,7 @@ def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_opt
     * A rank without a batch runs a copy of another one, with a weight of zero. With gradient accumulation or
       several loaders, that copy can share a step with real batches. It then counts, as padding does under
       DDP. With lanes, it counts only if the script draws it ahead, or together with another loader's batch.
+      If optimizers take turns, the copy counts in all updates but the first.
     * If a stream without lanes has changed, a resume warns. It refuses the stream if several replicas had
       read the same first epoch.
 

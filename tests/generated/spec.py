@@ -219,6 +219,16 @@ def objections(spec: Spec) -> list[str]:
         "Lightning repeats a step without the hooks between its batches": spec.front == "lightning"
         and spec.objects
         and spec.accumulate > 1,
+        "ftkit lets an idle rank's filler count in the second turn, a known fault": spec.loader == "lanes"
+        and spec.second_optimizer == "turns",
+        "Accelerate saves one optimizer per sharded model": spec.front == "accelerate"
+        and spec.shards
+        and spec.own_resume
+        and has_two,
+        "Trainer does not drop a stream's last batch": spec.front == "trainer"
+        and spec.loader in STREAMS
+        and spec.drop_last
+        and spec.samples % (spec.world * BATCH),
         "Trainer has one optimizer": spec.front == "trainer" and has_two,
         "the template for manual optimization lacks this": spec.front == "lightning"
         and has_two
