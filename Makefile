@@ -92,9 +92,9 @@ soak: $(STAMP)
 	@$(BIN)/python scripts/chaos.py --default-settings --audit --groups 3 --seconds $$(($(MINUTES) * 60)) --seed $(SEED) $(ARGS)
 
 generated: $(STAMP)
-	@$(BIN)/python scripts/generate.py --pairs $(ARGS)
 	@$(BIN)/python scripts/generate.py --seeds 2000 --start $(SEED) --shrink $(ARGS)
 	@$(BIN)/python scripts/wrong_ports.py
+	@$(BIN)/python scripts/generate.py --pairs $(ARGS)
 
 # The restarts would otherwise compile ftkit again and again if Python is configured not to write bytecode.
 benchmarks: $(STAMP)
