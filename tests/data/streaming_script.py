@@ -1,6 +1,7 @@
 """Trains on a stream of litdata or Mosaic, and records the samples of each committed step.
 
-Replica 1 is killed once in the second epoch. The recipes of docs/data.md build the data.
+Replica 1 is killed once in the second epoch. The recipes of docs/data.md build the data. In the way
+"unrestored", ftkit does not restore the stream's counters.
 """
 
 import json
@@ -8,6 +9,8 @@ import os
 import re
 import signal
 import sys
+import time
+from contextlib import contextmanager
 from pathlib import Path
 
 import torch
@@ -15,6 +18,8 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 import ftkit
+from ftkit.data.counters import Counters
+from ftkit.data.streamed import StreamedSource
 from ftkit.manager import passes_of
 
 os.environ.update(AWS_EC2_METADATA_DISABLED="true", LITDATA_DISABLE_VERSION_CHECK="1")
@@ -59,7 +64,9 @@ def make_loader(manager):
     if way == "lanes":
         return recipe("litdata.StreamingDataset")
     dataset = module.StreamingDataset(remote, shuffle=True)
-    return module.StreamingDataLoader(dataset, batch_size=16, num_workers=1, persistent_workers=True)
+    return module.StreamingDataLoader(
+        dataset, batch_size=16, num_workers=1, persistent_workers=way != "unrestored"
+    )
 
 
 def commit(manager):
@@ -73,13 +80,27 @@ def loss_of(manager, model, batch, epoch, index):
     if is_victim and (epoch, index) == (1, 2) and not (folder / "killed").exists():
         (folder / "killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
+    if way == "unrestored" and (folder / "killed").exists() and not (folder / "stopped").exists():
+        time.sleep(0 if is_victim else 4)  # The survivor must not finish before its peer has restarted.
     pending[:] = [] if passes_of(manager).stands_in else [(epoch, batch["id"].tolist())]
     return model(batch["id"].float()[:, None]).mean()
 
 
+@contextmanager
+def recording_mismatch():
+    try:
+        yield
+    except ftkit.errors.JobMismatch as error:
+        (folder / "stopped").write_text(str(error))
+        raise
+
+
 def train():
     dist.init_process_group("gloo")
-    with ftkit.Manager(min_replicas=2) as manager:
+    if way == "unrestored":
+        Counters._get = lambda _: {}
+        StreamedSource.skip_epoch = lambda *_, **__: None
+    with ftkit.Manager(min_replicas=1 if way == "unrestored" else 2) as manager, recording_mismatch():
         net = torch.nn.Linear(1, 1)
         parts = net, torch.optim.SGD(net.parameters(), 0.0), make_loader(manager)
         model, optimizer, loader = ftkit.prepare(manager, *parts)

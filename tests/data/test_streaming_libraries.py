@@ -33,18 +33,30 @@ def packages(tmp_path_factory):
         ("litdata", "lanes", 1),
         ("litdata", "lightning", 1),
         ("streaming", "plain", 2),
+        ("streaming", "lightning", 1),
     ],
 )
 def test_each_epoch_has_each_sample_once_in_a_new_order(
     packages, tmp_path, etcd_url, job, library, way, ranks
 ):
+    assert train(packages, tmp_path, etcd_url, job, library, way, ranks) == 0
+
+
+def test_the_order_check_stops_a_joiner_whose_counters_are_not_restored(packages, tmp_path, etcd_url, job):
+    train(packages, tmp_path, etcd_url, job, "litdata", "unrestored", 1)
+    assert "yields other batches" in (tmp_path / "stopped").read_text()
+
+
+def train(packages, tmp_path, etcd_url, job, library, way, ranks):
+    """Run the job, check the samples of its epochs, and return the launcher's exit code."""
     env = os.environ | {"PYTHONPATH": packages, "OMP_NUM_THREADS": "1"}
     script = [Path(__file__).with_name("streaming_script.py"), tmp_path, library]
     subprocess.run([sys.executable, *script, "write"], env=env, check=True)
     launch = f"-m ftkit launch --groups 2 --nproc-per-group {ranks} --etcd {etcd_url} --job {job} --"
-    subprocess.run([sys.executable, *launch.split(), *script, way], env=env, cwd=tmp_path, check=True)
+    ran = subprocess.run([sys.executable, *launch.split(), *script, way], env=env, cwd=tmp_path, check=False)
     assert (tmp_path / "killed").exists()
     rows = sorted(map(json.loads, (tmp_path / "trained").read_text().splitlines()))
     epochs = [[x for _, at, ids in rows if at == epoch for x in ids] for epoch in range(3)]
     assert [*map(sorted, epochs)] == [[*range(512)]] * 3
     assert len({*map(tuple, epochs)}) == 3
+    return ran.returncode
