@@ -214,7 +214,7 @@ class Engine:
         self.adapters = AdapterInterface(*parts, self.standing, self.writer)
         self.script = Script()
         """Where the script is in its loops. The runtime only reads this."""
-        self._healer.place = lambda: len(Stage) * self.script.epoch + self.script.stage
+        self._healer.place = self.watch.place = lambda: len(Stage) * self.script.epoch + self.script.stage
         self.succession = Succession(
             self.driver,
             self.step,

@@ -21,6 +21,8 @@ class LoopWatch:
         self._commits = 0
         self.is_own: Callable[[], bool] = lambda: True
         """Returns whether the script counts by itself, without ftkit's loops or a framework."""
+        self.place: Callable[[], int] = int
+        """Returns a number for the script's epoch and its stage in that epoch."""
         self.is_managed = False
         """Whether the loop is `manager.epochs` or `manager.steps`, which never run a step too many."""
         self.repeats_end = False

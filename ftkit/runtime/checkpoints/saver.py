@@ -117,11 +117,15 @@ class Saver:
         """Work out which part of `state` this rank writes, and return the `Attempt` that will write it.
 
         `writers` are the replicas that divide the work. Each of them computes the same name for the
-        checkpoint without communicating.
+        checkpoint without communicating. A replica that stops before an epoch's head has another state than
+        one that stops after it, although their versions are equal. They choose different names, so that one
+        of them ends up writing the whole state.
         """
         settings, quorum, version = self._settings, self._quorums.quorum, self._quorums.rank.version
         assert quorum is not None, "a quorum has been joined"
         run = self._directory.claim.token
+        if reason not in (Reason.PERIODIC, Reason.FINAL) and (place := self._contents.loop.place()):
+            salt += f"@{place}"
         key = repr((run, quorum.id, [entry[:2] for entry in writers], reason.value, salt))
         digest = hashlib.blake2b(key.encode(), digest_size=6).hexdigest()
         assignment = Assignment(
