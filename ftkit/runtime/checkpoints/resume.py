@@ -278,12 +278,12 @@ class Resumer:
                 self._contents.load(state, live, is_rebuild=is_rebuild)
             except FtkitError as error:
                 raise mismatch(checkpoint, store.url, error.__cause__ or error) from error
+        rank.resume(version_of(checkpoint)._replace(step=switch.step))
         if self._contents.own is not None:
             self._contents.own.load(
                 self._own, is_new_rank=self._contents.place(self._settings)[0] >= checkpoint.ranks
             )
         self.loaded, self._saver.saved = checkpoint, version_of(checkpoint)
-        rank.resume(version_of(checkpoint)._replace(step=switch.step))
         seconds = time.monotonic() - began
         self._quorums.progress.healed(0, rank.version)
         self._quorums.record("resumed", bytes=checkpoint.nbytes, seconds=seconds)

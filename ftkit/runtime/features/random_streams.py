@@ -54,6 +54,7 @@ class RandomStreams(Feature):
         """The states before the last load of a peer's state or of a checkpoint."""
         self._pending: States = {}
         """The states from a checkpoint, until the next step begins."""
+        self._pending_step = 0
         self._replaced: States = {}
         """The states that those from a checkpoint have replaced, until a step is committed."""
         self._before_tail: States = {}
@@ -134,6 +135,7 @@ class RandomStreams(Feature):
         `is_new_rank` means that the groups have grown, so that `saved` comes from another rank.
         """
         own, self._pending = self.owner, {}
+        self._pending_step = self._rank.version.step
         if saved:
             self._pending = json.loads(saved.get(own) or saved[min(saved)])
         if own not in saved or is_new_rank:
@@ -168,6 +170,8 @@ class RandomStreams(Feature):
         if self._state.beside_training:  # The states were read while training went on.
             self.on_quorum()
             return
+        if self._rank.version.step > self._pending_step:  # The job has already used the checkpoint's numbers.
+            self._pending = {}
         own: States = {}
         for name, state in self._get().items():
             mine = self._initial.get(name)
