@@ -219,8 +219,6 @@ def objections(spec: Spec) -> list[str]:
         "Lightning repeats a step without the hooks between its batches": spec.front == "lightning"
         and spec.objects
         and spec.accumulate > 1,
-        "ftkit lets an idle rank's filler count in the second turn, a known fault": spec.loader == "lanes"
-        and spec.second_optimizer == "turns",
         "Accelerate saves one optimizer per sharded model": spec.front == "accelerate"
         and spec.shards
         and spec.own_resume

@@ -89,6 +89,9 @@ class Passes:
         self.norms = Norms()
         self.turns = Turns()
         self.updates = Updates(self)
+        self._is_from_lanes = False
+        self.is_muted = False
+        """Whether the forward passes run on a filler, and must add nothing to the gradients."""
         self.begin()
 
     def begin(self) -> None:
@@ -113,15 +116,16 @@ class Passes:
         """
         self.more_follow = False
         """Whether more batches follow in this step, so that the gradients are not averaged yet."""
-        self.is_muted = False
-        """Whether the forward passes run on a filler, and must add nothing to the gradients."""
+        self.reuses_lanes = self._is_from_lanes = self._is_from_lanes and self.turns.following > 0
+        """Whether this step is a further update of an iteration, on its batch from lanes."""
+        self.is_muted = self.is_muted and self.reuses_lanes
         self._real_batch_at = -1
         """The value of `num_begun` when the latest real batch was drawn."""
         self._fillers: list[bool] = []
         """For each batch that `turn_to_next_batch` has not reached, whether it must get no gradient."""
         self.shares: dict[str, tuple[int, bool]] = {}
         """For each loader of this step, this rank's weight, and whether the ranks' weights differ."""
-        self.stands_in = False
+        self.stands_in = self.is_muted
         """Whether the current batch is a filler whose samples do not count.
 
         A rank gets such a batch when there are fewer samples than ranks.
@@ -226,6 +230,8 @@ class Passes:
             self._real_batch_at = self.num_begun
         self.is_muted = mutes and self._real_batch_at < self.num_begun
         self.num_batches += 1
+        self._is_from_lanes = mutes
+        self.reuses_lanes = False
         self.more_follow, self.stands_in = not is_last, stands_in
         if mutes:
             self._fillers.append(stands_in)

@@ -104,8 +104,9 @@ class TrainingStep:
 
         A collective between steps, such as averaging metrics, would then get no answer.
         """
-        self._weight: float | None = None
+        self._given_weight: float | None = None
         """This replica's weight in the averages, or None if `set_weight` was not used in this step."""
+        self._previous_weight: float | None = None
         self._size_check = SizeCheck(quorums)
         self.collectives = Collectives(self._launch, self.fail, self._gate, self._timer, self._admits)
         self._salvager = Salvager(quorums, self.collectives, self._may_salvage)
@@ -144,7 +145,8 @@ class TrainingStep:
             self._mailbox.wake()
 
     def _may_salvage(self) -> bool:
-        return self._computing and not (self._bound or self.in_background) and self.collectives.can_salvage()
+        is_bound = self._bound or self._weight is not None
+        return self._computing and not (is_bound or self.in_background) and self.collectives.can_salvage()
 
     def _gate(self, current: Callable[[], bool] = lambda: True) -> bool:
         """Return whether the script may use the averaged gradients of a backward pass.
@@ -250,13 +252,15 @@ class TrainingStep:
             return False
         self.collectives.begin()
         assert self.quorums.quorum is not None, "it has been joined"
+        previous_weight = self._weight
         self.passes.begin()
         self.drops = Drops(self.passes)
         self.begun_by = self.takers = self.quorums.members()
         self._features.call(Feature.on_begin)
         begun_in = (self.quorums.quorum.id, len(self.begun_by))
         self.shardings_differ = self._connections.shard_table is not None
-        self._bound, self._weight = False, None
+        self._bound, self._given_weight = False, None
+        self._previous_weight = previous_weight if begun_in == self._begun_in else None
         self._num_questions, self._is_behind, self.lacks_averages = 0, False, False
         self.started = True
         if self.is_dry:
@@ -316,6 +320,12 @@ class TrainingStep:
         Normally this is `num_copies()`. It is 1 if the replicas have weights in this step.
         """
         return 1 if self._bound else max(self.num_copies(), 1)
+
+    @property
+    def _weight(self) -> float | None:
+        """The weight that applies, if any. A rank without a lane stays idle in all updates of a batch."""
+        is_kept = self._given_weight is None and self.passes.reuses_lanes
+        return self._previous_weight if is_kept else self._given_weight
 
     def fraction(self) -> float:
         """Return this replica's weight in the current step's weighted averages."""
@@ -484,7 +494,7 @@ class TrainingStep:
         if total == 0.0:
             raise FtkitError("the weights of all members are zero in this step")
         if total is not None:
-            self._weight = weight / total
+            self._given_weight = weight / total
 
     # -- the vote ----------------------------------------------------------------------------------
 
