@@ -26,7 +26,7 @@ ROWS = {
         second_optimizer="turns", checkpoint_every=100, faults=(Fault("preemption", 5, delay=8),)
     ),
     "lanes-with-an-idle-rank-and-two-turns": Spec(
-        loader="lanes", samples=44, second_optimizer="turns", faults=(Fault("kill", 2),)
+        loader="lanes", samples=56, second_optimizer="turns", faults=(Fault("kill", 2),)
     ),
     "random-batches-and-a-snapshot-that-one-replica-lacks": Spec(
         loader="none", seeding="none", epochs=5, snapshots=True, faults=(Fault("total loss", 14),)
