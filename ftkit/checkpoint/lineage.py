@@ -86,8 +86,8 @@ def refuse_to_save(foreign: list[Checkpoint], url: str) -> CheckpointDirInUse:
     return CheckpointDirInUse(
         f"{url} now holds checkpoints that the running state does not descend from ({_names(foreign)}), so "
         "this job saves and deletes nothing there. The directory may have been mounted or copied after the "
-        "job started. To continue from those checkpoints, restart the job. To keep the running state, move "
-        "them to another directory"
+        "job started. To continue from those checkpoints, restart the job with resume_from and a new "
+        "checkpoint_dir. To keep the running state, move them to another directory"
     )
 
 
