@@ -86,7 +86,8 @@ def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_opt
     * `next(iter(loader))` before the loop does not move the position, but joins the job. To look at a batch
       inside the loop, or before the model is prepared, make that call under `torch.no_grad()`.
     * The `state_dict()` of a prepared `StatefulDataLoader` is the job's committed position. Keep other
-      streams and samplers out of your own checkpoints.
+      streams and samplers out of your own checkpoints. With `generator=`, its shuffle may differ from that
+      under DDP, because ftkit draws the workers' seed first.
     * A rank without a batch runs a copy of another one, with a weight of zero. With gradient accumulation or
       several loaders, that copy can share a step with real batches. It then counts, as padding does under
       DDP. With lanes, it counts only if the script draws it ahead, or together with another loader's batch.
