@@ -30,7 +30,6 @@ A rehearsal spares the survivors a pause, but keeps the joiner out for some step
 replicas, a fast link and no compilation, those steps cost more than the pause.
 """
 ON_SPOT = (
-    "--checkpoint-interval=auto",
     "--outage-grace=3",
     "--takeover-after=4",
     f"--sigterm-notice={REPLAYED_NOTICE_S + EXIT_S - 0.5}",
@@ -107,7 +106,7 @@ def describe(name: str, schedule: Schedule, port: int, workload: Row) -> System:
 
     A name without a suffix means the best settings. "cold" means the same timeouts, but a restart is a new
     Python process. "default" changes only what this benchmark needs to restart replicas again and again,
-    which is nothing for ftkit on a trace. Its script then asks for checkpoints as often as the peers' do.
+    which is nothing for ftkit on a trace. On a trace, all scripts ask for checkpoints equally often.
     """
     system, _, variant = name.partition("-")
     make = {"ftkit": _ftkit, "torchft": _torchft, "torchrun": _torchrun}[system]
@@ -137,11 +136,9 @@ def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, state_m
         *([f"--standby={__package__}.workload,ftkit.data.loader"] if has_standby else []),
     ]
     every = 0
-    if schedule.is_trace and variant == "default":
-        flags = []
+    if schedule.is_trace:
+        flags = [] if variant == "default" else [*flags, *ON_SPOT]
         every = _steps_in(_usual_interval_s(state_mib), period_s)
-    elif schedule.is_trace:
-        flags += ON_SPOT
 
     def replica(index: int, workload: Row) -> list[str]:
         place = [f"--first-index={index}", f"--expected-replicas={schedule.groups}"]
