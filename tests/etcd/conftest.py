@@ -11,13 +11,18 @@ import pytest
 from ftkit.etcd.channel import rpc
 from ftkit.etcd.client import Etcd
 from ftkit.etcd.embedded import EtcdCluster, EtcdServer, find_etcd
+from tests.conftest import wait_until
 
 
 def server_of(etcd: Etcd, cluster: EtcdCluster) -> EtcdServer:
     """Return the server to which a client is connected."""
     answer = etcd.channel.call(lambda c: c.maintenancestub.Status, rpc.StatusRequest(), idempotent=True)
-    members = [s.member_id for s in etcd.status()]
-    return cluster.servers[members.index(answer.header.member_id)]
+
+    def find() -> EtcdServer | None:
+        servers = {one.member_id: server for one, server in zip(etcd.status(), cluster.servers, strict=False)}
+        return servers.get(answer.header.member_id)
+
+    return wait_until(find, what="the server's status, which is requested only once per call")
 
 
 def ctl(server: EtcdServer, *arguments: str) -> None:
