@@ -107,6 +107,25 @@ def test_equal_gpu_tensors_are_compared_without_a_copy_to_the_host(make_transpor
     assert torch.equal(into["7"], state["7"])
 
 
+@pytest.mark.gpu
+@emulated
+@pytest.mark.parametrize("reuse", [False, True])
+def test_many_small_gpu_tensors_are_copied_with_a_few_waits(make_transport, assert_same, reuse):
+    """Adam keeps its counters on the host, between the moments."""
+    frozen = torch.rand(99 * KB)
+    state, into = (
+        {"frozen": frozen.cuda(), "adam": [(torch.rand(KB).cuda(), torch.rand(())) for _ in range(100)]}
+        for _ in range(2)
+    )
+    source, joiner, seen = make_transport(), make_transport(), []
+    source.publish("v", state)
+    before = host_syncs()
+    joiner.fetch([source.address], "v", into, deadline_s=60, reuse=reuse, progress=seen.append)
+    assert host_syncs() - before < 12
+    assert seen[-1].bytes_kept == reuse * frozen.nbytes
+    assert_same(into, state)
+
+
 def test_several_threads_find_the_same_differences_as_one(make_transport, assert_same, monkeypatch):
     monkeypatch.setattr(present, "BYTES_PER_THREAD", 1)
     monkeypatch.setattr(present.os, "sched_getaffinity", lambda _: range(4))

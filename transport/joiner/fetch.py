@@ -45,6 +45,7 @@ from transport.joiner.worker import Worker
 from transport.source.memory import Memory
 from transport.source.publication import Publication
 from transport.state.destination import Destination
+from transport.state.index import Index
 from transport.state.manifest import HASH_BYTES, Manifest
 from transport.state.pieces import Part, Piece, pieces_of
 
@@ -114,7 +115,9 @@ class Fetch:
         """Fetch the state and return it."""
         spare = DEVICE_SPARE if self._context.settings.to_device else 0
         try:
-            destination = Destination(self.open(), self._into, spare)
+            self._contact()
+            index = Index(self._into)  # A source may still be encoding its state.
+            destination = Destination(self._await_manifest(), self._into, spare, index)
             self.receive(destination)
         finally:
             self.end()
@@ -180,9 +183,15 @@ class Fetch:
 
         Return that source's manifest, which describes the tensors of the state.
         """
+        self._contact()
+        return self._await_manifest()
+
+    def _contact(self) -> None:
+        for source in self._context.sources:
+            self._context.start_thread(Worker(self._context, source, first=True).run)
+
+    def _await_manifest(self) -> Manifest:
         context = self._context
-        for source in context.sources:
-            context.start_thread(Worker(context, source, first=True).run)
         with context.changed:
             while context.manifest is None:
                 self._raise_if_hopeless()

@@ -14,18 +14,22 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from itertools import compress
+from operator import not_
 
 import torch
+from msgspec import Struct
 from msgspec.structs import replace
 
 from transport.errors import MalformedState, StateMismatch
 from transport.state.dtypes import DTYPES
+from transport.state.index import Index
 from transport.state.layout import overlapping
 from transport.state.manifest import Block, Manifest, TensorEntry, find
 from transport.state.match import Target, match
 from transport.state.staging import Ring, on_device, read_memory, wait_for_device
 from transport.state.tensors import (
+    are_separate,
     bytes_in_storage,
     covers,
     is_gapless,
@@ -38,8 +42,7 @@ from transport.state.tensors import (
 from transport.state.tree import Leaf, unflatten
 
 
-@dataclass(slots=True)
-class _Home:
+class _Home(Struct):
     """The place where one contiguous block of incoming bytes is written.
 
     Ideally this is the memory of the local tensor itself. Otherwise it is a new buffer. The tensors are then
@@ -47,36 +50,44 @@ class _Home:
     """
 
     block: Block
-    memory: torch.Tensor
-    """The memory to write to, as a flat uint8 tensor.
+    tensor: torch.Tensor
+    """The contiguous tensor to write to.
 
     It is either the final memory of the tensors or a temporary buffer.
     """
     missing: int
-    copies: list[tuple[TensorEntry, torch.Tensor]] = field(default_factory=list)
-    late: list[int] = field(default_factory=list)
+    copies: Sequence[tuple[TensorEntry, torch.Tensor]] = ()
+    late: Sequence[int] = ()
     """The indices of the incoming tensors that this process does not have yet.
 
     They are created as views of `memory` once all of its bytes have arrived.
     """
     is_new: bool = False
     """Whether `memory` is a newly allocated, uninitialized buffer."""
-    view: memoryview | None = field(init=False)
+    view: memoryview | None = None
     """A view of `memory` that a socket can write to, or None if `memory` is on a device."""
 
     def __post_init__(self) -> None:
-        self.view = None if on_device(self.memory) else memory_view(self.memory)
+        self.view = None if on_device(self.tensor) else self.view or memory_view(self.tensor)
+
+    @property
+    def memory(self) -> torch.Tensor:
+        """The bytes of `tensor`, as a flat uint8 tensor."""
+        return memory_of(self.tensor)
 
 
 class Destination:
     """The memory into which a state's bytes are received. It is thread safe after construction."""
 
     @torch.no_grad()
-    def __init__(self, manifest: Manifest, into: object, device_spare: int = 0) -> None:
+    def __init__(
+        self, manifest: Manifest, into: object, device_spare: int = 0, own: Index | None = None
+    ) -> None:
         """Check that the local state `into` matches the incoming state, and plan where to write the data.
 
         A GPU tensor needs a temporary buffer if its strides differ from the sender's. Such buffers are
         allocated on the GPU up to a total of `device_spare` bytes. Any further buffers are in host memory.
+        `own` is an index of `into`.
         """
         self.manifest = manifest
         self._device_spare = device_spare
@@ -85,7 +96,7 @@ class Destination:
         if manifest.file_header is not None and isinstance(into, Mapping):
             self._tied = _tied_to({entry.name for entry in manifest.tensors}, into)
             into = {key: value for key, value in into.items() if key not in self._tied}
-        self._targets = match(manifest, into)
+        self._targets = match(manifest, into, index=own)
         self._results: list[object] = [target.result for target in self._targets]
         _refuse_shared(manifest, self._targets)
         memories = (target.memory for target in self._targets if target.memory is not None)
@@ -95,7 +106,7 @@ class Destination:
         for index, entry in enumerate(manifest.tensors):
             members[entry.block].append(index)
         self._homes = [self._home(*block) for block in zip(manifest.blocks, members, strict=True)]
-        for device in {home.memory.device for home in self._homes}:
+        for device in {home.tensor.device for home in self._homes}:
             wait_for_device(device)  # kernels may still be using newly allocated memory
         for home in self._homes:
             if not home.missing:
@@ -178,14 +189,15 @@ class Destination:
         A chunk for a GPU tensor normally arrives in a host buffer, and this method then copies it to the GPU.
         Pass `written=True` if the chunk was received directly on the GPU.
         """
+        pieces = list(self._pieces(start, end))
         places = [
             (home.memory[low:high], home.block.offset + low - start)
-            for home, low, high in self._pieces(start, end)
+            for home, low, high in pieces
             if home.view is None and not written
         ]
         if places:
             self._ring.leave(start // self.manifest.chunk, places)
-        for home, low, high in self._pieces(start, end):
+        for home, low, high in (piece for piece in pieces if piece[0].copies or piece[0].late):
             with self._lock:
                 home.missing -= high - low
                 complete = home.missing == 0
@@ -208,12 +220,16 @@ class Destination:
         for index in home.late:
             target, entry = self._targets[index], self.manifest.tensors[index]
             self._results[index] = target.finish(_view(home.memory, entry))
-        home.copies, home.late = [], []
+        home.copies = home.late = ()
 
     def _home(self, block: Block, indices: list[int]) -> _Home:
         if not indices:
             raise MalformedState("the manifest lists a block of data that no tensor uses")
         entries, targets = self.manifest.tensors, self._targets
+        if len(indices) == 1 and (tensor := targets[indices[0]].memory) is not None:
+            is_flat = entries[indices[0]].stride is None and tensor.is_contiguous()
+            if is_flat and tensor.nbytes == block.nbytes:  # the common case
+                return _Home(block, tensor, block.nbytes, view=targets[indices[0]].view)
         present = [(i, memory) for i in indices if (memory := targets[i].memory) is not None]
         absent = [i for i in indices if targets[i].memory is None]
         direct = self._direct(block, present)
@@ -237,11 +253,6 @@ class Destination:
         the indices of the tensors, or None if there are no such tensors.
         """
         entries = self.manifest.tensors
-        if len(present) == 1:  # the common case
-            ((index, tensor),) = present
-            whole = tensor.numel() * tensor.dtype.itemsize == block.nbytes
-            if whole and entries[index].stride is None and tensor.is_contiguous():
-                return memory_of(tensor), {index}
         bases: dict[int, list[int]] = {}
         for index, tensor in present:
             if same_stride(entries[index].shape, entries[index].strides, tensor.stride()):
@@ -288,12 +299,11 @@ def _refuse_shared(manifest: Manifest, targets: list[Target]) -> None:
 
     Receiving one of the two would overwrite the other.
     """
-    leaves: list[Leaf] = []
-    blocks: list[int] = []
-    for entry, target in zip(manifest.tensors, targets, strict=True):
-        tensor = target.memory
-        if tensor is None:
-            continue
+    entries = manifest.tensors
+    present = {index: target.memory for index, target in enumerate(targets) if target.memory is not None}
+    leaves = []
+    for index, tensor in compress(present.items(), map(not_, are_separate(list(present.values())))):
+        entry = entries[index]
         if not tensor.is_contiguous():
             shape, stride = tuple(tensor.shape), tensor.stride()
             if overlaps_itself(shape, stride) and not same_stride(shape, entry.strides, stride):
@@ -304,10 +314,9 @@ def _refuse_shared(manifest: Manifest, targets: list[Target]) -> None:
                 )
             if not is_gapless(shape, stride):
                 continue  # its gaps may belong to another tensor
-        leaves.append(Leaf(entry.name, tensor))
-        blocks.append(entry.block)
+        leaves.append((index, Leaf(entry.name, tensor)))
     for first, *others in overlapping(leaves):
         for other in others:
-            if blocks[other.index] != blocks[first.index]:
+            if entries[other.index].block != entries[first.index].block:
                 what = f"the tensor shares memory with {first.leaf.path} here, but not at the source"
                 raise StateMismatch(other.leaf.path, what)

@@ -31,8 +31,8 @@ from transport.state.manifest import (
     find,
     parse,
 )
-from transport.state.staging import on_device, read_device
-from transport.state.tensors import memory_view
+from transport.state.staging import PIECE, on_device, read_together
+from transport.state.tensors import memory_of, memory_view
 from transport.state.tree import flatten
 
 PAGE: Final = 4096
@@ -60,15 +60,20 @@ class Encoded(DeprecatedEncodedNames):
     """
 
     def __init__(self, manifest: Manifest, memories: list[torch.Tensor]) -> None:
+        """`memories` has a contiguous tensor of any dtype for each block of the state."""
         self.manifest = manifest
-        self.memories = memories
-        """The memory of each block (usually one tensor) of the state, as a flat uint8 tensor."""
+        self.blocks = memories
         self.devices = {memory.device for memory in memories}
         self.on_cpu = not any(map(on_device, memories))
 
     @cached_property
-    def _memories(self) -> list[torch.Tensor | memoryview]:
-        return [memory if on_device(memory) else memory_view(memory) for memory in self.memories]
+    def memories(self) -> list[torch.Tensor]:
+        """The memory of each block (usually one tensor) of the state, as a flat uint8 tensor."""
+        return list(map(memory_of, self.blocks))
+
+    @cached_property
+    def _views(self) -> list[memoryview]:
+        return list(map(memory_view, self.blocks))
 
     @property
     def size(self) -> int:
@@ -88,12 +93,11 @@ class Encoded(DeprecatedEncodedNames):
         """
         if reader is not None:
             deprecated("the argument `reader` of Encoded.views", "omit the argument, which has no effect")
-        for number, low, high in find(self.manifest.blocks, start, end):
-            memory = self._memories[number]
-            if isinstance(memory, memoryview):
-                yield memory[low:high]
-            else:
-                yield from read_device(memory, low, high)
+        if self.on_cpu:
+            yield from (self._views[n][low:high] for n, low, high in find(self.manifest.blocks, start, end))
+            return
+        for at in range(start, end, PIECE):
+            yield from read_together(self.tensors(at, min(end, at + PIECE)))
 
     def tensors(self, start: int, end: int) -> list[torch.Tensor]:
         """Return bytes `start` to `end` of the encoded tensor data as flat uint8 tensors, without a copy."""

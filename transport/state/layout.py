@@ -8,7 +8,7 @@ layouts, because the order of the blocks depends only on dtypes and tensor names
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 
 import torch
@@ -18,11 +18,11 @@ from msgspec.structs import replace
 from transport.state.dtypes import NAMES
 from transport.state.manifest import Block, TensorEntry, blocks_of
 from transport.state.tensors import (
+    are_separate,
     bytes_in_storage,
     covers,
     device_type,
     is_gapless,
-    memory_of,
     num_elements_spanned,
 )
 from transport.state.tree import Leaf
@@ -55,18 +55,18 @@ class _Group(Struct, gc=False):
     """
 
     views: list[_View]  # sorted by `low`
-    memory: torch.Tensor  # flat uint8
+    memory: torch.Tensor  # contiguous
     align: int = 1
 
 
 def lay_out(leaves: Sequence[Leaf]) -> tuple[list[Block], list[torch.Tensor], list[TensorEntry]]:
     """Arrange a state's tensors (`leaves`) into contiguous blocks of bytes.
 
-    Return the blocks, the memory of each block as a flat uint8 tensor, and one entry per tensor that locates
+    Return the blocks, the memory of each block as a contiguous tensor, and one entry per tensor that locates
     the tensor in its block. Only tensors with gaps between their elements are copied.
     """
     groups = sorted(_group(leaves), key=lambda g: (-g.align, min(map(_PATH, g.views))))
-    blocks = blocks_of([group.memory.numel() for group in groups])
+    blocks = blocks_of([group.memory.nbytes for group in groups])
     entries: dict[int, TensorEntry] = {}
     for number, group in enumerate(groups):
         start = group.views[0].low
@@ -84,24 +84,25 @@ def _entry(leaf: Leaf, block: int, offset: int) -> TensorEntry:
 
 def _group(leaves: Sequence[Leaf]) -> list[_Group]:
     nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
-    groups = [
-        _Group([_View(index, leaf, 0, 0)], nothing, align=leaf.tensor.dtype.itemsize)
-        for index, leaf in enumerate(leaves)
-        if not leaf.tensor.numel()
-    ]
-    for views in overlapping(leaves):
+    groups, others = [], []
+    for index, is_separate in enumerate(are_separate([leaf.tensor for leaf in leaves])):
+        leaf = leaves[index]
+        if is_separate or not leaf.tensor.numel():
+            memory = leaf.tensor if is_separate else nothing
+            groups.append(_Group([_View(index, leaf, 0, 0)], memory, leaf.tensor.itemsize))
+        else:
+            others.append((index, leaf))
+    for views in overlapping(others):
         groups.extend(_pack(views))
     return groups
 
 
-def overlapping(leaves: Sequence[Leaf]) -> Iterator[list[_View]]:
-    """Yield groups of tensors whose byte ranges in a storage overlap. Empty tensors are skipped."""
+def overlapping(leaves: Iterable[tuple[int, Leaf]]) -> Iterator[list[_View]]:
+    """Yield groups of numbered tensors whose byte ranges in a storage overlap. Empty tensors are skipped."""
     storages: defaultdict[tuple[torch.device, int], list[_View]] = defaultdict(list)
-    for index, leaf in enumerate(leaves):
+    for index, leaf in leaves:
         tensor = leaf.tensor
-        spanned = tensor.numel()
-        if not tensor.is_contiguous():
-            spanned = num_elements_spanned(tensor.shape, tensor.stride())
+        spanned = num_elements_spanned(tensor.shape, tensor.stride())
         low = int(tensor.storage_offset()) * tensor.dtype.itemsize
         if spanned:
             view = _View(index, leaf, low, low + spanned * tensor.dtype.itemsize)
@@ -120,8 +121,6 @@ def overlapping(leaves: Sequence[Leaf]) -> Iterator[list[_View]]:
 
 def _pack(views: list[_View]) -> list[_Group]:
     tensor = views[0].leaf.tensor
-    if len(views) == 1 and tensor.is_contiguous():  # the common case
-        return [_Group(views, memory_of(tensor), align=tensor.dtype.itemsize)]
     low, high = min(v.low for v in views), max(v.high for v in views)
     align = max(v.leaf.tensor.dtype.itemsize for v in views)
     if any((v.low - low) % v.leaf.tensor.dtype.itemsize for v in views):
@@ -144,6 +143,5 @@ def _dense(views: list[_View]) -> _Group:
     the one copy.
     """
     tensor = views[0].leaf.tensor.contiguous()
-    memory = memory_of(tensor)
-    copies = [_View(view.index, replace(view.leaf, tensor=tensor), 0, memory.numel()) for view in views]
-    return _Group(copies, memory, align=tensor.dtype.itemsize)
+    copies = [_View(view.index, replace(view.leaf, tensor=tensor), 0, tensor.nbytes) for view in views]
+    return _Group(copies, tensor, align=tensor.dtype.itemsize)

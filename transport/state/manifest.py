@@ -287,7 +287,9 @@ def check(manifest: Manifest) -> None:
             f"the manifest has too many chunks, or its stated size ({manifest.size} bytes) "
             f"differs from the total size of its data blocks ({end} bytes)"
         )
-    for entry in manifest.tensors:
+    sizes = {number: block.nbytes for number, block in enumerate(manifest.blocks)}
+    kinds = {(e.dtype, e.shape, e.stride, e.offset, sizes.get(e.block)): e for e in manifest.tensors}
+    for entry in kinds.values():  # Most tensors differ only in their names.
         _check_entry(entry, manifest.blocks)
     if manifest.hashes is not None and len(manifest.hashes) != 2 * HASH_BYTES * manifest.num_chunks:
         raise MalformedState("the manifest does not have exactly one checksum for each chunk")
@@ -321,12 +323,11 @@ def _check_entry(entry: TensorEntry, blocks: list[Block]) -> None:
 def _check_tree(manifest: Manifest) -> None:
     """Check that the state's structure refers to each tensor exactly once, or raise `MalformedState`."""
     seen = bytearray(len(manifest.tensors))
-    stack: list[Any] = [manifest.tree]
-    while stack:
-        node = stack.pop()
-        if isinstance(node, dict):
-            stack.extend(node.values())
-        elif isinstance(node, list):
+    nodes: list[Any] = [manifest.tree]
+    for node in nodes:
+        if type(node) is dict:
+            nodes += node.values()
+        elif type(node) is list:
             if node and node[0] in LEAF_TAGS:
                 index = node[1] if len(node) > 1 else None
                 if type(index) is not int or not 0 <= index < len(seen) or seen[index]:
@@ -336,7 +337,6 @@ def _check_tree(manifest: Manifest) -> None:
                     )
                 seen[index] = 1
             else:
-                # A list's items follow its tag; strings among them are values, never references.
-                stack.extend(item for item in node if isinstance(item, (dict, list)))
+                nodes += node
     if not all(seen):
         raise MalformedState("the manifest lists a tensor that does not appear in the state's structure")

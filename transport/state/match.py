@@ -17,11 +17,12 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, cast
 
+import msgspec
 import numpy as np
 import torch
 from torch.distributed.tensor import DTensor
@@ -31,6 +32,7 @@ from transport.errors import MalformedState, StateMismatch
 from transport.state import composite
 from transport.state.boxes import Box
 from transport.state.dtypes import DTYPES, NAMES
+from transport.state.index import Index, tensors_by_path
 from transport.state.manifest import Manifest, TensorEntry, shard_box
 from transport.state.subclasses import Recipe, is_wrapper, recipe_of
 from transport.state.tensors import DistSpec, dist_spec, is_ordinary, local_tensor, sharding_of
@@ -46,8 +48,7 @@ from transport.state.tree import (
 )
 
 
-@dataclass(slots=True)
-class Target:
+class Target(msgspec.Struct):
     """Where one incoming tensor goes.
 
     If the local state already has the tensor, the data is written into it. Otherwise a new tensor is
@@ -58,7 +59,7 @@ class Target:
     """The memory of the local tensor that receives the data, or None if a new tensor must be allocated."""
     result: object = None
     """The object to put at this tensor's position in the state that is returned to the caller."""
-    finish: Callable[[torch.Tensor], object] = field(default=lambda tensor: tensor)
+    finish: Callable[[torch.Tensor], object] = msgspec.field(default=lambda tensor: tensor)
     """A function that turns a newly allocated and filled tensor into its final form.
 
     For example, a numpy array is sent as a tensor of bytes. This function then converts the bytes back to an
@@ -68,6 +69,8 @@ class Target:
     """The slice of the global tensor that `memory` holds. It is set only when resharding."""
     dist: DistSpec | None = None
     """The shape and placements of the DTensor to create, if the DTensor does not exist locally."""
+    view: memoryview | None = None
+    """The bytes of `memory`, if an `Index` has prepared them."""
 
     def value(self, filled: torch.Tensor) -> object:
         """Return the object for the caller's state, once the data has been written into `filled`."""
@@ -100,18 +103,23 @@ def _distributed(dist: DistSpec, like: DTensor, tensor: torch.Tensor) -> object:
 _MISSING: Final = object()
 
 
-def match(manifest: Manifest, into: object, *, boxes: bool = False) -> list[Target]:
+def match(
+    manifest: Manifest, into: object, *, boxes: bool = False, index: Index | None = None
+) -> list[Target]:
     """Decide where to receive each tensor of the manifest; raise `StateMismatch` if `into` does not fit.
 
     If `boxes` is true, the local tensors may be sharded differently from the tensors in the manifest.
+    Otherwise an `index` of `into` saves time.
     """
     matcher = _Matcher(manifest, boxes=boxes)
     if isinstance(into, Examples):
-        matcher.instances = dict(_tensors_by_path(into.state, ""))
+        matcher.instances = dict(tensors_by_path(into.state, ""))
         for tensor in (*matcher.instances.values(), *into.tensors):
             matcher.learn(tensor)
         matcher.creates_any = True
         into = None
+    elif index is not None:
+        matcher.look_up(index)
     try:
         matcher.walk(manifest.tree, into, "", 0)
     except (TypeError, ValueError, KeyError, IndexError, OverflowError) as error:
@@ -127,6 +135,8 @@ class _Matcher:
         self.instances: dict[str, torch.Tensor] = {}
         """The tensors of `Examples.state`, by their paths."""
         self.creates_any = False
+        self._paths: set[str] | None = None
+        """The paths that `walk` enters, or None for all."""
         self._dtensors: dict[tuple[object, ...], DTensor] = {}
         """Examples of the local state's DTensors, keyed by mesh shape and placements.
 
@@ -139,6 +149,14 @@ class _Matcher:
         If an incoming DTensor does not exist locally, it gets the sharding of the local tensor with its key.
         """
 
+    def look_up(self, index: Index) -> None:
+        """Take the targets that the index has, and leave the others to `walk`."""
+        found, self._paths = index.look_up(self._manifest.tensors)
+        for number, tensor in found.items():
+            self.targets[number] = Target(tensor.memory, tensor.value, view=tensor.view)
+            if (dist := tensor.kind[2]) is not None:
+                self._dtensors[dist.mesh_shape, dist.placements] = cast(DTensor, tensor.value)
+
     def learn(self, value: torch.Tensor) -> DTensor | None:
         """Keep the DTensor that `value` is or wraps as an example, and return it."""
         if (like := sharding_of(value)) is not None:
@@ -149,6 +167,8 @@ class _Matcher:
     def walk(self, node: Any, value: object, path: str, depth: int) -> None:
         if depth > 2 * MAX_DEPTH:
             raise MalformedState("the encoded structure of the state is nested too deeply")
+        if self._paths is not None and path not in self._paths:
+            return
         tag = node[0] if isinstance(node, list) else None
         if tag == "T":
             self._tensor(node[1], value, path)
@@ -215,9 +235,7 @@ class _Matcher:
         for key, item in there.items():
             self.walk(item, here.get(key, _MISSING), join_path(path, key), depth + 1)
         for key, mine in here.items():
-            for extra, _ in (
-                _tensors_by_path(mine, join_path(path, key)) if there and key not in there else ()
-            ):
+            for extra, _ in tensors_by_path(mine, join_path(path, key)) if there and key not in there else ():
                 raise StateMismatch(
                     extra,
                     "this tensor exists in the destination, but not at the source; "
@@ -227,11 +245,12 @@ class _Matcher:
     def _no_tensor(self, node: object, value: object, path: str) -> None:
         if node is None or value is _MISSING:
             return
-        for extra, _ in _tensors_by_path(value, path):
+        for extra, _ in tensors_by_path(value, path):
             raise StateMismatch(extra, f"the destination has a tensor, but the source has {_kind(node)}")
 
     def _tensor(self, index: int, value: object, path: str) -> None:
-        entry, target = self._manifest.tensors[index], self.targets[index]
+        entry = self._manifest.tensors[index]
+        target = self.targets[index] = Target()  # The walk overrules the index.
         if (
             isinstance(value, torch.Tensor)
             and is_ordinary(value)
@@ -332,19 +351,6 @@ class _Matcher:
 
 def _sharding(dist: DistSpec) -> tuple[object, ...]:
     return dist.shape, dist.mesh_shape, dist.placements
-
-
-def _tensors_by_path(value: object, path: str, depth: int = 0) -> Iterator[tuple[str, torch.Tensor]]:
-    if isinstance(value, torch.Tensor):
-        yield path, value
-    elif depth > MAX_DEPTH:
-        return
-    elif isinstance(value, Mapping):
-        for key, item in value.items():
-            yield from _tensors_by_path(item, join_path(path, key), depth + 1)
-    elif isinstance(value, (list, tuple, deque)):
-        for i, item in enumerate(value):
-            yield from _tensors_by_path(item, join_path(path, i), depth + 1)
 
 
 def _kind(node: object) -> str:

@@ -113,7 +113,12 @@ class Part:
         """Translate a byte range of this part into byte ranges of the whole state.
 
         The selected pieces need not be adjacent in the state, so the range from `start` to `end` may yield
-        several ranges.
+        several ranges. Adjacent pieces form one range, which a GPU then copies at once.
         """
+        spans: list[tuple[int, int]] = []
         for number, low, high in find(self.manifest.blocks, start, end):
-            yield self._starts[number] + low, self._starts[number] + high
+            first = self._starts[number] + low
+            if spans and spans[-1][1] == first:
+                first = spans.pop()[0]
+            spans.append((first, self._starts[number] + high))
+        return iter(spans)

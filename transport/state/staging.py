@@ -99,6 +99,20 @@ def read_device(memory: torch.Tensor, low: int, high: int, *, in_use: bool = Fal
         yield memory_view(buffer)
 
 
+def read_together(memories: Sequence[torch.Tensor]) -> list[memoryview]:
+    """Return the bytes of tensors with at most `PIECE` bytes in total. The host waits once per device."""
+    devices = {memory.device for memory in memories if on_device(memory)}
+    if not devices:
+        return list(map(memory_view, memories))
+    sizes = [memory.numel() for memory in memories]
+    buffer = host_buffer(sum(sizes))
+    for place, memory in zip(buffer.split_with_sizes(sizes), memories, strict=True):
+        place.copy_(memory, non_blocking=True)
+    for device in devices:
+        wait_for_device(device)
+    return [memory_view(buffer)]
+
+
 def read_memory(memory: torch.Tensor, low: int, high: int) -> Iterator[memoryview]:
     """Yield bytes `low` to `high` of a tensor on any device. Only device memory is copied."""
     return read_device(memory, low, high) if on_device(memory) else iter([memory_view(memory)[low:high]])
@@ -143,10 +157,12 @@ class Ring:
         `places` lists pairs of a tensor to fill and the offset of that tensor's bytes in the buffer.
         """
         buffer = self._held[chunk]
-        with self._copying:
-            for memory, at in places:
-                with beside_training(memory.device) if self._in_use else nullcontext():
-                    memory.copy_(buffer[at : at + memory.numel()])
+        for device in {memory.device for memory, _ in places}:
+            with self._copying, beside_training(device) if self._in_use else nullcontext():
+                for memory, at in places:
+                    if memory.device == device:
+                        memory.copy_(buffer[at : at + memory.numel()], non_blocking=True)
+                wait_for_device(device)
         with self._changed:
             self._free.append(self._held.pop(chunk))
             self._changed.notify_all()

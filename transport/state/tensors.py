@@ -5,7 +5,9 @@ This module decides which kinds of tensors can be sent. It does not depend on an
 
 from __future__ import annotations
 
+import ctypes
 import math
+import sys
 from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import Final
@@ -194,6 +196,24 @@ def is_gapless(shape: Sequence[int], stride: Sequence[int]) -> bool:
     return True
 
 
+def are_separate(tensors: Sequence[torch.Tensor]) -> list[bool]:
+    """Return for each tensor whether it is contiguous, not empty, and shares no byte with another one.
+
+    Nearly all tensors are, so the loops over a whole state skip their special cases for these.
+    """
+    is_contiguous = [tensor.is_contiguous() for tensor in tensors]
+    sizes = [
+        tensor.nbytes if is_flat else num_elements_spanned(tensor.shape, tensor.stride()) * tensor.itemsize
+        for tensor, is_flat in zip(tensors, is_contiguous, strict=True)
+    ]
+    starts = np.array([tensor.data_ptr() for tensor in tensors], np.uint64)
+    ends = starts + np.array(sizes, np.uint64)
+    # These are the ranges that begin before a tensor's end, without those that end before its start.
+    overlaps = np.sort(starts).searchsorted(ends) - np.sort(ends).searchsorted(starts, "right")
+    found: list[bool] = ((overlaps == 1) & (starts < ends) & np.array(is_contiguous, np.bool_)).tolist()
+    return found
+
+
 def covers(spans: Iterable[tuple[int, int]], end: int) -> bool:
     """Return True if these byte ranges cover everything from 0 to `end`."""
     reach = 0
@@ -250,21 +270,15 @@ def memory_view(memory: torch.Tensor) -> memoryview:
     """
     if not memory.is_cpu or not memory.is_contiguous():
         raise ValueError("only contiguous tensors on the CPU have a memory view")
-    if not memory.numel():
-        return memoryview(bytearray())
-    return np.asarray(_Exported(memory)).data
+    exported = _Exported.from_address(memory.data_ptr())
+    exported.memory = memory
+    return memoryview(exported).cast("B")[: memory.nbytes] if memory.numel() else memoryview(bytearray())
 
 
-class _Exported:
-    """A wrapper that exposes a tensor's memory to numpy and keeps the tensor alive while numpy uses it."""
+class _Exported(ctypes.Array[ctypes.c_ubyte]):
+    """The memory from a tensor's address on. It has no end, because each length would need its own class."""
 
-    __slots__ = ("__array_interface__", "_memory")
-
-    def __init__(self, memory: torch.Tensor) -> None:
-        self._memory = memory
-        self.__array_interface__ = {
-            "version": 3,
-            "data": (memory.data_ptr(), False),
-            "shape": (memory.nbytes,),
-            "typestr": "|u1",
-        }
+    _type_ = ctypes.c_ubyte
+    _length_ = sys.maxsize
+    __slots__ = ("memory",)
+    memory: torch.Tensor

@@ -240,8 +240,8 @@ class _Encoder:
         return found
 
     def _key(self, key: object, path: str, depth: int) -> Any:
-        if type(key) is str and _is_utf8(key):
-            return key
+        if (plain := _SCALARS.get(type(key))) is not None:
+            return plain(key)
         self._inline += 1
         try:
             return self.encode(key, f"{path} (a key of type {type(key).__name__})", depth)

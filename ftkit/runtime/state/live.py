@@ -19,7 +19,7 @@ from transport.source.offer import OFFER
 from transport.state.destination import Destination
 from transport.state.encoded import encode
 from transport.state.manifest import Manifest, TensorEntry, dump, parse
-from transport.state.tensors import memory_view
+from transport.state.tensors import memory_of, memory_view
 
 SMALL_STATE = 16 << 20
 """The size in bytes up to which a state is copied as a consistent snapshot."""
@@ -48,11 +48,11 @@ class LiveState:
     def note(self, saved: object) -> None:
         """Find the large tensors in a result of `StateRegistry.save`, and offer them to the peers."""
         encoded = encode(saved)
-        self._offer(encoded.manifest, encoded.memories)
+        self._offer(encoded.manifest, encoded.blocks)
 
     def _offer(self, manifest: Manifest, memories: Sequence[torch.Tensor]) -> None:
         named = ((entry.name, memories[block]) for block, entry in _first_entries(manifest).items())
-        self.regions = {name: Region.of(memory) for name, memory in named if memory.nbytes >= MIN_BYTES}
+        self.regions = {name: Region.of(memory_of(one)) for name, one in named if one.nbytes >= MIN_BYTES}
         self.nbytes = manifest.size
         self.transport.offer(self.regions)
 
@@ -60,9 +60,9 @@ class LiveState:
         """Do what `note` does, and return the outline of the state."""
         encoded = encode(saved, chunk_bytes=self.transport.chunk_bytes)
         manifest, blocks, room = encoded.manifest, {}, SMALL_STATE
-        self._offer(manifest, encoded.memories)
+        self._offer(manifest, encoded.blocks)
         for block, entry in sorted(_first_entries(manifest).items(), key=lambda item: item[1].nbytes_spanned):
-            memory = encoded.memories[block]
+            memory = encoded.blocks[block]
             # Integers are often indices or serialized objects, which a script cannot load if they are torn.
             is_wanted = manifest.size <= SMALL_STATE or "float" not in entry.dtype
             if memory.nbytes < MIN_BYTES or (is_wanted and memory.nbytes <= room):
