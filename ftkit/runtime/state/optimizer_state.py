@@ -17,10 +17,13 @@ import torch
 from torch.distributed.tensor import DTensor, distribute_tensor
 
 from ftkit.errors import ConfigError
+from transport.state.tensors import is_ordinary
 
 _SHARD = "ftkit shard"
 _MOMENTS = ("state1", "state2")
 """The keys of the large tensors in the state of an optimizer of bitsandbytes."""
+_START_AT_ZERO = (torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop, torch.optim.SGD)
+"""The optimizers whose initial state has only zeros, as scalars or with the layout of the parameter."""
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
@@ -79,8 +82,8 @@ def prepare_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
 def materialize_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
     """Create the initial optimizer state for every parameter that has none.
 
-    Parameters, gradients, learning rates, hooks and existing state do not change. The optimizer steps a copy
-    of one parameter at a time with a zero gradient, so the extra memory peaks at twice the size of the
+    Parameters, gradients, learning rates, hooks and existing state do not change. The optimizer may step a
+    copy of one parameter at a time with a zero gradient, so the extra memory is at most twice the size of the
     largest parameter. SGD with `dampening` is skipped, because it treats a missing momentum buffer
     differently from a zero buffer.
     """
@@ -99,15 +102,31 @@ def materialize_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
         for group, members in zip(groups, parameters, strict=True):
             if isinstance(optimizer, torch.optim.SGD) and (not group["momentum"] or group["dampening"]):
                 continue
+            examples: dict[object, dict[str, Any]] = {}
             for parameter in members:
                 if parameter.requires_grad and parameter not in optimizer.state:
-                    state = _first_state(optimizer, group, parameter)
+                    state = _initial_state(optimizer, group, parameter, examples)
                     if state:
                         optimizer.state[parameter] = state
     finally:
         for group, values in zip(groups, before, strict=True):  # A step may count in its groups.
             group.clear()
             group.update(values)
+
+
+def _initial_state(
+    optimizer: torch.optim.Optimizer,
+    group: dict[str, Any],
+    parameter: torch.Tensor,
+    examples: dict[object, dict[str, Any]],
+) -> dict[str, Any]:
+    """Return a parameter's initial state. If that consists of zeros, one tiny trial step serves the group."""
+    if type(optimizer) not in _START_AT_ZERO or not is_ordinary(parameter):
+        return _first_state(optimizer, group, parameter)
+    kind = parameter.dtype, parameter.device
+    if kind not in examples:
+        examples[kind] = _first_state(optimizer, group, parameter.new_zeros(1))
+    return {key: torch.zeros_like(parameter if one.dim() else one) for key, one in examples[kind].items()}
 
 
 def _first_state(

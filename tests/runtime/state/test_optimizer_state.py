@@ -74,6 +74,27 @@ def test_training_continues_as_if_the_state_had_not_been_created(
     torch.testing.assert_close(early, lazy, rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("kind", [optim.Adam, optim.AdamW, optim.RMSprop, optim.SGD])
+def test_a_state_of_zeros_has_the_layout_of_a_real_step_and_needs_no_copy_of_the_weights(kind):
+    def create():
+        images = torch.ones(64, 64, 2, 2).to(memory_format=torch.channels_last)
+        values = [images, images.bfloat16(), torch.ones(3, 2).t(), torch.ones(()), torch.ones(2).cfloat()]
+        return kind(map(nn.Parameter, values), **({} if "Adam" in kind.__name__ else {"momentum": 0.9}))
+
+    def layout(optimizer):
+        return [(k, t.dtype, t.shape, t.stride()) for s in optimizer.state.values() for k, t in s.items()]
+
+    expected, optimizer = create(), create()
+    sum(p.abs().sum() for p in expected.param_groups[0]["params"]).backward()
+    expected.step()
+    with torch.profiler.profile(profile_memory=True) as profile:
+        materialize_optimizer_state(optimizer)
+    assert layout(optimizer) == layout(expected)
+    allocated = sum(max(0, event.self_cpu_memory_usage) for event in profile.events())
+    size = sum(t.nbytes for state in optimizer.state.values() for t in state.values())
+    assert size <= allocated < 1.05 * size
+
+
 def test_existing_state_frozen_parameters_hooks_and_schedulers_are_left_alone() -> None:
     module = build()
     module[0].bias.requires_grad_(False)
