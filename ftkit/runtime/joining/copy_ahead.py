@@ -267,7 +267,7 @@ class CopyAhead(Feature):
             is_rebuild = self._state.is_rebuild(received, own)
         is_rebuild = bool(self._agree([is_rebuild])[0])
         try:
-            self._state.load(received, is_rebuild=is_rebuild)
+            self._state.load(received, is_rebuild=is_rebuild, own=own)
         except Exception as error:  # A heal reports the error if it persists.
             logger.info("could not load the copied state before joining: %r", error)
             failed = True

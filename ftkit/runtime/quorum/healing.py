@@ -354,7 +354,7 @@ class Healer:
                     0, received, into=state, progress=None if self.downloads else report.update
                 )
         try:
-            self._state.load(received, is_rebuild=bool(is_rebuild))
+            self._state.load(received, is_rebuild=bool(is_rebuild), own=state)
         except Exception as error:
             return None, error
         rank.end_heal()

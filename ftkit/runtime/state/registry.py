@@ -276,7 +276,14 @@ class StateRegistry:
             return None
         return Restoration(state[STRUCTURE], self._declared, self._optimizers)
 
-    def load(self, state: object, *, is_rebuild: bool | None = None, edits: list[str] | None = None) -> None:
+    def load(
+        self,
+        state: object,
+        *,
+        is_rebuild: bool | None = None,
+        edits: list[str] | None = None,
+        own: object = None,
+    ) -> None:
         """Restore the structure of the models and optimizers, then pass each part its received state.
 
         `is_rebuild` says whether the received state has different modules, parameters or parameter groups. If
@@ -284,6 +291,7 @@ class StateRegistry:
         must pass the same value (invariant H5). By default, this rank computes the value on its own.
 
         Pass a list as `edits` if the state comes from a checkpoint. See the attribute of that name.
+        `own` saves time as in `is_rebuild`. The script must not have run since it was saved.
 
         Raises:
             JobMismatch: the state does not fit this replica's objects. A retry would fail too.
@@ -294,11 +302,13 @@ class StateRegistry:
                 f"the received state has the parts {have}, but this trainer has {sorted(self._parts)}; "
                 "all replicas must register the same parts"
             )
-        if self.is_rebuild(state) if is_rebuild is None else is_rebuild:
+        is_same = own is not None and _structure_of(state) == _structure_of(own)
+        if self.is_rebuild(state, own) if is_rebuild is None else is_rebuild:
+            is_same = False
             state = self._detached(state)
             self._let_script_rebuild(state, edits)
         self.rewind.clear()
-        self.load_parts(state, edits)
+        self.load_parts(state, edits, is_same=is_same)
         for callback in self.after_load:
             callback()
         self.received = True
@@ -307,11 +317,13 @@ class StateRegistry:
         """Clear `received`, because the features are about to learn of the load."""
         self.received = False
 
-    def load_parts(self, state: Mapping[str, object], edits: list[str] | None = None) -> None:
-        """Restore the structure, and load those parts that `state` has."""
+    def load_parts(
+        self, state: Mapping[str, object], edits: list[str] | None = None, *, is_same: bool = False
+    ) -> None:
+        """Restore the structure unless it `is_same`, and load those parts that `state` has."""
         restoration = self._restoration(state)
         if restoration is not None:
-            restoration.restore()
+            restoration.restore(is_same=is_same)
         owners = [getattr(load, "__self__", None) for load, _ in self._parts.values()]
         layers = loading_all_entries(() if self.beside_training else [*self.models(), *owners])
         with self._calling(edits, self.around_load), layers:

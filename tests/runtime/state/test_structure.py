@@ -94,14 +94,15 @@ def heal():
 
     def run(source, joiner):
         transport.publish("state", source.registry.save())
+        own = joiner.registry.save()
         try:
             try:
-                state = transport.fetch([transport.address], "state", joiner.registry.save(), deadline_s=60)
+                state = transport.fetch([transport.address], "state", own, deadline_s=60)
             except StateMismatch:
                 state = transport.fetch([transport.address], "state", None, deadline_s=60)
         finally:
             transport.withdraw(keep=False)
-        joiner.registry.load(state)
+        joiner.registry.load(state, own=own)
 
     yield run
     transport.close()
@@ -306,3 +307,15 @@ def test_a_source_that_evaluates_does_not_put_the_joiner_into_eval_mode(heal):
     source.model.eval()
     heal(source, joiner)
     assert all(module.training for module in joiner.model.modules())
+
+
+def test_an_equal_structure_is_not_restored_but_its_unsaved_buffers_arrive(heal, monkeypatch):
+    """The script's hook replaces the buffer into which the transfer has written."""
+    source, joiner = (Trainer(seed, lambda: nn.Sequential(Net())) for seed in range(2))
+    source.model[0].cache += 3
+    source.train()
+    joiner.model[0].register_load_state_dict_post_hook(lambda net, _: setattr(net, "cache", torch.ones(1)))
+    monkeypatch.delattr("ftkit.runtime.state.structure.restore.Restoration._model")
+    heal(source, joiner)
+    assert joiner.model[0].cache == 4
+    assert_same(source, joiner)

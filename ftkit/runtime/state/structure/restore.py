@@ -6,6 +6,7 @@ Existing modules and parameters are kept wherever possible, because the script h
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import repeat
 from typing import Any
 
 import msgspec
@@ -56,14 +57,20 @@ class Restoration:
         """
         return _outline(Description(self._models, self._optimizers).structure) != _outline(self._theirs)
 
-    def restore(self) -> None:
+    def restore(self, *, is_same: bool = False) -> None:
         """Change the local models and optimizers to the peer's structure.
 
-        New tensors hold arbitrary values until `finish` is called.
+        New tensors hold arbitrary values until `finish` is called. `is_same` says that this replica's own
+        description equals the peer's, so that the modules need no inspection.
 
         Raises:
             JobMismatch: a part of the structure cannot be created here.
         """
+        if is_same and not (self._blueprints or self._theirs.orphans):
+            for name, declared in self._models.items():
+                modules = declared.model.modules() if self._values else [declared.model]
+                self._restored += zip(repeat(name), modules, self._theirs.models[name])
+            return
         for name, declared in self._models.items():
             if name in self._theirs.models:
                 self._model(name, declared)
