@@ -275,13 +275,13 @@ class Meter(Feature):
         detector.add(window)
         if detector.named is not before:
             for member in sorted(detector.named.keys() - before.keys()):
-                self._announce("straggler", member, detector.named[member], "is a straggler: it is %s")
+                self._announce("straggler", member, detector.named[member], "is a straggler: it is {}")
             for member in sorted(before.keys() - detector.named.keys()):
-                self._announce("straggler_recovered", member, before[member], "is no longer %s")
+                self._announce("straggler_recovered", member, before[member], "is no longer a straggler")
         drained = self._policy.add(window, len(quorum.members) - self._settings.min_replicas)
         for member in drained:
             found = detector.measure(member, drained)
-            self._announce("straggler_drained", member, found, "is drained (drain_stragglers): it is %s")
+            self._announce("straggler_drained", member, found, "is drained (drain_stragglers): it is {}")
             if member[0] == self._settings.replica_id and self._settings.group_rank == 0:
                 self._leave("drained as a straggler")
 
@@ -295,8 +295,8 @@ class Meter(Feature):
         self._quorums.record(kind, replica_id=name, **msgspec.structs.asdict(found))
         self._report_at = 0.0
         if settings.group_rank == 0 and settings.replica_id in (name, self._quorums.members()[0]):
-            logger.warning("%s %s", name, text % found)
-            self._quorums.log_event("straggler", f"{name} {text % found}")
+            logger.warning("%s %s", name, text.format(found))
+            self._quorums.log_event("straggler", f"{name} {text.format(found)}")
 
     def before_goodbye(self) -> None:
         """Send the latest times to the keeper."""
