@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Iterable, Mapping, Sequence, Set
+from itertools import compress
 from typing import NamedTuple
 
 import torch
@@ -88,8 +89,7 @@ class BufferTable:
         """Return the model's current buffers by name, each with the module that owns it."""
         return {
             prefix + key: Slot(module, key, tensor)
-            for prefix, module, table in self._owners
-            if table
+            for prefix, module, table in compress(self._owners, self._tables)
             for key, tensor in table.items()
             if tensor is not None and _is_dense(tensor) and prefix + key not in self._ignored
         }

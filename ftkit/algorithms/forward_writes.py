@@ -26,7 +26,8 @@ from torch import nn
 
 from ftkit.algorithms.torch_inside import versions
 from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
-from ftkit.runtime.state.digest import checksums, large_frozen
+from ftkit.runtime.state.digest import large_frozen, sums_of
+from ftkit.runtime.state.stacks import Stacks
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +65,9 @@ class ForwardWrites:
         """
         self._versions: list[int] | None = None
         """The parameters' version counters before the current forward pass; None outside a forward pass."""
-        self._checksums: dict[torch.Tensor, int] = {}
+        self._checksums: dict[int, tuple[int, ...]] = {}
+        """The sums of the parameters in `_summed` before the current forward pass, by their ids."""
+        self._summed: list[torch.Tensor] = []
         self._backups: dict[torch.Tensor, torch.Tensor] = {}
 
     def follow(self, names: Mapping[torch.Tensor, str], modules: Iterable[nn.Module]) -> None:
@@ -91,7 +94,8 @@ class ForwardWrites:
             if self._written:
                 self._backups = {p: p.detach().clone() for p in self._written - self._idempotent}
         if summed:
-            self._checksums = self._hash([p for p in summed - self._written if p in self._names])
+            self._summed = [*(summed - self._written) & set(self._names)]
+            self._checksums = sums_of(Stacks(self._summed))
         self._versions = versions(self._watched)
 
     def after_forward(self) -> bool:
@@ -106,13 +110,11 @@ class ForwardWrites:
         after = versions(self._watched)
         if after != before:
             self.add(p for p, old, new in zip(self._watched, before, after, strict=True) if old != new)
-        if self._checksums:
-            earlier, self._checksums = self._checksums, {}
-            self.add(p for p, now in self._hash(list(earlier)).items() if now != earlier[p])
+        if self._summed:
+            summed, self._summed = self._summed, []
+            now = sums_of(Stacks(summed))
+            self.add(p for p in summed if now[id(p)] != self._checksums[id(p)])
         return True
-
-    def _hash(self, parameters: list[torch.Tensor]) -> dict[torch.Tensor, int]:
-        return dict(zip(parameters, checksums(parameters), strict=True))
 
     def roll_back(self) -> None:
         """After a failed step, restore the parameters that the forward pass is known to modify."""

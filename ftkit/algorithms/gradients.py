@@ -10,6 +10,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
+from operator import eq
+from typing import Any
 
 import torch
 from torch.distributed.tensor import DTensor
@@ -61,6 +63,16 @@ def _sum_dtype(parameter: torch.Tensor, dtype: torch.dtype | None) -> torch.dtyp
     return parameter.dtype if dtype is None or parameter.is_complex() else dtype
 
 
+def _are_plain(grads: list[Any]) -> bool:
+    """Return whether all these real gradients exist, and can be copied as they are."""
+    is_dense = {*map(type, grads)} == {torch.Tensor} and {grad.layout for grad in grads} == {torch.strided}
+    return is_dense and not any(map(torch.Tensor.is_neg, grads))
+
+
+def _form(parameter: torch.Tensor) -> object:
+    return parameter.dtype, parameter.device, parameter.shape, parameter.stride()
+
+
 def _not_recorded() -> AbstractContextManager[object]:
     """Return `torch.no_grad()`, or a cheaper no-op context if autograd is already disabled."""
     return torch.no_grad() if torch.is_grad_enabled() else _NOTHING
@@ -73,16 +85,18 @@ class Bucket:
     gradients. Only a small first bucket reuses its tensor.
     """
 
-    def __init__(
-        self, parameters: list[torch.Tensor], dtype: torch.dtype, *, is_first: bool, has_flag: bool
-    ) -> None:
+    def __init__(self, parameters: list[torch.Tensor], dtype: torch.dtype, *, is_first: bool) -> None:
         """Compute where each parameter's gradient goes in the flat tensor.
 
         `dtype` is the dtype of the all-reduce. `is_first` marks the first bucket of a model. If that bucket
         is small, its memory is reused between backward passes.
         """
         self.parameters = parameters
-        self.has_flag = has_flag
+        self.ids = set(map(id, parameters))
+        self._forms = [*map(_form, parameters)]
+        self.is_complete = False
+        """Whether all parameters had a gradient when the bucket was last filled."""
+        self.has_flag = False
         """Whether the flat tensor ends with one extra element that holds `flag`.
 
         After the all-reduce, the element is nonzero if any replica has set `flag`. This sends a yes-or-no
@@ -108,7 +122,6 @@ class Bucket:
                 packed = torch.empty_like(torch.empty_strided(own.shape, own.stride(), device="meta"))
             self._layout.append((packed.size(), packed.stride(), self._size))
             self._size += packed.numel()
-        self._size += has_flag
         self.nbytes = self._size * dtype.itemsize
         self._keeps_memory = is_first and self.nbytes <= FIRST_BUCKET_BYTES and self._device.type == "cpu"
         """Whether the flat tensor is reused in the next backward pass.
@@ -128,7 +141,7 @@ class Bucket:
         torch caches the memory of a GPU, but not of the host, where each new page costs a page fault.
         """
         self._lends = False
-        """Whether `_lent` is used, which it is on the host from the second pass on.
+        """Whether `_lent` is used, which it is on the host from the second pass on, or after `reserve`.
 
         Once glibc has seen a block of this size freed, it also keeps the memory of autograd's own gradients.
         torch's DDP has the same effect when it rebuilds its buckets after the first pass.
@@ -139,6 +152,24 @@ class Bucket:
         The list is empty while the flat tensor is not allocated.
         """
 
+    def fits(self) -> bool:
+        """Return whether the parameters still have the devices, dtypes and layouts of the plan."""
+        return all(map(eq, map(_form, self.parameters), self._forms))
+
+    def carry_flag(self, has_flag: bool) -> None:
+        """Set whether the flat tensor has the extra element, from the next `fill` on."""
+        self._is_free &= has_flag == self.has_flag
+        self.has_flag = has_flag
+
+    def reserve(self) -> None:
+        """Allocate and touch the host memory of the next pass, as torch's DDP does in its constructor."""
+        if self._device.type == "cpu" and self._lent is None and not self._keeps_memory:
+            size = self._size + 1  # The heal decides whether there is a flag.
+            torch.empty(size, dtype=self._dtype, device=self._device)  # This frees a block; see `_lends`.
+            touched = torch.zeros(size, dtype=self._dtype, device=self._device)
+            self._lent = touched.untyped_storage()
+            self._lends = True
+
     def fill(self, divisor: int = 1) -> torch.Tensor:
         """Copy this replica group's gradients into the flat tensor, and return that tensor.
 
@@ -148,13 +179,18 @@ class Bucket:
             self._flat = flat = self._allocate()
             self.views = [flat.as_strided(size, stride, offset) for size, stride, offset in self._layout]
         self._is_free = False
+        grads: list[Any] = [parameter.grad for parameter in self.parameters]
+        if self._dtype.is_complex or not _are_plain(grads):
+            self._make_dense()
+            self._copy(divisor)
+        else:
+            self._write(self.views, grads, divisor)
+        return self._flat
+
+    def _make_dense(self) -> None:
         for parameter in self.parameters:
             grad = parameter.grad
-            if (
-                type(grad) is not torch.Tensor
-                and isinstance(grad, DTensor)
-                and isinstance(parameter, DTensor)
-            ):
+            if isinstance(grad, DTensor) and isinstance(parameter, DTensor):
                 if grad.placements != parameter.placements:
                     # Tensor parallelism leaves partial sums. Its ranks reduce them here, in the same order,
                     # and not in `refill`, which a rank may have to call alone.
@@ -165,15 +201,14 @@ class Bucket:
                 parameter.grad = grad.to_dense()
             elif grad.is_conj() or grad.is_neg():  # such a view would apply its sign to the average as well
                 parameter.grad = grad.resolve_conj().resolve_neg()
-        self._copy(divisor)
-        return self._flat
 
     def _allocate(self) -> torch.Tensor:
         lent, self._lent = self._lent, None
+        size = self._size + self.has_flag
         if lent is not None and is_unused(lent):
             empty = torch.empty(0, dtype=self._dtype, device=self._device)
-            return empty.set_(lent, 0, (self._size,), (1,))
-        return torch.empty(self._size, dtype=self._dtype, device=self._device)
+            return empty.set_(lent, 0, (size,), (1,))
+        return torch.empty(size, dtype=self._dtype, device=self._device)
 
     @property
     def gradients(self) -> torch.Tensor:
@@ -208,6 +243,11 @@ class Bucket:
                 else:
                     into.append(view)
                     own.append(grad if type(grad) is torch.Tensor else local(grad))
+        self._write(into, own, divisor)
+
+    def _write(self, into: list[torch.Tensor], own: list[torch.Tensor], divisor: int) -> None:
+        self.is_complete = len(own) == len(self.parameters)
+        with _not_recorded():
             if divisor == 1:
                 copy_all(into, own)
             else:
@@ -225,7 +265,11 @@ class Bucket:
         Pass `copies=True` if other code, such as torch's DDP, owns the memory of the gradients.
         """
         into, averages, copies = [], [], copies or self._keeps_memory
+        grads: list[Any] = [p.grad for p in self.parameters if p.requires_grad] if copies else []
         with _not_recorded():
+            if len(grads) == len(self.views) and {*map(type, grads)} == {torch.Tensor}:
+                copy_all(grads, self.views)
+                return
             for parameter, view in zip(self.parameters, self.views, strict=True):
                 # Frozen since the pass began; a gradient would cause weight decay.
                 if not parameter.requires_grad:
@@ -269,13 +313,11 @@ def make_buckets(
     dtype: torch.dtype | None = None,
     cap: int = BUCKET_BYTES,
     by_whole: bool = False,
-    has_flag: bool = False,
 ) -> list[Bucket]:
     """Group parameters into buckets.
 
     `dtype` is the dtype in which gradients are summed; the default is each parameter's own dtype. With
     `by_whole`, buckets are planned from the full parameter sizes instead of the sizes of this rank's shards.
-    With `has_flag`, the last bucket has one extra element for a flag that any replica can set.
     """
     dtypes = [_sum_dtype(p, dtype) for p in parameters]
     planned = plan_buckets(
@@ -287,12 +329,7 @@ def make_buckets(
         cap=cap,
     )
     return [
-        Bucket(
-            [parameters[i] for i in indices],
-            dtypes[indices[0]],
-            is_first=indices is planned[0],
-            has_flag=has_flag and indices is planned[-1],
-        )
+        Bucket([parameters[i] for i in indices], dtypes[indices[0]], is_first=indices is planned[0])
         for indices in planned
     ]
 
@@ -330,8 +367,9 @@ def average_gradients(manager: Manager, parameters: torch.Tensor | Iterable[torc
     """
     given = [parameters] if isinstance(parameters, torch.Tensor) else parameters
     runtime, trained = wrapper_interface(manager), list(dict.fromkeys(p for p in given if p.requires_grad))
-    buckets, own = make_buckets(trained, has_flag=True), [p.grad for p in trained]
+    buckets, own = make_buckets(trained), [p.grad for p in trained]
     if buckets:
+        buckets[-1].carry_flag(True)
         buckets[-1].flag = any(grad is not None and grad.is_sparse for grad in own)
         runtime.need_step()
     averages = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain
 from operator import attrgetter, eq
 
 import torch
@@ -12,6 +13,7 @@ from torch.distributed.tensor import DTensor
 from ftkit.algorithms.sparse import sparse_parameters
 from ftkit.algorithms.torch_inside import (
     ShardGroup,
+    identities,
     ignored_names,
     is_compiled,
     member_tables,
@@ -20,7 +22,13 @@ from ftkit.algorithms.torch_inside import (
 )
 from ftkit.errors import ConfigError
 from ftkit.runtime.state.registry import reshard
-from ftkit.runtime.state.torch_inside import has_torch_ddp, steps_in_backward
+from ftkit.runtime.state.torch_inside import (
+    buffers_of,
+    children_of,
+    has_torch_ddp,
+    parameters_of,
+    steps_in_backward,
+)
 
 _SHAPE = attrgetter("shape")
 
@@ -74,6 +82,7 @@ class Inventory:
         self._tables = [table for root in roots for table in member_tables(root)]
         self._members = self._current_members()
         self._shapes = [*map(_SHAPE, self.names)]
+        self._details = self._current_details()
 
     @property
     def device(self) -> torch.device:
@@ -88,6 +97,26 @@ class Inventory:
             return False
         # `torch.func.functional_call` puts plain tensors in the place of parameters for one call.
         return all(isinstance(p, nn.Parameter) for root in self._roots for p in root.parameters())
+
+    def is_intact(self) -> bool:
+        """Return whether a new snapshot would equal this one. This sees more than `is_outdated`.
+
+        Loading a state may also rename members, change a module's class, or swap the contents of parameters.
+        """
+        return not self.is_outdated() and self._current_details() == self._details
+
+    def _current_details(self) -> list[object]:
+        modules = self.modules.values()
+        tables = [of(module) for of in (parameters_of, children_of, buffers_of) for module in modules]
+        return [
+            [*map(type, modules)],
+            [*map(id, tables)],
+            [*chain.from_iterable(table.keys() for table in tables if table)],
+            identities(self.names),
+            {parameter.device for parameter in self.names},
+            [*map(ignored_names, self._roots)],
+            [(m.sparse, m.max_norm) for m in modules if isinstance(m, (nn.Embedding, nn.EmbeddingBag))],
+        ]
 
     def _current_members(self) -> list[int]:
         return [id(member) for table in self._tables if table for member in table.values()]

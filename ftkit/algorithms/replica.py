@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from ftkit.algorithms.bucket_cache import BucketCache
 from ftkit.algorithms.buckets import FIRST_BUCKET_BYTES
 from ftkit.algorithms.buffers import Buffers
 from ftkit.algorithms.ddp_options import DDPOptions, dtype_of_hook
@@ -67,8 +68,10 @@ class _Pass:
     Reentrant activation checkpointing does that. A parameter's gradient may then be computed in several
     parts.
     """
-    streams: set[torch.cuda.Stream] = field(default_factory=set)
+    streams: set[torch.Stream] = field(default_factory=set)
     """The CUDA streams on which gradients are computed."""
+    sends_early: bool = True
+    """Whether a further bucket may be sent before the pass ends."""
 
 
 class Replica:
@@ -124,12 +127,7 @@ class Replica:
 
         The replicas compare these descriptions, to make sure that they all use the same options.
         """
-        self._planned: dict[tuple[bool, bool], list[Bucket]] = {}
-        """A cache of the model's gradient buckets.
-
-        The key is a pair of booleans: whether the replica groups shard the model differently, and whether the
-        last bucket has an extra element for a flag.
-        """
+        self._planned = BucketCache(self._make_buckets)
         self._checked = self._is_removed = False
         self._pass: _Pass | None = None
         self.last_backward: int | None = None
@@ -174,6 +172,7 @@ class Replica:
         manager.on_abort(self._roll_back)
         manager.on_heal(self._healed)
         self._runtime.add_feature(self.buffers)
+        self._runtime.add_feature(self._planned)
 
     # -- what scripts and adapters call --------------------------------------------------------------
 
@@ -236,8 +235,8 @@ class Replica:
     def refresh(self) -> None:
         """Scan the model again for parameters, buffers and submodules, after its structure has changed.
 
-        This happens automatically in a training forward pass. It also happens after this replica has received
-        the state of another replica.
+        This happens automatically in a training forward pass. It also happens if the state of another replica
+        has changed the structure.
         """
         if not self._model.is_sharded:  # FSDP2 swaps parameters all the time, and cannot add any
             self._model = Inventory(self._modules)
@@ -251,6 +250,8 @@ class Replica:
         self._hooks, self._gradient_hooks = [], []
         self._batch_norms.remove()
         self._runtime.remove_feature(self.buffers)
+        self._runtime.remove_feature(self._planned)
+        self._planned.clear()
 
     def watch(self, module: nn.Module) -> None:
         """Install hooks so that a training forward pass of `module` starts the step.
@@ -340,21 +341,22 @@ class Replica:
 
     @property
     def _buckets(self) -> list[Bucket]:
-        """The groups of gradients that are each averaged with one all-reduce.
-
-        They are not planned until the first backward pass. By then, the parameters are on their final device.
-        """
+        """The groups of gradients that are each averaged with one all-reduce."""
         differ = self._runtime.shardings_differ()
-        key = differ, self.buffers.uses_bucket_flag and not differ
-        if key not in self._planned:
-            if differ:
-                order = [parameter for parameter in self._model.registered if parameter in self._names]
-            else:
-                order = [parameter for parameter in self._names if parameter not in self._model.sparse]
-            self._planned[key] = make_buckets(
-                order, dtype=self._reduce_dtype, cap=self._bucket_bytes, by_whole=differ, has_flag=key[1]
-            )
-        return self._planned[key]
+        buckets = self._planned.get(shardings_differ=differ)
+        if buckets:
+            buckets[-1].carry_flag(self.buffers.uses_bucket_flag and not differ)
+        return buckets
+
+    def _make_buckets(self, shardings_differ: bool) -> list[Bucket]:
+        self._see_what_is_trained()
+        if shardings_differ:
+            order = [parameter for parameter in self._model.registered if parameter in self._names]
+        else:
+            order = [parameter for parameter in self._names if parameter not in self._model.sparse]
+        return make_buckets(
+            order, dtype=self._reduce_dtype, cap=self._bucket_bytes, by_whole=shardings_differ
+        )
 
     def _before_forward(self, *, accumulates: bool) -> None:
         self._check_once()
@@ -419,7 +421,8 @@ class Replica:
             return
         for tensor, copy in () if self._runtime.current_step() else initial:
             tensor.data.copy_(copy)
-        self.refresh()
+        if not self._model.is_intact():
+            self.refresh()
         self._adopt_peer_state()
 
     def _adopt_peer_state(self) -> None:
@@ -474,6 +477,12 @@ class Replica:
         number = backward_id()
         running = self._pass
         if (
+            running
+            and running.number == number
+            and not (running.sends_early or self._passes.unused or parameter.is_cuda)
+        ):
+            return  # An earlier gradient of this pass has recorded all that `_finish` needs.
+        if (
             self._by_wrapper
             and self.last_backward != number
             and self._passes.is_of_another(number, parameter, self)
@@ -505,12 +514,12 @@ class Replica:
         if not running.averages:
             return
         key = id(parameter)
-        if parameter.is_cuda:
-            running.streams.add(torch.cuda.current_stream(parameter.device))
+        if parameter.is_cuda:  # `torch.cuda.current_stream` takes several times as many Python calls.
+            running.streams.add(torch.accelerator.current_stream(parameter.get_device()))
         if (
             key in running.arrived
             and running.nested
-            and any(parameter is p for b in running.buckets[: len(running.sent)] for p in b.parameters)
+            and any(key in bucket.ids for bucket in running.buckets[: len(running.sent)])
         ):
             raise ConfigError(
                 f"parameter {self._names[parameter]} is used in several reentrant activation checkpoints, "
@@ -518,7 +527,7 @@ class Replica:
             )
         running.arrived.add(key)
         running.awaited.discard(key)
-        while not running.awaited and self._is_next_complete(running):
+        while running.sends_early and not running.awaited and self._is_next_complete(running):
             self._send(running)
 
     def _make_ready(self) -> None:
@@ -555,22 +564,23 @@ class Replica:
         The last bucket is always sent after the backward pass (invariant H1).
         """
         at = len(running.sent)
-        if at >= len(running.buckets) - 1 or running.buckets[at].copied_late or running.nested:
-            return False
-        if self._model.has_ddp:
-            return False
-        if len(self._passes.replicas) > 1:  # replicas may use the models in any order (H4)
-            return False
-        if self._finds_unused and self._batch_norms.layers:  # their collectives must keep their order, too
-            return False
-        running.awaited = set(map(id, running.buckets[at].parameters)) - running.arrived
-        return not running.awaited
+        running.sends_early = not (
+            at >= len(running.buckets) - 1
+            or running.buckets[at].copied_late
+            or running.nested
+            or self._model.has_ddp
+            or len(self._passes.replicas) > 1  # replicas may use the models in any order (H4)
+            or (self._finds_unused and self._batch_norms.layers)  # their collectives keep their order, too
+        )
+        if running.sends_early:
+            running.awaited = running.buckets[at].ids - running.arrived
+        return running.sends_early and not running.awaited
 
     def _send(self, running: _Pass) -> None:
         bucket = running.buckets[len(running.sent)]
         last = bucket is running.buckets[-1]
         for stream in running.streams:
-            torch.cuda.current_stream(stream.device).wait_stream(stream)
+            torch.accelerator.current_stream(stream.device).wait_stream(stream)
         # Copying first and dividing afterwards is faster on a GPU, and for buckets that fit in the cache.
         two_goes = running.streams or bucket.nbytes <= FIRST_BUCKET_BYTES
         divisor = 1 if two_goes else self._runtime.num_contributors()
@@ -593,7 +603,8 @@ class Replica:
         while len(running.sent) < len(running.buckets):
             self._send(running)
         missing, users = self._count_users() if self._finds_unused and self._names else ({}, None)
-        unused = () if self._finds_unused else [p for p in self._names if p.grad is None]
+        may_lack = self._model.sparse or not all(bucket.is_complete for bucket in running.buckets)
+        unused = [p for p in self._names if p.grad is None] if may_lack and not self._finds_unused else ()
         is_flagged = hand_out(self._manager, running.buckets, running.sent, copies=self._model.has_ddp)
         for parameter in unused:
             self._passes.note_unused(parameter, self._names[parameter])

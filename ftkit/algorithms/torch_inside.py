@@ -36,6 +36,11 @@ def is_unused(storage: torch.UntypedStorage) -> bool:
     return count(storage._cdata) == count(fresh._cdata) and not storage.is_shared()
 
 
+def identities(tensors: Iterable[torch.Tensor]) -> list[int]:
+    """Identify the C++ objects behind tensors, which have the hooks. `swap_tensors` exchanges them."""
+    return [tensor._cdata for tensor in tensors]
+
+
 def hook_gradients(parameters: Iterable[Any], arrived: Callable[[torch.Tensor], None]) -> list[Any]:
     """Call `arrived` with each parameter once its gradient is accumulated, and return the hook handles.
 

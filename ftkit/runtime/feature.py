@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from inspect import getattr_static
 from typing import Any
 
 import msgspec
@@ -195,7 +194,10 @@ class Features:
         """Return the features that override `hook`, such as `Feature.ballot`. Most features override few."""
         users = self._users  # Another thread may replace it.
         if hook not in users:
-            users[hook] = tuple(one for one in self._all if getattr_static(one, hook.__name__) is not hook)
+            methods = ((one, getattr(one, hook.__name__)) for one in self._all)
+            users[hook] = tuple(
+                one for one, method in methods if getattr(method, "__func__", None) is not hook
+            )
         return users[hook]
 
     def call(self, hook: Event) -> None:

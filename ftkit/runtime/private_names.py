@@ -39,7 +39,7 @@ NAMES = {
             "_disable_dynamo _foreach_copy_ _foreach_mul_ _foreach_norm _make_per_channel_quantized_tensor "
             "_make_per_tensor_quantized_tensor"
         ),
-        ":Tensor": "_indices _values _version",
+        ":Tensor": "_cdata _indices _values _version",
         ":UntypedStorage": "_cdata",
         "._C:": "_current_graph_task_id _storage_Use_Count",
         "._C:_distributed_c10d": "AllgatherOptions HashStore Store TCPStore",

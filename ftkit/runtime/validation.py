@@ -35,6 +35,7 @@ from ftkit.runtime.features.batch_check import UncopiedHook
 from ftkit.runtime.interfaces.adapters import AdapterInterface
 from ftkit.runtime.state.digest import has_same_bits, plain_tensors
 from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.stacks import Stacks
 from ftkit.runtime.state.torch_inside import norms
 from ftkit.runtime.step.training_step import TrainingStep
 
@@ -71,6 +72,7 @@ class ValidationSave(Feature):
         self._tried, self._meetings = BROKEN, 0
         self._hooks: list[RemovableHandle] = []
         self._watched: list[torch.Tensor] = []
+        self._stacks = Stacks([])
         self._trained: list[torch.Tensor] = []
         """The norms of the trained parameters, as the last step has left them."""
 
@@ -93,12 +95,23 @@ class ValidationSave(Feature):
             trainable = [one for one in self._state.stored_parameters() if one.requires_grad]
             optimized = set(self._state.optimized())  # A moving average may require gradients too.
             self._watched = [one for one in trainable if one in optimized] or trainable
-        self._trained = [*norms(plain_tensors(self._watched))]
+            self._stacks = Stacks(self._watched)
+        self._trained = self._norms()
         self.stop()
+
+    @torch.no_grad()
+    def _norms(self) -> list[torch.Tensor]:
+        """Return the norms of the weights. Those of one stack share a tensor."""
+        try:
+            stacked = [_norms_of_rows(rows) for _, rows in self._stacks]
+        except RuntimeError:  # The script has resized or moved some parameters.
+            self._stacks = Stacks(self._watched)
+            stacked = [_norms_of_rows(rows) for _, rows in self._stacks]
+        return [*stacked, *norms(plain_tensors(self._stacks.rest))]
 
     def _are_weights_replaced(self) -> bool:
         """Return whether the model holds other weights than after the step, such as a moving average."""
-        pairs = zip(norms(plain_tensors(self._watched)), self._trained, strict=False)
+        pairs = zip(self._norms(), self._trained, strict=False)
         is_equal = all(has_same_bits(now.cpu(), old.cpu()) for now, old in pairs)
         return not (is_equal and set(self._state.trained()).issuperset(self._watched))
 
@@ -200,6 +213,11 @@ class ValidationSave(Feature):
             torch.cuda.current_stream(gpu).synchronize()
         name = f"validation/{self._step.rank.held}"
         return all_ranks_meet(self._store(), name, settings, wait_s=MEET_S)
+
+
+def _norms_of_rows(rows: torch.Tensor) -> torch.Tensor:
+    found: torch.Tensor = torch.linalg.vector_norm(rows if rows.itemsize > 2 else rows.float(), dim=1)
+    return found
 
 
 def all_ranks_meet(store: str, name: str, settings: Settings, *, wait_s: float) -> bool:

@@ -6,6 +6,7 @@ import sys
 import pytest
 import torch
 from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
 import ftkit
 from ftkit.checkpoint.share import Share
@@ -13,6 +14,7 @@ from ftkit.checkpoint.store import CheckpointStore, checkpoint_name
 from ftkit.runtime.state.digest import checksum, checksums
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.stacks import Stacks
 from transport.state.encoded import decode, encode
 
 
@@ -76,13 +78,56 @@ def heal(count, _):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("work", "limit"), [(step, 10), (checkpoint, 300), (heal, 800)])
+@pytest.mark.parametrize(("work", "limit"), [(step, 3), (checkpoint, 300), (heal, 800)])
 def test_each_further_parameter_costs_the_same_few_calls(work, limit, tmp_path):
     """A mixture of experts has thousands of parameters, and AdamW adds three tensors to each."""
     _, small, medium, large = (work(count, tmp_path) for count in (4, 20, 120, 420))  # The first one imports.
     each = (large - medium) / 300
     assert each <= 1.1 * (medium - small) / 100 + 1
     assert each <= limit
+
+
+def operators(action):
+    """Return how many of torch's operators the action runs. Most would launch a kernel on a GPU."""
+    seen = []
+
+    class Counter(TorchDispatchMode):
+        def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+            seen.append(operator)
+            return operator(*args, **(kwargs or {}))
+
+    with Counter():
+        action()
+    return len(seen)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("counter", "is_frozen", "limit"),
+    [(calls, False, 1), (calls, True, 0), (operators, False, 0), (operators, True, 0)],
+)
+def test_a_usual_step_adds_only_one_hook_per_small_trained_tensor(counter, is_frozen, limit, tmp_path):
+    """The buffer and the checkpoints turn on the checks that look at all modules and all weights."""
+
+    def added(count):
+        model, optimizer = trained(count)
+        model.register_buffer("constant", torch.ones(2))
+        model[2:].requires_grad_(not is_frozen)
+        plain = min(counter(lambda: train(model, optimizer)) for _ in range(2))
+        with ftkit.Manager(alone=True, handle_sigterm=False, checkpoint_dir=tmp_path / str(count)) as manager:
+            prepared = ftkit.prepare(manager, model, optimizer)
+            return min(counter(lambda: train(*prepared)) for _ in range(7)) - plain
+
+    assert (added(210) - added(10)) / 200 < limit + 0.5  # A report to the keeper may add a few calls.
+
+
+def test_stacks_have_a_bounded_size_and_ignore_autocast():
+    """One stack of all experts would be a copy of the model. A forward pass may sum its weights."""
+    tensors = [torch.full((16000,), number, dtype=torch.float16) for number in range(200)]
+    with torch.autocast("cpu", torch.bfloat16):
+        stacks = [rows for _, rows in Stacks(tensors)]
+    assert max(rows.nbytes for rows in stacks) <= 4 << 20
+    assert torch.cat(stacks).equal(torch.stack(tensors))
 
 
 def test_loading_an_optimizer_does_not_search_all_parameters_for_each_tensor():

@@ -42,18 +42,21 @@ class RestoreCheck(Feature):
     in_local_training = False  # It runs its own probe, on the training thread (L6).
 
     def __init__(self, state: StateRegistry, rank: Rank) -> None:
-        self._probe = StateProbe(
-            state.save,
-            # A trial step creates the sharded state.
-            lambda: [
-                t for _, *own in state.with_optimizer_state() for t in own if not isinstance(t, DTensor)
-            ],
-        )
+        self._probe = StateProbe(state.save, self._unusual_state)
+        self._state = state
         self._rank = rank
 
     def before_step(self) -> None:
         """Check the state if that is due."""
-        self._probe.at(self._rank.version.step, may_save=self._rank.role is Role.MEMBER)
+        rank = self._rank
+        has_healed = rank.plan is not None and rank.plan.heals
+        self._probe.at(rank.version.step, may_save=rank.role is Role.MEMBER, has_healed=has_healed)
+
+    def _unusual_state(self) -> list[torch.Tensor]:
+        """Return the optimizers' tensors that may be subclasses. A trial step creates the sharded ones."""
+        entries = (entry for optimizer in self._state.optimizers() for entry in optimizer.state.values())
+        unusual = [e for e in entries if type(e) is not dict or {*map(type, e.values())} != {torch.Tensor}]
+        return [tensor for tensor in tensors_in(unusual) if not isinstance(tensor, DTensor)]
 
 
 class StateProbe:
@@ -65,14 +68,16 @@ class StateProbe:
         """Whether the optimizers began without tensors that only they can create."""
         self._due: set[int] = set()
 
-    def at(self, step: int, *, may_save: bool = True) -> None:
+    def at(self, step: int, *, may_save: bool = True, has_healed: bool = False) -> None:
         """Raise a `ConfigError` if the check is due and fails. All ranks of a group check together (H5).
 
-        The first call must precede the first update.
+        The first call must precede the first update. If this process `has_healed` from peers that had
+        trained by then, the heal replaces the first check, for which all members would wait.
         """
         if self._is_lazy is None:
             self._is_lazy = not self._without_recipe()
-            self._due = {step + steps for steps in _STEPS}
+            is_proven = has_healed and step >= _STEPS[0]
+            self._due = {step + steps for steps in (_STEPS[1:] if is_proven else _STEPS)}
         if step not in self._due or not may_save:
             return
         self._due.remove(step)

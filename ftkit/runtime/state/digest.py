@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator
-from itertools import chain
 from typing import Any
 
 import torch
 
 from ftkit.core.drift import digest_of
+from ftkit.runtime.state.stacks import Stacks
 from ftkit.runtime.state.tree import tensors_in
 from transport.state.tensors import is_ordinary
 
@@ -94,19 +94,33 @@ def checksum(tensors: Iterable[torch.Tensor]) -> int:
 
 def checksums(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Return the `checksum` of each tensor by itself. The CPU waits once for each device."""
-    wholes = [tuple(plain_tensors([whole])) for whole in tensors]
-    found: dict[int, torch.Tensor] = {}
-    alike: dict[object, list[torch.Tensor]] = defaultdict(list)
-    for part in chain.from_iterable(wholes):
-        if part.nbytes < _SMALL and part.nbytes % 8 == 0:
-            alike[part.device, part.dtype, part.shape].append(part)
+    wholes = list(tensors)
+    found = sums_of(Stacks([*{id(whole): whole for whole in wholes}.values()]))
+    return [digest_of(filter(None, found[id(whole)])) for whole in wholes]
+
+
+def sums_of(stacks: Stacks) -> dict[int, tuple[int, ...]]:
+    """Return the sums from which each tensor's `checksum` is made, by the tensor's id."""
+    ids: dict[torch.device, list[int]] = defaultdict(list)
+    sums: dict[torch.device, list[torch.Tensor]] = defaultdict(list)
+    rest = [*stacks.rest]
+    for group, rows in stacks:
+        if group[0].nbytes % 8:
+            rest += group
         else:
-            found[id(part)] = _sum(part)
-    for parts in alike.values():
-        rows = _flat(torch.stack(parts)).view(torch.uint8).view(torch.int64).view(len(parts), -1)
-        found.update(zip(map(id, parts), rows.sum(1), strict=True))
-    sums = [[found[id(part)] for part in whole] for whole in wholes]
-    return [digest_of(filter(None, parts)) for parts in _read(sums)]
+            ids[rows.device] += map(id, group)
+            sums[rows.device].append(
+                _flat(rows).view(torch.uint8).view(torch.int64).view(len(group), -1).sum(1)
+            )
+    for whole in rest:
+        for part in plain_tensors([whole]):
+            ids[part.device].append(id(whole))
+            sums[part.device].append(_sum(part).view(1))
+    found: dict[int, tuple[int, ...]] = defaultdict(tuple)
+    for device, parts in sums.items():
+        for key, number in zip(ids[device], torch.cat(parts).tolist(), strict=True):
+            found[key] += (number,)
+    return found
 
 
 def sketch(tensor: torch.Tensor) -> torch.Tensor:
@@ -232,7 +246,10 @@ def _flat(tensor: torch.Tensor) -> torch.Tensor:
 
 def _sum(tensor: torch.Tensor) -> torch.Tensor:
     """Read a tensor's memory as 8-byte integers, and add them up. This is fast and usually needs no copy."""
-    flat = _flat(tensor).view(torch.uint8)
+    flat = _flat(tensor)
+    if not (flat.nbytes % 8 or flat.storage_offset() * flat.itemsize % 8):
+        return flat.view(torch.int64).sum()
+    flat = flat.view(torch.uint8)
     if flat.storage_offset() % 8:
         flat = flat.clone()
     whole = flat.numel() // 8 * 8
