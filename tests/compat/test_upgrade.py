@@ -3,8 +3,10 @@
 import contextlib
 import json
 import os
+import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 from subprocess import PIPE
 
@@ -52,6 +54,33 @@ with ftkit.Manager(state={"model": model, "optimizer": optimizer}, digest_every=
         loss = manager.average_metrics({"loss": float(batch.sum())})
         print(manager.current_step(), manager.num_participants(), model[0].weight.tolist(), loss, flush=True)
         time.sleep(0.02)
+"""
+
+
+WITH_EPOCHS = """
+import json, os, time, torch, ftkit
+from torch.utils.data import DataLoader, DistributedSampler
+torch.manual_seed(0)
+model = torch.nn.Embedding(48, 2).double()
+optimizer = torch.optim.AdamW(model.parameters())
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+sampler = DistributedSampler(range(48), 1, 0)
+loader = DataLoader(range(48), 2, sampler=sampler)
+with ftkit.Manager(checkpoint_dir="saved", checkpoint_every=10, digest_every=3) as manager:
+    wrapped, optimizer, loader, scheduler = ftkit.prepare(manager, model, optimizer, loader, scheduler)
+    for epoch in manager.epochs(10**6):
+        sampler.set_epoch(epoch)
+        for batch in loader:
+            optimizer.zero_grad()
+            wrapped(batch).cos().mean().backward()
+            optimizer.step()
+            if optimizer.committed:
+                used = model.weight.grad[:, 0].nonzero().flatten().tolist()
+                line = [manager.current_step(), manager.num_participants(), epoch, used]
+                with open(os.environ["FTKIT_REPLICA_ID"], "a") as log:
+                    print(json.dumps([*line, model.weight.norm().item()]), file=log)
+            time.sleep(0.05)
+        scheduler.step()
 """
 
 
@@ -118,6 +147,59 @@ def upgrade_one_replica_at_a_time(release, start):
     assert "".join(together) in old.stdout.read()
     assert old.wait() == 0, old.stderr.read()
     assert any(line.split()[1] == "1" for line in new.stdout), new.stderr.read()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("release", [r for r, schema in RELEASES.items() if schema == SCHEMA], indirect=True)
+def test_a_job_that_is_upgraded_one_replica_at_a_time_trains_as_with_plain_torch(release, start, tmp_path):
+    """Each release heals from the other, and from both at once. They also write one checkpoint together."""
+    running = {}
+
+    def steps_of(name):
+        return [json.loads(line) for line in (tmp_path / name).read_text().split("\n")[:-1]]
+
+    def add(name, code):
+        (tmp_path / name).touch()
+        running[name] = start(name, code, WITH_EPOCHS)
+        while sum(members == len(running) for _, members, *_ in steps_of(name)) < 20:
+            for process in running.values():
+                assert process.poll() is None, process.stderr.read()
+            time.sleep(0.2)
+
+    def stop(*names):
+        for name in names:
+            running[name].terminate()
+        for process in map(running.pop, names):
+            errors = process.stderr.read()
+            assert process.wait() == 0, errors
+            assert not re.search("diverged|is replaced|could not (?!check)|Traceback", errors), errors
+
+    add("a", release)
+    add("b", release)
+    stop("a")
+    add("c", ROOT)
+    add("d", ROOT)
+    stop("b")
+    add("e", release)  # The user takes one replica back.
+    stop("c", "d", "e")
+    add("f", ROOT)
+    stop("f")
+
+    steps = {}
+    for step, _, *result in (line for name in "abcdef" for line in steps_of(name)):
+        assert steps.setdefault(step, result) == result
+    assert sorted(steps) == list(range(1, len(steps) + 1))
+    torch.manual_seed(0)
+    model = torch.nn.Embedding(48, 2).double()
+    optimizer, samples = torch.optim.AdamW(model.parameters()), {}
+    for _, (epoch, used, norm) in sorted(steps.items()):
+        samples.setdefault(epoch, []).extend(used)
+        optimizer.param_groups[0]["lr"] = 1e-3 * 0.99**epoch
+        optimizer.zero_grad()
+        model(torch.tensor(used)).cos().mean().backward()
+        optimizer.step()
+        assert model.weight.norm().item() == pytest.approx(norm, rel=1e-9)
+    assert all(sorted(samples[epoch]) == list(range(48)) for epoch in range(max(samples)))
 
 
 def upgrade_with_a_full_restart(release, start):
