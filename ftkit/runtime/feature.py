@@ -111,6 +111,9 @@ class Feature:
         """Whether a quorum must form even with fewer than `min_replicas` members, to save the state."""
         return False
 
+    def before_join(self) -> None:
+        """Act once after the script's setup, before this rank copies any state or requests a quorum."""
+
     def during_request(self, *, in_step: bool) -> AbstractContextManager[None]:
         """Return a context in which this rank requests a quorum and waits for it."""
         return nullcontext()

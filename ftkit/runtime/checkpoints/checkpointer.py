@@ -174,6 +174,10 @@ class Checkpointer(Feature):
         """Whether `prepare` must look for a checkpoint or save one before the next step."""
         return self._looks or self._saves
 
+    def before_join(self) -> None:
+        """Record the script's setup, which a received state may change."""
+        self.contents.record_setup(is_trained=self._rank.version.step > 0)
+
     def greeting(self) -> list[int]:
         """Return this rank's checkpoint status as integers, to share it after a membership change.
 
@@ -197,8 +201,6 @@ class Checkpointer(Feature):
         self._claim.token, self._origin.stamp, unsaved, discarded_at, *schedule = reduced
         self.schedule.met(schedule, time.monotonic())
         self.contents.shardings = {name: record.sharding for name, record in records.items()}
-        if self.contents.layout is None:
-            self.contents.record_setup(is_trained=self._rank.version.step > 0)
         self._reloads = 0 < discarded_at == plan.version.step
         self._looks = (
             self._reloads

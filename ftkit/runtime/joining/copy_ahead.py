@@ -107,6 +107,8 @@ class CopyAhead(Feature):
         the first quorum, because the job may need the state of a member.
         """
         has_tried, self._has_tried, live = self._has_tried, True, self._healer.live
+        if not has_tried:
+            self._quorums.features.call(Feature.before_join)
         if has_tried or live is None:
             return self.result
         self._progress.mark(StepPhase.HEALING)

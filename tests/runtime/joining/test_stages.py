@@ -59,3 +59,48 @@ def test_a_joiner_rehearses_if_a_member_has_compiled_however_quickly(cluster, et
     new = c.start("trainer-1", "--loop", "compiled")
     c.wait_together([old, new])
     assert new.events("rehearsed")
+
+
+UNFREEZING = """
+import sys, time, torch, ftkit
+model = torch.nn.Linear(2, 2)
+model.bias.requires_grad = False
+optimizer = torch.optim.Adam(model.parameters())
+with ftkit.Manager() as manager:
+    wrapped, optimizer = ftkit.prepare(manager, model, optimizer)
+    for step in manager.steps(10**6):
+        if step == 2:
+            model.bias.requires_grad = True
+        optimizer.zero_grad()
+        wrapped(torch.rand(2)).sum().backward()
+        optimizer.step()
+        if optimizer.committed:
+            print(f"members={manager.num_participants()} trained={model.bias.requires_grad}", file=sys.stderr)
+        time.sleep(0.02)
+"""
+
+
+@pytest.mark.slow
+def test_a_resume_keeps_an_unfrozen_layer_if_the_last_writer_had_copied_ahead(cluster, etcd_url, tmp_path):
+    """A checkpoint records its writer's setup. If that were the copy, the script would look edited."""
+    settings = {"checkpoint_dir": str(tmp_path / "saved"), "copy_ahead": True, "handle_sigterm": True}
+    c = cluster(etcd_url, lease_ttl=10, expected_replicas=1, **settings)
+    c.train_with(UNFREEZING)
+
+    def wait(trainer, text):
+        c.wait(lambda: text in trainer.stderr(), text, [trainer])
+
+    def stop(trainer):
+        trainer.process.terminate()
+        assert trainer.process.wait(60) == 0, trainer.stderr()
+
+    old = c.start("trainer-0")
+    wait(old, "trained=True")
+    new = c.start("trainer-1")
+    wait(new, "members=2")
+    stop(old)
+    wait(new, "members=1")
+    stop(new)
+    resumed = c.start("trainer-2")
+    wait(resumed, "trained=")
+    assert "trained=False" not in resumed.stderr()
