@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
 from itertools import compress
 from operator import not_
 
@@ -25,7 +26,7 @@ from transport.errors import MalformedState, StateMismatch
 from transport.state.dtypes import DTYPES
 from transport.state.index import Index
 from transport.state.layout import overlapping
-from transport.state.manifest import Block, Manifest, TensorEntry, find
+from transport.state.manifest import Block, Manifest, TensorEntry, find, slices
 from transport.state.match import Target, match
 from transport.state.staging import Ring, on_device, read_memory, wait_for_device
 from transport.state.tensors import (
@@ -141,8 +142,14 @@ class Destination:
         for home in self._homes:
             self._complete(home)
 
+    @cached_property
+    def _host_views(self) -> list[memoryview]:
+        return [home.view for home in self._homes if home.view is not None]
+
     def views(self, start: int, end: int) -> list[memoryview]:
         """Return the writable memory for bytes `start` to `end` of the data section, in order."""
+        if len(self._host_views) == len(self._homes):
+            return slices(self.manifest.blocks, self._host_views, start, end)
         result = []
         for home, low, high in self._pieces(start, end):
             if home.view is not None:

@@ -30,6 +30,7 @@ from transport.state.manifest import (
     describe,
     find,
     parse,
+    slices,
 )
 from transport.state.staging import PIECE, on_device, read_together
 from transport.state.tensors import memory_of, memory_view
@@ -94,7 +95,7 @@ class Encoded(DeprecatedEncodedNames):
         if reader is not None:
             deprecated("the argument `reader` of Encoded.views", "omit the argument, which has no effect")
         if self.on_cpu:
-            yield from (self._views[n][low:high] for n, low, high in find(self.manifest.blocks, start, end))
+            yield from slices(self.manifest.blocks, self._views, start, end)
             return
         for at in range(start, end, PIECE):
             yield from read_together(self.tensors(at, min(end, at + PIECE)))

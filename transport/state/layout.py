@@ -56,7 +56,8 @@ class _Group(Struct, gc=False):
 
     views: list[_View]  # sorted by `low`
     memory: torch.Tensor  # contiguous
-    align: int = 1
+    align: int
+    name: str  # the first of the paths
 
 
 def lay_out(leaves: Sequence[Leaf]) -> tuple[list[Block], list[torch.Tensor], list[TensorEntry]]:
@@ -65,7 +66,8 @@ def lay_out(leaves: Sequence[Leaf]) -> tuple[list[Block], list[torch.Tensor], li
     Return the blocks, the memory of each block as a contiguous tensor, and one entry per tensor that locates
     the tensor in its block. Only tensors with gaps between their elements are copied.
     """
-    groups = sorted(_group(leaves), key=lambda g: (-g.align, min(map(_PATH, g.views))))
+    groups = sorted(_group(leaves), key=attrgetter("name"))
+    groups.sort(key=attrgetter("align"), reverse=True)
     blocks = blocks_of([group.memory.nbytes for group in groups])
     entries: dict[int, TensorEntry] = {}
     for number, group in enumerate(groups):
@@ -89,7 +91,7 @@ def _group(leaves: Sequence[Leaf]) -> list[_Group]:
         leaf = leaves[index]
         if is_separate or not leaf.tensor.numel():
             memory = leaf.tensor if is_separate else nothing
-            groups.append(_Group([_View(index, leaf, 0, 0)], memory, leaf.tensor.itemsize))
+            groups.append(_Group([_View(index, leaf, 0, 0)], memory, leaf.tensor.itemsize, leaf.path))
         else:
             others.append((index, leaf))
     for views in overlapping(others):
@@ -129,7 +131,7 @@ def _pack(views: list[_View]) -> list[_Group]:
     span = high - low
     gapless = (v for v in views if is_gapless(v.leaf.tensor.shape, v.leaf.tensor.stride()))
     if covers(((v.low - low, v.high - low) for v in gapless), span):
-        return [_Group(views, bytes_in_storage(tensor, low, span), align=align)]
+        return [_Group(views, bytes_in_storage(tensor, low, span), align, min(map(_PATH, views)))]
     by_geometry: defaultdict[Geometry, list[_View]] = defaultdict(list)
     for view in views:
         by_geometry[view.geometry].append(view)
@@ -144,4 +146,4 @@ def _dense(views: list[_View]) -> _Group:
     """
     tensor = views[0].leaf.tensor.contiguous()
     copies = [_View(view.index, replace(view.leaf, tensor=tensor), 0, tensor.nbytes) for view in views]
-    return _Group(copies, tensor, align=tensor.dtype.itemsize)
+    return _Group(copies, tensor, tensor.itemsize, min(map(_PATH, views)))

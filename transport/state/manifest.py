@@ -155,6 +155,18 @@ def find(blocks: Sequence[Block], start: int, end: int) -> Iterator[tuple[int, i
         number += 1
 
 
+def slices(blocks: Sequence[Block], views: Sequence[memoryview], start: int, end: int) -> list[memoryview]:
+    """Return bytes `start` to `end`, given a view of each block. Python handles only the two ends."""
+    if start >= end:
+        return []
+    ((first, low, _),) = find(blocks, start, start + 1)
+    ((last, _, high),) = find(blocks, end - 1, end)
+    found = list(filter(None, views[first : last + 1]))
+    found[-1] = found[-1][:high]
+    found[0] = found[0][low:]
+    return found
+
+
 def locate(
     wanted: Box, entry: TensorEntry, shards: Sequence[TensorEntry | None], prefer: int, label: str
 ) -> list[tuple[int, Box, Box]]:

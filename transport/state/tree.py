@@ -140,11 +140,11 @@ class _Encoder:
             raise UnsupportedState(
                 path, f"the value is nested deeper than {MAX_DEPTH} levels, or contains itself"
             )
-        if isinstance(value, torch.Tensor):
-            return self._tensor(value, path)
         container = _CONTAINERS.get(kind)
         if container is not None:
             return container(self, value, path, depth + 1)
+        if isinstance(value, torch.Tensor):  # This test is slow for other values.
+            return self._tensor(value, path)
         return self._other(value, path)
 
     # Tensors and other values with memory
