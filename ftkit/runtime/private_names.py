@@ -55,8 +55,8 @@ NAMES = {
         ".distributed.utils:": "_to_kwargs",
         ".nn:Module": (
             "_backward_hooks _backward_pre_hooks _buffers _forward_hooks _forward_pre_hooks "
-            "_load_state_dict_pre_hooks _modules _non_persistent_buffers_set _parameters _save_to_state_dict "
-            "_state_dict_hooks"
+            "_load_from_state_dict _load_state_dict_post_hooks _load_state_dict_pre_hooks _modules "
+            "_non_persistent_buffers_set _parameters _save_to_state_dict _state_dict_hooks"
         ),
         ".nn:SyncBatchNorm": "_check_input_dim _check_non_zero_input_channels",
         ".nn.parallel:DistributedDataParallel": "_ddp_params_and_buffers_to_ignore",

@@ -12,6 +12,8 @@ from ftkit.errors import ConfigError
 from ftkit.runtime.state.generators import AnyGenerator, RandomGenerator, is_generator
 from ftkit.runtime.state.layers import loading_all_entries
 from ftkit.runtime.state.optimizer_state import is_zero, load_optimizer_state, members_of, save_zero
+from ftkit.runtime.state.torch_inside import buffers_of, has_custom_loading, non_persistent_of, parameters_of
+from transport.state.tensors import is_ordinary
 
 _METHODS = ("state_dict", "load_state_dict")
 _HIDDEN = "ftkit schedulers"
@@ -106,8 +108,39 @@ def load_object(item: Stateful, state: Any) -> None:
         for name, scheduler in _schedulers_in(item).items():
             if name in hidden:
                 scheduler.load_state_dict(dict(hidden[name]))
+    if (loaded := _loaded_in_place(item, state)) is not None:
+        torch.autograd.graph.increment_version(loaded)  # as `copy_` does
+        return
     with loading_all_entries([item]):
         item.load_state_dict(state)
+
+
+def _loaded_in_place(item: Stateful, state: object) -> list[torch.Tensor] | None:
+    """Return a module's tensors if its `load_state_dict` would only copy each onto itself, or else None.
+
+    That is usual after a heal. All members wait for the call, whose time grows with layers times tensors.
+    """
+    is_torch = getattr(item.load_state_dict, "__func__", None) is torch.nn.Module.load_state_dict
+    if not (is_torch and isinstance(item, torch.nn.Module) and isinstance(state, dict)):
+        return None
+    found = []
+    for path, module in item.named_modules(remove_duplicate=False):
+        if has_custom_loading(module):
+            return None
+        for key, own in (*parameters_of(module).items(), *buffers_of(module).items()):
+            if own is None or key in non_persistent_of(module):
+                continue
+            if _memory(state.get(f"{path}.{key}" if path else key)) != _memory(own):
+                return None
+            found.append(own)
+    return found if len(found) == len(state) else None
+
+
+def _memory(tensor: Any) -> object:
+    """Return where and how an ordinary tensor lies in memory. Any other value equals nothing."""
+    if not is_ordinary(tensor):
+        return object()
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
 def _schedulers_in(item: object) -> dict[str, ReduceLROnPlateau]:

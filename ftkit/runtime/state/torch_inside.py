@@ -66,7 +66,16 @@ def set_non_persistent(module: nn.Module, names: Collection[str]) -> None:
 def has_custom_state_dict(module: nn.Module) -> bool:
     """Return whether a module changes its own entries of a state dict. TorchScript cannot do that."""
     overrides = type(module)._save_to_state_dict is not nn.Module._save_to_state_dict
-    return not isinstance(module, torch.jit.ScriptModule) and (overrides or bool(module._state_dict_hooks))
+    return (overrides or bool(module._state_dict_hooks)) and not isinstance(module, torch.jit.ScriptModule)
+
+
+def has_custom_loading(module: nn.Module) -> bool:
+    """Return whether loading a module's own entries may do more than copy them into its tensors."""
+    return (
+        getattr(module._load_from_state_dict, "__func__", None) is not nn.Module._load_from_state_dict
+        or type(module).set_extra_state is not nn.Module.set_extra_state
+        or bool(module._load_state_dict_pre_hooks or module._load_state_dict_post_hooks)
+    )
 
 
 def hook_table(module: nn.Module, kind: str) -> dict[int, Any]:

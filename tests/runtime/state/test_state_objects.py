@@ -9,6 +9,7 @@ from torch import nn
 import ftkit
 from ftkit.errors import ConfigError
 from ftkit.manager import state_of
+from ftkit.runtime.state.objects import load_object
 
 ALONE = {"alone": True, "handle_sigterm": False}
 
@@ -84,3 +85,64 @@ def test_a_name_is_used_once_and_before_the_first_step():
         manager.join()
         with pytest.raises(ConfigError, match="too late"):
             manager.register_state({"other": Counter(1)})
+
+
+class Counting(nn.Linear):
+    def _load_from_state_dict(self, *arguments):
+        super()._load_from_state_dict(*arguments)
+        count(self)
+
+
+class WithExtra(nn.Linear):
+    def set_extra_state(self, state):
+        count(self)
+
+
+def count(module, *_):
+    next(module.parameters()).data += 1
+
+
+EDITS = {
+    "none": lambda model, state: None,
+    "a copy": lambda model, state: state.update({"0.bias": state["0.bias"] + 1}),
+    "a buffer's copy": lambda model, state: state.update(scale=torch.zeros(2)),
+    "another tensor": lambda model, state: state.update({"0.bias": state["1.bias"]}),
+    "another dtype": lambda model, state: state.update(scale=state["scale"].view(torch.int32)),
+    "another shape": lambda model, state: state.update(scale=state["scale"][:1]),
+    "other strides": lambda model, state: state.update({"0.weight": state["0.weight"].t()}),
+    "a missing key": lambda model, state: state.pop("2.bias"),
+    "an unexpected key": lambda model, state: state.update(cache=model.cache),
+    "a pre-hook": lambda model, state: model[1].register_load_state_dict_pre_hook(count),
+    "a post-hook": lambda model, state: model[1].register_load_state_dict_post_hook(count),
+    "a layer's override": lambda model, state: setattr(model[1], "__class__", Counting),
+    "an extra state": lambda model, state: setattr(model[1], "__class__", WithExtra),
+    "the model's override": lambda model, state: setattr(model, "load_state_dict", lambda _: count(model)),
+}
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_a_state_that_was_received_in_place_has_the_effects_of_load_state_dict(edit):
+    def outcome(load):
+        torch.manual_seed(0)
+        shared = nn.Linear(2, 2)
+        model = nn.Sequential(shared, nn.Linear(2, 2), shared)
+        model.register_buffer("scale", torch.ones(2))
+        model.register_buffer("cache", torch.ones(2), persistent=False)
+        state = model.state_dict()
+        EDITS[edit](model, state)
+        try:
+            load(model, state)
+        except RuntimeError as error:
+            return str(error)
+        return [(tensor.tolist(), tensor._version) for tensor in (*model.parameters(), *model.buffers())]
+
+    assert outcome(load_object) == outcome(lambda model, state: model.load_state_dict(state))
+
+
+def test_a_plain_model_does_not_copy_its_tensors_onto_themselves():
+    model = nn.Sequential(nn.Linear(2, 2), nn.LayerNorm(2))
+    with torch.profiler.profile() as profile:
+        load_object(model, model.state_dict())
+    names = {event.name for event in profile.events()}
+    assert "aten::detach" in names
+    assert "aten::copy_" not in names
