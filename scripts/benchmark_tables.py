@@ -70,23 +70,11 @@ def _one_group(results: Any) -> Any:
     return {**row, "total_s": lost_s + results["kill_every_s"] * row["saving_percent"] / 100}
 
 
-def _join(results: Any) -> Any:
-    """Return the results of a joiner that lacks the frozen tensors, with the range of its ratio."""
-    row = results["rows"][0]
-    ratios = [each["longest_over_usual"] for each in results["each"] if not each["joiner_has_frozen"]]
-    return {**row, "least": min(ratios), "most": max(ratios), "healed_mib": row["bytes_healed"] / 2**20}
+def _ranged(name: str, digits: int = 2) -> str:
+    """Return the format string for a result that holds a median, a minimum and a maximum."""
+    return "{} ({} to {})".format(*(f"{{{name}[{index}]:.{digits}f}}" for index in range(3)))
 
 
-def _join_loss(results: Any) -> Any:
-    return {**results["rows"][0], "lost_s": _spread([each["lost_s"] for each in results["each"]])}
-
-
-_STAGES = {
-    "none": "--no-copy-ahead",
-    "copy": "--copy-ahead --no-rehearse",
-    "rehearsal": "--rehearse",
-    "default": "",
-}
 _SYSTEMS = {
     f"{system}{suffix}": Row(f"{system}, {settings}", f"--systems {system}{suffix}", _losses)
     for suffix, settings in (("-default", "untuned"), ("", "best"))
@@ -107,7 +95,6 @@ _LOSSES = {
     "Throughput kept": "{share_percent:.1f}%",
 }
 _GOODPUT = "ftkit bench goodput --return-after 0"
-_RATIO = "{ratio_p50:.2f} ({ratio_spread[1]:.2f} to {ratio_spread[2]:.2f})"
 
 TABLES = {
     "large": Table(
@@ -143,29 +130,22 @@ TABLES = {
             )
         },
     ),
-    "stages": Table(
-        "ftkit bench join --trials 7 --trained-mib 64 --layers 8 --period-ms 200",
-        "Link, stage",
-        {"Loss, s": "{lost_s}", "Longest step, ms": "{longest_step_ms:.0f}"},
+    "models": Table(
+        "ftkit bench models",
+        "System",
         {
-            f"{link}-{stage}": Row(f"{link}, {stage}", f"{speed} {flags}".strip(), _join_loss)
-            for link, speed in (("fast", ""), ("slow", "--link 1000mbit"))
-            for stage, flags in _STAGES.items()
-        },
-    ),
-    "join": Table(
-        "ftkit bench join --trials 5 --rehearse",
-        "State",
-        {
-            "Step before, ms": "{step_before_ms:.0f}",
-            "Step after, ms": "{usual_step_ms:.0f}",
-            "Longest over after": "{longest_over_usual:.2f} ({least:.2f} to {most:.2f})",
-            "Extra memory": "{extra_memory_percent:.1f}%",
-            "Final heal, MiB": "{healed_mib:.1f}",
-            "Time to contribute, s": "{rejoin_s:.1f}",
+            "DDP": "{ddp_step_ms:,} ms, {ddp_peak_mib:,} MiB",
+            "Step": _ranged("step_over_ddp"),
+            "Memory": "{peak_over_ddp:.2f}",
+            "Memory in joins": "{peak_in_joins_over_ddp:.2f}",
+            "Kill": _ranged("kill_over_usual", 1),
+            "Join": _ranged("join_over_usual", 1),
+            "Time to contribute, s": "{contributes_after_s[0]:.1f}",
         },
         {
-            "frozen": Row("Frozen", "--frozen-mib 1024 --period-ms 90", _join),
+            f"{model}/{system}": Row(system, f"--model {model}", _where("rows", "system", system))
+            for model in ("distilgpt2", "lora", "moe")
+            for system in ("ftkit", "torchft")
         },
     ),
     "recovery": Table(
@@ -189,7 +169,7 @@ TABLES = {
     "steady": Table(
         "ftkit bench",
         "Model",
-        {"Step with ftkit, ms": "{step_p50_ms:.1f}", "Ratio to torch": _RATIO},
+        {"Step with ftkit, ms": "{step_p50_ms:.1f}", "Ratio to torch": _ranged("ratio_spread")},
         {
             "tiny": Row("One tiny layer", "steady"),
             "medium": Row("16.8 MB of gradients", "steady --model medium"),

@@ -1,7 +1,7 @@
 """Run the benchmarks, and write their results into the tables of docs/benchmarks.md.
 
 python scripts/benchmarks.py
-python scripts/benchmarks.py --only join,large/ftkit-default --kills 10
+python scripts/benchmarks.py --only models,large/ftkit-default --kills 10
 python scripts/benchmarks.py --list
 
 The machine must be idle. Each row is written as soon as it is measured, and the other rows keep their

@@ -23,20 +23,17 @@ EVERY, SAVES = 10, 5
 
 def train() -> None:
     """Run one rank."""
-    from torch.utils.data import DistributedSampler
+    from ftkit.lab.bench.trainers.base import read_flags
+    from ftkit.lab.bench.trainers.with_dcp import WithDcp
 
-    from ftkit.lab.bench.comparison.with_dcp import state_of
-    from ftkit.lab.bench.comparison.workload import Workload
-
-    work = Workload()
-    folder = str(Path(work.flags["journal"]).parent)
+    trainer = WithDcp(read_flags())
+    folder = str(trainer.flags.journal.parent)
     engines = importlib.import_module("dlrover.trainer.torch.flash_checkpoint.fsdp_engine")
     disk = importlib.import_module("dlrover.python.common.storage").PosixDiskStorage()
     engine, paths = engines.FsdpCheckpointEngine(folder, disk), {"model_states": folder}
-    batches = work.batches(DistributedSampler(work.dataset), first_epoch=0)
-    for step, batch in zip(range(1, EVERY * SAVES + 6), batches, strict=False):
-        work.log(step, 2, work.train(work.model, work.optimizer, batch))
-        if step % EVERY == 2 and not engine.save_to_memory(step, state_of(work), paths):
+    for step in range(1, EVERY * SAVES + 6):
+        trainer.step()
+        if step % EVERY == 2 and not engine.save_to_memory(step, trainer.state(), paths):
             sys.exit("DLRover has skipped a save")
     engine._shm_handler.unlink()
 
@@ -47,7 +44,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         journal = Path(folder, "journal")
         flags = {"model": MODEL, "batch_size": BATCH_SIZE, "period_ms": 1000, "state_mib": 512, "spares": 0}
-        flags |= {"storage_mib_s": 0, "journal": str(journal)}
+        flags |= {"workload": "padded:Padded", "storage_mib_s": 0, "journal": str(journal)}
         torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
         words = ["--nproc-per-node=2", __file__, json.dumps({**flags, "scripts": str(Path(__file__).parent)})]
         subprocess.run([sys.executable, *torchrun, *words], stdout=sys.stderr, check=True)

@@ -92,8 +92,8 @@ ENVIRONMENT = {
     "ftkit": "importing the settings only to read one variable would slow down `import ftkit`",
     "ftkit.config.settings": "the one module that reads settings",
     "transport.cli": "a token in a variable shows in no list of processes; the package knows no ftkit.config",
-    "ftkit.lab.bench.trainer": "torch's rank, and what NCCL takes for a host, are there only",
-    "ftkit.lab.bench.gpu_worker": "NCCL takes the choice of its transport from the environment only",
+    "ftkit.lab.bench.trainers.base": "torch's rank, and what NCCL takes for a host, are only there",
+    "ftkit.lab.bench.trainers.with_faults": "NCCL takes its transport from the environment only",
     "ftkit.groups.torch_nccl": "torch takes the switch of NCCL's watchdog from the environment only",
     "ftkit.launcher.standby_rank": "a standby is older than the port that its rank must find there",
     "ftkit.ray": "Ray starts the workers, so the adapter sets the variables that a launcher would",
@@ -103,8 +103,8 @@ ENVIRONMENT = {
 ENVIRONMENT_WRITERS = {
     "ftkit",
     "ftkit.groups.torch_nccl",
-    "ftkit.lab.bench.gpu_worker",
-    "ftkit.lab.bench.trainer",
+    "ftkit.lab.bench.trainers.with_faults",
+    "ftkit.lab.bench.trainers.base",
     "ftkit.launcher.standby_rank",
     "ftkit.ray",
 }

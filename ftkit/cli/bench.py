@@ -21,6 +21,7 @@ examples:
   ftkit bench goodput --state-mib 512          the same with 512 MiB of trained state
   ftkit bench goodput --trace p3-trace.csv     replay a trace of spot machines against all three
   ftkit bench goodput --groups 1               one sharded group with snapshots, against dcp.async_save
+  ftkit bench models                           real architectures with ftkit, DDP and torchft
   ftkit bench steady --groups 4                overhead per step compared with plain DDP
   ftkit bench steady --model medium            the same with 16.8 MB of gradients
   ftkit bench steady --nproc-per-group 2       a sharded model, compared with torch's own HSDP
@@ -115,6 +116,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     goodput.set_defaults(
         kill_defaults={name: goodput.get_default(name) for name in of_kills}, **dict.fromkeys(of_kills)
     )
+
+    models = which.add_parser("models", help="real architectures, against DDP and torchft")
+    models.add_argument(
+        "--model",
+        choices=("distilgpt2", "lora", "moe"),
+        help="run only distilgpt2, which needs about 12 GiB of memory, LoRA on it, or a mixture of experts; "
+        "the first two download the weights from Hugging Face (default: all)",
+    )
+    _numbers(models, pairs=(3, "turns that each system takes with DDP"), trials=(2, "kills per system"))
 
     steady = which.add_parser("steady", help="time per step while nothing fails, against plain DDP")
     _numbers(

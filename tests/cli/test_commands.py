@@ -20,6 +20,7 @@ from ftkit.dashboard.job import Job
 from ftkit.etcd.client import Etcd, EtcdSettings
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.etcd.keys import Stats
+from ftkit.launcher.guardian import processes
 from tests.cli.conftest import Start, alive, eventually
 
 Put = Callable[[str, object], None]
@@ -337,10 +338,11 @@ def test_a_terminated_benchmark_stops_its_etcd(start: Start, tmp_path: Path) -> 
     run = start("bench", "steady", env={"TMPDIR": str(tmp_path)})
 
     def launched() -> bool:
-        return any(log.stat().st_size for log in tmp_path.glob("ftkit-bench-*/2-1.log"))
+        return any(log.stat().st_size for log in tmp_path.glob("ftkit-bench-*/logs/launch-trainer-1.*.log"))
 
     eventually(launched, "a job on its etcd has been launched")
-    (address,) = tmp_path.glob("ftkit-etcd-*/address.json")
+    servers = processes("cmdline", f"--data-dir={tmp_path}")
+    assert servers
     run.signal(signal.SIGTERM)
     assert run.wait() == 130
-    assert not alive(json.loads(address.read_bytes())["pid"])
+    assert not any(map(alive, servers))

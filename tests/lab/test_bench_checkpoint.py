@@ -10,6 +10,7 @@ from ftkit.cli.main import main
 @pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("fork_server")
 def test_every_method_reports_its_figures_and_the_killed_job_matches_an_undisturbed_one(capsys):
     flags = ["--sizes", "8", "--groups", "2", "--reps", "1", "--period-ms", "20", "--rounds", "3"]
     assert main(["bench", "checkpoint", "--json", *flags]) == 0

@@ -11,6 +11,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from xml.etree import ElementTree
 
 import msgspec
@@ -20,12 +21,12 @@ from ftkit.cli.bench import SYSTEMS
 from ftkit.cli.main import main
 from ftkit.errors import FtkitError
 from ftkit.lab.bench import goodput
-from ftkit.lab.bench.comparison import one_group
+from ftkit.lab.bench.comparison import group_systems, one_group
 from ftkit.lab.bench.comparison.accounting import Commit, Timeline, back_after_s, read_commits, useful
 from ftkit.lab.bench.comparison.job import Run
 from ftkit.lab.bench.comparison.plot import Curve, as_svg
 from ftkit.lab.bench.comparison.schedule import Kill, Schedule, draw
-from ftkit.lab.bench.comparison.workload import end_of_backward
+from ftkit.lab.bench.workloads.padded import end_of_backward
 from ftkit.lab.faults.netns import missing
 from ftkit.launcher.guardian import processes
 
@@ -265,3 +266,12 @@ def test_an_interrupted_benchmark_leaves_no_process_behind(folder, number):
         time.sleep(0.1)
     assert not processes("environ", str(folder))
     assert not list(folder.glob("ftkit-*"))
+
+
+@pytest.mark.parametrize("name", group_systems.NAMES)
+def test_in_one_group_only_torchruns_script_asks_for_checkpoints(name):
+    """Otherwise ftkit would store a checkpoint beside each snapshot."""
+    workload = {"period_ms": 100, "state_mib": 8, "storage_mib_s": 0, "journal": Path("journal")}
+    machines = SimpleNamespace(address=str, command=lambda _, *words: words)
+    words = group_systems.describe(name, ONE_KILL, 1, workload, machines).replica(0, workload)
+    assert ("checkpoint_every_steps" in json.loads(words[-1])) == (name == "torchrun")

@@ -18,7 +18,7 @@ from ftkit.lab.bench.comparison.accounting import Commit
 from ftkit.lab.bench.comparison.plot import Curve, median_curves, trace_as_svg
 from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.comparison.trace import EVERY_SLOT, Period
-from ftkit.lab.bench.comparison.workload import order
+from ftkit.lab.bench.workloads.padded import order
 
 FOUR = "".join(f"0,add,{name}\n" for name in "abcd")
 

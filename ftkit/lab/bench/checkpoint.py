@@ -13,20 +13,16 @@ run.
 
 from __future__ import annotations
 
-import json
-import subprocess
-import sys
 from argparse import Namespace
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ftkit.errors import FtkitError
-from ftkit.etcd.embedded import EtcdServer
-from ftkit.lab.bench.figures import Progress, Row, chosen, median, write_flags
-from ftkit.lab.bench.harness import launch, results, scratch
-from ftkit.lab.job import environment
+from ftkit.lab.bench import checkpoint_kills
+from ftkit.lab.bench.figures import Progress, Row, chosen, median
+from ftkit.lab.bench.harness import on_call, scratch
 
-_WORKER = "ftkit.lab.bench.checkpoint_worker"
 _TORCH = ("torch.save", "dcp.save", "dcp.async_save")
 
 
@@ -38,11 +34,14 @@ def measure(args: Namespace, progress: Progress) -> Row:
     rows: list[Row] = []
     goals: list[Row] = []
     for mib in args.sizes:
+        flags = {"workload": "synthetic:Ballast", "ballast_mib": mib, "period_ms": args.period_ms}
+        start = partial(on_call, flags=flags, limit_s=120 + args.reps * (mib / 5 + args.period_ms / 100))
         with scratch(args.dir) as folder:
             progress(f"{mib} MiB with torch")
-            found = _run(_WORKER, kind="torch", mib=mib, reps=args.reps, out=folder)
+            with start("torch_saves") as (_, call):
+                [found] = call("time_saves", args.reps, str(folder))
             progress(f"{mib} MiB with ftkit")
-            found["ftkit"] = _with_ftkit(args, mib, folder)
+            found["ftkit"] = _with_ftkit(args, start, folder / "checkpoints")
         rows += [{"mib": mib, "method": method, **figures} for method, figures in found.items()]
         goals.append({"mib": mib, **_ratios(found, mib / args.groups)})
     result = {
@@ -53,9 +52,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
     if args.rounds:
         progress(f"{args.rounds} rounds of killing all replicas")
         with scratch(args.dir) as folder:
-            result |= _run(
-                "ftkit.lab.bench.checkpoint_kills", out=folder, **chosen(args, "groups", "rounds", "seed")
-            )
+            result |= checkpoint_kills.measure(args, folder, progress)
     return result
 
 
@@ -78,55 +75,32 @@ def _ratios(found: Row, share_mib: float) -> Row:
     return {name: round(ratio, 3) for name, ratio in ratios.items()}
 
 
-def _run(module: str, **flags: object) -> Any:
-    """Run a Python module in a subprocess, and return the JSON that it prints.
-
-    The subprocess does not inherit the user's ftkit settings from the environment.
-    """
-    command = [sys.executable, "-m", module, write_flags(**flags)]
-    with subprocess.Popen(
-        command,
-        env=environment({}),
-        text=True,
-        start_new_session=True,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-    ) as process:
-        try:
-            output, errors = process.communicate()
-        finally:
-            process.terminate()  # After Ctrl-C, this lets the module stop the processes that it has started.
-    if process.returncode:
-        raise FtkitError(f"{module} exited with code {process.returncode}: {errors[-3000:]}")
-    return json.loads(output)
-
-
-def _with_ftkit(args: Namespace, mib: int, folder: Path) -> Row:
+def _with_ftkit(args: Namespace, start: Callable[..., Any], folder: Path) -> Row:
     """Measure one ftkit job that saves checkpoints and two jobs that resume from them.
 
     Each figure is the worst value among the replicas. `resume_s` is measured with a single replica, to match
     torch's methods, which load in one process. `resume_all_s` is measured while all replicas read at once.
     """
-    found = {}
-    for kind, groups in (("save", args.groups), ("resume", 1), ("resume_all", args.groups)):
-        for shard in folder.glob("checkpoints/*/*.safetensors"):
+    start = partial(start, "ftkit_saves", checkpoint_dir=str(folder), checkpoint_keep=1)
+    with start(groups=args.groups) as (_, call):
+        saves = call("time_saves", args.reps)
+
+    def resume_s(groups: int) -> float:
+        for shard in folder.glob("*/*.safetensors"):
             shard.read_bytes()  # torch's methods also load files that are in the page cache.
-        with EtcdServer(data_dir=folder / f"etcd-{kind}") as etcd:
-            words = ("--etcd", etcd.url, "--checkpoint-dir", folder / "checkpoints", "--checkpoint-keep", 1)
-            flags = {"kind": kind, "mib": mib, "groups": groups, **chosen(args, "period_ms", "reps")}
-            with launch(_WORKER, folder, groups, 1, *words, **flags) as job:
-                job.wait(120 + args.reps * (mib / 20 + args.period_ms / 100))
-        found[kind] = results(folder, f"{kind}.*.json")
+        with start(groups=groups) as (job, call):
+            call("step")
+        return round(float(max(line.seconds for line in job.history.events("resumed"))), 4)
 
     def slowest(name: str) -> float:
-        return median([max(times) for times in zip(*(one[name] for one in found["save"]), strict=True)])
+        return median([max(times) for times in zip(*(one[name] for one in saves), strict=True)])
 
-    extra = [one["extra_mib"] for one in found["save"]]
+    extra = [one["extra_mib"] for one in saves]
     return {
         "stall_s": slowest("stall_s"),
-        "first_stall_s": round(max(one["stall_s"][0] for one in found["save"]), 4),
+        "first_stall_s": round(max(one["stall_s"][0] for one in saves), 4),
         "durable_s": slowest("durable_s"),
         "extra_mib": None if None in extra else max(extra),
-        "resume_s": round(found["resume"][0]["resume_s"], 4),
-        "resume_all_s": round(max(one["resume_s"] for one in found["resume_all"]), 4),
+        "resume_s": resume_s(1),
+        "resume_all_s": resume_s(args.groups),
     }

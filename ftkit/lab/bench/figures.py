@@ -10,14 +10,12 @@ import re
 import socket
 import statistics
 import struct
-import sys
 import threading
 import urllib.request
 from argparse import Namespace
 from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from ftkit.dashboard.text import table
@@ -37,18 +35,6 @@ This is the byte offset of `tcpi_bytes_sent` in `struct tcp_info`. Linux has had
 def write_flags(**flags: object) -> str:
     """Encode the settings of a benchmark worker as a single command-line argument."""
     return json.dumps(flags, default=str)
-
-
-def read_flags() -> Any:
-    """Decode the settings that this worker was started with, and return them as attributes."""
-    return SimpleNamespace(**json.loads(sys.argv[1]))
-
-
-def write_result(args: Any, name: object, result: object) -> None:
-    """Hand a worker's result to the benchmark, in a file `<name>.json` that is never seen half written."""
-    draft = Path(args.out, f"{name}.draft")
-    draft.write_text(json.dumps(result))
-    draft.rename(draft.with_suffix(".json"))
 
 
 def exit_with_parent() -> None:
@@ -115,6 +101,12 @@ def memory(field: str, pid: int | str = "self") -> int:
     """Return a memory field of a process's status, such as VmRSS, in bytes."""
     found = re.search(rf"^{field}:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text(), re.MULTILINE)
     return int(found[1]) << 10 if found is not None else 0
+
+
+def reset_peaks(pids: Sequence[int]) -> None:
+    """Make the kernel forget the peak memory of these processes."""
+    for pid in pids:
+        Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
 def etcd_requests(url: str) -> Counter[str]:

@@ -89,7 +89,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
         args.period_ms = 100.0 + PERIOD_MS_PER_MIB * args.state_mib
     workload = {"model": MODEL, "batch_size": BATCH_SIZE, **chosen(args, "period_ms", "state_mib")}
     workload |= {"spares": 1, "storage_mib_s": args.storage_mib_s} if is_one else {}
-    flags = {**workload, "scripts": find_script().parent}
+    flags = {**workload, "workload": "padded:Padded", "scripts": find_script().parent}
     train = one_group.train if is_one else _train
 
     def run_system(name: str, progress: Progress) -> Result:
@@ -124,7 +124,12 @@ def _measure_trace(args: Namespace, progress: Progress) -> Row:
     periods = trace.read(args.trace)
     period_ms = 250.0 + PERIOD_MS_PER_MIB * 2 * args.state_mib if args.period_ms is None else args.period_ms
     workload = {"model": MODEL, "batch_size": BATCH_SIZE, "period_ms": period_ms, "state_mib": args.state_mib}
-    flags = {**workload, "samples": replay.SAMPLES, "scripts": find_script().parent}
+    flags = {
+        **workload,
+        "samples": replay.SAMPLES,
+        "workload": "padded:Padded",
+        "scripts": find_script().parent,
+    }
     schedule = Schedule(groups=trace.REPLICAS, every_s=0.0, return_after_s=0.0, kills=(), is_trace=True)
 
     def run_once(name: str, periods: Sequence[trace.Period], progress: Progress) -> Result:
@@ -172,10 +177,8 @@ def _measure_trace(args: Namespace, progress: Progress) -> Row:
     }
 
 
-def _compare(
-    names: Sequence[str], run_system: Callable[[str, Progress], Result], unit: str, progress: Progress
-) -> Comparison:
-    """Run each installed system."""
+def installed(names: Sequence[str], progress: Progress) -> tuple[Sequence[str], Row]:
+    """Return those of the systems that can run here, and the notes for the report."""
     notes: Row = {"cores": len(os.sched_getaffinity(0)), "versions": _versions()}
     if any(name.startswith("torchft") for name in names) and (why_not := _why_no_torchft()):
         notes["skipped"] = f"torchft was skipped because {why_not}; install it with: {INSTALL}"
@@ -183,6 +186,14 @@ def _compare(
         if not names:
             raise ConfigError(notes["skipped"])
         progress(notes["skipped"])
+    return names, notes
+
+
+def _compare(
+    names: Sequence[str], run_system: Callable[[str, Progress], Result], unit: str, progress: Progress
+) -> Comparison:
+    """Run each installed system."""
+    names, notes = installed(names, progress)
     rows, each, curves = [], [], []
     for number, name in enumerate(names, 1):
         progress(f"{name} ({number} of {len(names)}): starting")

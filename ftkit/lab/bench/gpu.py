@@ -26,9 +26,9 @@ from ftkit.dashboard.text import count
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.lab.bench import gpu_faults
 from ftkit.lab.bench.figures import Progress, Row, median
-from ftkit.lab.bench.harness import run_workers, worker_job
+from ftkit.lab.bench.harness import on_call, worker_job
 from ftkit.lab.bench.trials import commits, trial, wait_commits
-from ftkit.lab.job import PATIENCE_S, LocalJob
+from ftkit.lab.job import LocalJob
 
 RANKS = {"DDP": 1, "HSDP": 2, "COPIES": 2}
 """The number of ranks per replica group for each kind of parallelism."""
@@ -54,14 +54,19 @@ FAULTS: dict[str, tuple[Variant, Callable[[LocalJob], list[Row]]]] = {
     "planned": (Variant(), gpu_faults.planned_change),
     "first-bucket": (
         Variant(),
-        partial(gpu_faults.joiner_dies, request="first-bucket", title="death before the first bucket"),
+        partial(
+            gpu_faults.joiner_dies, method="die_before_first_bucket", title="death before the first bucket"
+        ),
     ),
-    "init": (Variant(), partial(gpu_faults.joiner_dies, request="init", title="death during initialization")),
+    "init": (
+        Variant(),
+        partial(gpu_faults.joiner_dies, method="die_in_init", title="death during initialization"),
+    ),
     "own-collective": (
         Variant(own_collective=True),
         partial(
             gpu_faults.joiner_dies,
-            request="first-bucket",
+            method="die_before_first_bucket",
             title="death before the first bucket, script has used NCCL",
         ),
     ),
@@ -104,7 +109,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
             "model_mib": state_mib,
             "width": 4096 if state_mib >= 256 else 512,
             "backend": "nccl" if gpus else "gloo",
-            "copies": name == "COPIES",
+            "shards": ranks if name == "HSDP" else 1,
         }
         # Broken sockets inside a group would end the script's own communicators.
         todo = [fault for fault in faults if ranks == 1 or fault != "network"]
@@ -149,9 +154,9 @@ def _chosen_faults(text: str) -> list[str]:
 
 def _torch_alone(flags: dict[str, Any], steps: int) -> float:
     """Return the milliseconds per step when all ranks run as one plain torch job."""
-    num = flags["groups"] * flags["ranks"]
-    [result] = run_workers("ftkit.lab.bench.trainer", 1, PATIENCE_S, num, how="torch", steps=steps, **flags)
-    return round(float(result["step_ms"]), 3)
+    ranks = flags["groups"] * flags["ranks"]
+    with on_call("with_torch", flags | {"groups": 1, "ranks": ranks}, ranks=ranks) as (_, call):
+        return round(float(call("cost_of_step", steps)[0]["ms"]), 3)
 
 
 @contextmanager
@@ -159,8 +164,8 @@ def _job(flags: dict[str, Any], variant: Variant) -> Iterator[LocalJob]:
     """Start a job, and wait until all its replicas train."""
     with worker_job(
         LocalJob,
-        "gpu_worker.py",
-        {**flags, "state_mib": 0, "period_ms": 0, **variant._asdict()},
+        "with_faults",
+        flags | variant._asdict(),
         groups=flags["groups"],
         ranks=flags["ranks"],
         lease_ttl=5,
@@ -179,7 +184,7 @@ def _steps_and_kill(job: LocalJob, steps: int, *, counts_syncs: bool) -> Row:
     times = commits(job, job.names[0], begun, groups)
     row: Row = {"step_ms": median([1e3 * (after - before) for before, after in itertools.pairwise(times)])}
     if counts_syncs:
-        row["host_syncs"] = gpu_faults.ask(job, job.names[0], "syncs")
+        row["host_syncs"] = gpu_faults.ask(job, 0, "count_syncs")
     result = trial(job, job.names[-1], "backward")
     heal, rate = gpu_faults.heal_of(job)
     return {

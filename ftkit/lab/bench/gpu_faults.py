@@ -1,15 +1,17 @@
 """Inject the faults of `ftkit bench gpu` into a running job, and measure how long the other replicas pause.
 
 Each function takes a job in which all replicas train, and returns when all replicas train again. The last
-replica is the victim. `gpu_worker` carries out the faults that must happen inside a rank.
+replica is the victim. `WithFaults` carries out the faults that must happen inside a rank.
 """
 
 from __future__ import annotations
 
 import time
 from functools import partial
+from typing import Any, cast
 
 from ftkit.errors import FtkitError
+from ftkit.lab.bench.calls import call
 from ftkit.lab.bench.figures import Row
 from ftkit.lab.bench.trials import failed_steps, trial, wait_commits
 from ftkit.lab.job import LocalJob
@@ -17,12 +19,10 @@ from ftkit.lab.journal import Line
 from ftkit.lab.oracle.survivors import pauses
 
 
-def ask(job: LocalJob, name: str, request: str) -> float:
-    """Send `request` to the running replica `name`, and return its numeric answer."""
-    answer = job.setup.folder / f"{name}.{request}.answer"
-    (job.setup.folder / f"{name}.{request}").touch()
-    job.wait_for(answer.exists, f"{name} to answer the request {request!r}")
-    return float(answer.read_text())
+def ask(job: LocalJob, group: int, method: str) -> Any:
+    """Call a method of `WithFaults` in the first rank of the group with this index, and return its result."""
+    number = group % len(job.names) * cast(int, job.setup.ranks)
+    return call(job.journal, [number], job.wait_for, method)[0]
 
 
 def heal_of(job: LocalJob) -> tuple[Line, float]:
@@ -44,7 +44,7 @@ def planned_change(job: LocalJob) -> list[Row]:
 
 def network_error(job: LocalJob) -> list[Row]:
     """Break the TCP connections that carry one replica's gradients, without ending any process."""
-    if not ask(job, job.names[-1], "network"):
+    if not ask(job, -1, "break_network"):
         return [
             {"fault": "network error", "note": "not tested, because no TCP connection carries the gradients"}
         ]
@@ -69,17 +69,12 @@ def periodic_checkpoints(job: LocalJob) -> list[Row]:
     return [_recovery(job, "periodic checkpoints", begun, len(job.names))]
 
 
-def joiner_dies(job: LocalJob, request: str, title: str) -> list[Row]:
-    """Let a joining replica die at the point that `request` names (see `gpu_worker`)."""
-    victim, begun = job.names[-1], time.monotonic()
-    (job.setup.folder / f"{victim}.{request}").touch()  # The restarted process takes the request.
-    job.victim(victim).strike("kill")
-
-    def deaths() -> list[float]:
-        return [f.monotonic for f in job.history.faults if f.kind == request and f.monotonic > begun]
-
-    job.wait_for(lambda: bool(deaths()), f"{victim} to restart and die")
-    row = _recovery(job, title, deaths()[0], len(job.names) - 1)
+def joiner_dies(job: LocalJob, method: str, title: str) -> list[Row]:
+    """Let a joining replica die at the point that this method of `WithFaults` chooses."""
+    job.victim(job.names[-1]).strike("kill")
+    ask(job, -1, method)  # The restarted process answers before its first step.
+    job.wait_for(lambda: job.history.faults[-1].kind == "death", f"{job.names[-1]} to die")
+    row = _recovery(job, title, job.history.faults[-1].monotonic, len(job.names) - 1)
     wait_commits(job, job.names, 3, time.monotonic(), len(job.names))
     return [row]
 

@@ -1,23 +1,21 @@
-"""Start the workers of a benchmark in a temporary folder, and collect what they have measured.
-
-A worker is a Python module that gets its settings from `figures.read_flags`. `run_workers` and `launch` are
-for workers that exit with a result. `worker_job` is for workers that keep a journal and are restarted.
-"""
+"""Run a benchmark's trainers as a `LocalJob` in a temporary folder."""
 
 from __future__ import annotations
 
-import json
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from ftkit.etcd.ports import free_ports
+from ftkit.lab.bench.calls import call
 from ftkit.lab.bench.figures import Row, write_flags
-from ftkit.lab.job import Launch, LocalJob, Setup
+from ftkit.lab.job import PATIENCE_S, LocalJob, Setup
 
 Job = TypeVar("Job", bound=LocalJob)
+Call = Callable[..., list[Any]]
+"""A function that calls the named method of all trainers of a job, and returns their results."""
 
 OVER_SOCKETS = {"same_host": False}
 """The replicas of a benchmark stand for separate machines, so they must not read each other's memory."""
@@ -30,36 +28,63 @@ def scratch(parent: Path | None = None) -> Iterator[Path]:
         yield Path(name)
 
 
-def launch(module: str, folder: Path, groups: int, ranks: int, /, *words: object, **flags: object) -> Launch:
-    """Start the benchmark's worker processes. Each writes its results to a JSON file."""
-    encoded = write_flags(out=folder, **flags)
-    options = ("--groups", groups, "--nproc-per-group", ranks, "--min-replicas", groups, "--max-restarts", 0)
-    log = folder / f"{groups}-{ranks}.log"
-    settings = {"job": "bench", "stats_interval": 1e6, **OVER_SOCKETS}
-    return Launch([*options, *words, "--", "-m", module, encoded], log=log, settings=settings)
-
-
-def results(folder: Path, pattern: str) -> list[Any]:
-    """Return the workers' results from the files that match `pattern`, in the order of their names."""
-    return [json.loads(path.read_bytes()) for path in sorted(folder.glob(pattern))]
-
-
-def run_workers(module: str, groups: int, limit_s: float, ranks: int = 1, /, **flags: object) -> list[Any]:
-    """Run one worker process per rank, wait until all have exited, and return their results."""
-    flags = {"groups": groups, "port": free_ports(1)[0], **flags}
-    with scratch() as folder, launch(module, folder, groups, ranks, **flags) as workers:
-        workers.wait(limit_s)
-        return results(folder, "*.json")
+def script(trainer: str, /, **flags: object) -> list[str]:
+    """Return the path of a script in `trainers`, and its argument."""
+    return [str(Path(__file__).parent / "trainers" / f"{trainer}.py"), write_flags(**flags)]
 
 
 @contextmanager
-def worker_job(make: Callable[[Setup], Job], worker: str, flags: Row, **setup: Any) -> Iterator[Job]:
-    """Provide a job that runs the file `worker` of this package. The caller starts the job.
+def worker_job(make: Callable[[Setup], Job], trainer: str, flags: Row, **setup: Any) -> Iterator[Job]:
+    """Provide a job that runs a script in `trainers`. The caller starts the job.
 
-    The workers receive `flags` and the path of the job's journal. `setup` holds further fields of `Setup`.
+    The script receives `flags` and the path of the job's journal. `setup` holds further fields of `Setup`.
     """
     setup["settings"] = {**OVER_SOCKETS, **setup.get("settings", {})}
     with scratch() as folder:
-        script = (Path(__file__).with_name(worker), write_flags(journal=folder / "journal", **flags))
-        with make(Setup(folder=folder, script=script, **setup)) as job:
+        words = script(trainer, journal=folder / "journal" / "steps.jsonl", **flags)
+        with make(Setup(folder=folder, script=tuple(words), **setup)) as job:
             yield job
+
+
+@contextmanager
+def on_call(
+    trainer: str,
+    flags: Row,
+    groups: int = 1,
+    ranks: int = 1,
+    limit_s: float = 2 * PATIENCE_S,
+    **settings: object,
+) -> Iterator[tuple[LocalJob, Call]]:
+    """Start a job without faults, whose trainers only answer calls. A call may take `limit_s` seconds.
+
+    For plain torch, all ranks form one group.
+    """
+    with worker_job(
+        LocalJob,
+        trainer,
+        {**flags, "on_call": True},
+        takes_orders=False,
+        groups=groups,
+        ranks=ranks,
+        min_replicas=groups,
+        max_restarts=0,
+        look_s=0.1,
+        settings={
+            "lease_ttl": None,
+            "timeout": None,
+            "stats_interval": 1e6,
+            "expected_replicas": groups,
+            **settings,
+        },
+    ) as job:
+        job.start()
+        yield job, partial(call, job.journal, range(groups * ranks), partial(job.wait_for, limit_s=limit_s))
+
+
+def take_turns(plain: Call, other: Call, pairs: int, *block: object) -> list[tuple[float, float]]:
+    """Let two jobs run `Trainer.block_ms` in turn, so that a drift of the machine's speed affects both.
+
+    Return both times for each rank and each pair of blocks.
+    """
+    turns = [(plain("block_ms", *block), other("block_ms", *block)) for _ in range(pairs)]
+    return [pair for turn in turns for pair in zip(*turn, strict=True)]

@@ -13,15 +13,13 @@ from __future__ import annotations
 import signal
 import time
 from argparse import Namespace
-from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 
 from ftkit.config import Settings
 from ftkit.core.join_plan import Stages
 from ftkit.errors import ConfigError
 from ftkit.lab.bench.comparison.accounting import Commit, Timeline
-from ftkit.lab.bench.figures import Progress, Row, chosen, median, memory
+from ftkit.lab.bench.figures import Progress, Row, chosen, median, memory, reset_peaks
 from ftkit.lab.bench.harness import worker_job
 from ftkit.lab.bench.trials import commits, wait_commits, wait_restart
 from ftkit.lab.chaos.job import ChaosJob
@@ -49,8 +47,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
     each: list[Row] = []
     with worker_job(
         partial(ChaosJob, machines=bool(link), **link),
-        "join_worker.py",
-        chosen(args, *FLAGS),
+        "with_ftkit",
+        {"workload": "sleeping:Sleeping", **chosen(args, *FLAGS)},
         takes_orders=False,
         groups=args.groups,
         lease_ttl=10,
@@ -61,13 +59,21 @@ def measure(args: Namespace, progress: Progress) -> Row:
         job.start()
         wait_commits(job, job.names, 2, 0.0, args.groups, limit_s)
         pids = [job.victim(name).pid for name in job.names[:-1]]
-        _reset_peaks(pids)
+        reset_peaks(pids)
         wait_commits(job, job.names, 2, time.monotonic(), args.groups)
         usual_peaks = {pid: memory("VmHWM", pid) for pid in pids}
         for number, has_frozen in enumerate(variants * args.trials, 1):
-            job.journal.with_name("joiner").write_text("has" if has_frozen else "lacks")
+            if has_frozen:
+                (job.journal / "lacks").unlink()
+            else:
+                (job.journal / "lacks").touch()
             phase = number / (len(variants) * args.trials)
-            each.append({"joiner_has_frozen": has_frozen, **_trial(job, steps, phase, usual_peaks, limit_s)})
+            each.append(
+                {
+                    "joiner_has_frozen": has_frozen,
+                    **_trial(job, steps, phase, usual_peaks, limit_s, args.frozen_mib),
+                }
+            )
             progress(f"join {number} of {len(variants) * args.trials}: {each[-1]}")
     rows = [
         {key: median([t[key] for t in each[n :: len(variants)]]) for key in each[0]}
@@ -77,13 +83,9 @@ def measure(args: Namespace, progress: Progress) -> Row:
     return {**chosen(args, *FLAGS, "trials"), **forced, "link_mbit": args.link, "rows": rows, "each": each}
 
 
-def _reset_peaks(pids: Sequence[int]) -> None:
-    """Make the kernel forget the peak memory of these processes."""
-    for pid in pids:
-        Path(f"/proc/{pid}/clear_refs").write_text("5")
-
-
-def _trial(job: ChaosJob, steps: int, phase: float, usual_peaks: dict[int, int], limit_s: float) -> Row:
+def _trial(
+    job: ChaosJob, steps: int, phase: float, usual_peaks: dict[int, int], limit_s: float, frozen_mib: int
+) -> Row:
     """Kill the last replica group, wait until it trains again, and return the measurements.
 
     The restart is delayed by the share `phase` of a step. A joiner waits for the end of the current step, so
@@ -99,7 +101,7 @@ def _trial(job: ChaosJob, steps: int, phase: float, usual_peaks: dict[int, int],
         wait_commits(job, survivors, steps + 1, killed, groups - 1)
         *_, previous, last = commits(job, survivors[0], killed, groups - 1)
         time.sleep(phase * (last - previous))
-        _reset_peaks([*usual_peaks])
+        reset_peaks([*usual_peaks])
     finally:
         launcher.send_signal(signal.SIGCONT)
     life = wait_restart(job, victim, old)
@@ -112,11 +114,12 @@ def _trial(job: ChaosJob, steps: int, phase: float, usual_peaks: dict[int, int],
     longest_s = max(pause.seconds for pause in others if life.since < pause.until <= joined_at)
     # One more member makes the all-reduce slower, so the usual step is the one that the join leads to.
     usual_s = median([pause.seconds for pause in others if pause.until > joined_at])
-    ahead, rehearsed, healed, (trained,), (state,) = (
+    ahead, rehearsed, healed = (
         [line.bytes for line in life.lines if line.kind == kind]
-        for kind in ("copied_ahead", "rehearsed", "healed", "trained", "state")
+        for kind in ("copied_ahead", "rehearsed", "healed")
     )
-    ready = next(line.monotonic for line in life.lines if line.kind == "state")
+    ready = next(line.monotonic for line in life.lines if line.kind == "ready")
+    trained = life.commits[0].bytes
     sizes = sorted(
         (at, num) for num in (groups - 1, groups) for at in commits(job, survivors[0], killed, num)
     )
@@ -133,7 +136,7 @@ def _trial(job: ChaosJob, steps: int, phase: float, usual_peaks: dict[int, int],
         "longest_step_ms": round(1e3 * longest_s, 1),
         "longest_over_usual": round(longest_s / usual_s, 3),
         "longest_over_before": round(longest_s / before_s, 3),
-        "extra_memory_percent": round(100 * max(0, extra) / state, 1),
+        "extra_memory_percent": round(100 * max(0, extra) / (trained + frozen_mib * 2**20), 1),
         "bytes_ahead": sum(ahead),
         "bytes_healed": sum(healed[-1:]),
         "moved_over_trained": round(sum(ahead + healed) / trained, 3),

@@ -7,19 +7,20 @@ from __future__ import annotations
 
 from argparse import Namespace
 
+from ftkit.etcd.ports import free_port
 from ftkit.lab.bench.figures import Progress, Row, chosen, compare, median
-from ftkit.lab.bench.harness import run_workers
+from ftkit.lab.bench.harness import on_call
 
 
-def measure(args: Namespace, _: Progress) -> Row:
+def measure(args: Namespace, _progress: Progress) -> Row:
     """Fit `args.pairs` times with each strategy, and return the median step times in milliseconds.
 
     The medians are taken over all fits and all replicas.
     """
-    limit_s = 60 + args.pairs * (20 + args.steps * args.groups * 0.02)
-    flags = chosen(args, "steps", "pairs")
-    results = run_workers("ftkit.lab.bench.lightning_worker", args.groups, limit_s, **flags)
-    found = [pair for pairs_of_one in results for pair in pairs_of_one]
+    limit_s = 120 + args.steps * args.groups * 0.02
+    with on_call("with_lightning", chosen(args, "groups"), args.groups, limit_s=limit_s) as (_, call):
+        port = free_port()
+        found = [pair for n in range(args.pairs) for pair in call("fit_both", f"fit-{n}", port, args.steps)]
     return {
         "groups": args.groups,
         **compare("ddp", [(ddp[0], kit[0]) for ddp, kit in found]),

@@ -21,7 +21,7 @@ from itertools import pairwise
 from ftkit.errors import ConfigError
 from ftkit.lab.bench import far
 from ftkit.lab.bench.figures import Progress, Row, chosen, median, spread
-from ftkit.lab.bench.harness import run_workers, worker_job
+from ftkit.lab.bench.harness import on_call, worker_job
 from ftkit.lab.bench.trials import trial
 from ftkit.lab.job import PATIENCE_S, LocalJob, Setup
 from ftkit.lab.journal import Line
@@ -29,7 +29,7 @@ from ftkit.lab.journal import Line
 PARAMETERS = 4 * (1024 * 1024 + 1024)
 """The number of parameters of the benchmark's model, which take 16.8 MB.
 
-`local_worker` measures DDP's network traffic with a model of the same size, so the results are comparable.
+DDP's network traffic is measured with a model of the same size, so the results are comparable.
 """
 ROUNDS = 4
 """How many DiLoCo synchronizations a measurement of the average step time should span."""
@@ -51,8 +51,10 @@ def measure(args: Namespace, progress: Progress) -> Row:
     if args.speeds:
         return _measure_speeds(args, progress)
     progress("measuring an inner step with and without ftkit, and DDP's traffic")
-    workers = run_workers("ftkit.lab.bench.local_worker", args.groups, 2 * PATIENCE_S)
-    extra_us = [local - plain for worker in workers for plain, local in worker["pairs_us"]]
+    with on_call("with_torch", {"width": 1024, "model_mib": 16}, ranks=args.groups) as (_, call):
+        ddp_bytes = call("cost_of_step", 3)[0]["bytes"]
+    with on_call("with_diloco", {"sync_every": 10**9}, args.groups) as (_, call):  # No round takes place.
+        extra_us = [extra for of_one in call("overheads_us", 20, 100) for extra in of_one]
     dice, kills = random.Random(args.seed), list[Row]()
     with _job(args) as job:
         (alone_s, _), [(step_s, sent), *_] = job.alone_and_together(job.names[0], progress)
@@ -67,7 +69,7 @@ def measure(args: Namespace, progress: Progress) -> Row:
         "step_ms": round(1e3 * step_s, 3),
         "ratio_alone": round(step_s / alone_s, 4),
         "bytes_per_step": round(sent),
-        "bytes_per_step_ddp": round(workers[0]["ddp_bytes"]),
+        "bytes_per_step_ddp": round(ddp_bytes),
         "kills": len(kills),
         "pause_kill_between_ms": median([kill["pause_ms"] for kill in kills[::2]]),
         "pause_kill_in_round_ms": median([kill["pause_ms"] for kill in kills[1::2]]),
@@ -105,8 +107,8 @@ def _job(args: Namespace) -> AbstractContextManager[LocalTraining]:
     interval_s = args.sync_every * args.period_ms / 1e3 / min(args.speeds or [1.0])
     return worker_job(
         partial(LocalTraining, interval_s=interval_s),
-        "trainer.py",
-        {"how": "locally", "state_mib": PARAMETERS / 2**17, **flags},
+        "with_diloco",
+        {"workload": "synthetic:Counting", "state_mib": PARAMETERS / 2**17, **flags},
         groups=args.groups,
         restart_delay_s=1.0 + 1.5 * interval_s,  # Let the survivors finish a round without the victim first.
         settings={"timeout": None},

@@ -17,7 +17,7 @@ from ftkit.lab.bench.trials import trial, wait_commits
 from ftkit.lab.job import LocalJob
 from ftkit.lab.oracle.survivors import pauses
 
-MODEL = {"device": "cpu", "backend": "gloo", "width": 64, "model_mib": 0}
+MODEL = {"width": 64}
 """The settings of a tiny model of a few kB.
 
 Computation takes almost no time with this model, so the measurements mostly show recovery. `--state-mib` adds
@@ -38,11 +38,11 @@ def measure(args: Namespace, progress: Progress) -> Row:
         raise ConfigError("--sync-every can only be measured with one rank per group")
     dice = random.Random(args.seed)
     each: list[Row] = []
-    local = {"how": "locally", "sync_every": args.sync_every, "quantize": None, "speeds": ()}
-    model = local if args.sync_every else {"how": "ftkit", **MODEL, "ranks": ranks}
+    local = {"workload": "synthetic:Counting", "sync_every": args.sync_every}
+    trainer, model = ("with_diloco", local) if args.sync_every else ("with_ftkit", {**MODEL, "shards": ranks})
     with worker_job(
         LocalJob,
-        "trainer.py",
+        trainer,
         chosen(args, "groups", "period_ms", "state_mib") | model,
         # The injection hooks slow down each step.
         takes_orders=args.failure in ("backward", "vote", "hang"),

@@ -6,15 +6,15 @@ background load affects both jobs equally.
 
 from __future__ import annotations
 
+import time
 from argparse import Namespace
-from collections import Counter
 
-from ftkit.etcd.embedded import Embedded
-from ftkit.lab.bench.figures import Progress, Row, compare
-from ftkit.lab.bench.harness import launch, results, scratch
+from ftkit.keeper.stats import FOLLOW_UP_S
+from ftkit.lab.bench.figures import Progress, Row, compare, etcd_requests
+from ftkit.lab.bench.harness import on_call, take_turns
 
 
-def measure(args: Namespace, _: Progress) -> Row:
+def measure(args: Namespace, _progress: Progress) -> Row:
     """Run `args.pairs` blocks of steps with and without ftkit, and compare the step times.
 
     Times are in milliseconds, and are medians over all blocks and ranks. If a replica group has several
@@ -24,32 +24,26 @@ def measure(args: Namespace, _: Progress) -> Row:
     groups, ranks, pairs = args.groups, args.nproc_per_group, args.pairs
     model = args.model or ("tiny" if ranks == 1 else "medium")
     steps = args.steps or (20 if model == "medium" else 100)
-    shards = 1 if getattr(args, "unsharded", False) else ranks
-    limit_s = 120 + 2 * pairs * steps * groups * ranks * 0.1
-    size = {"width": 1024, "model_mib": 16} if model == "medium" else {"width": 8, "model_mib": 0}
-    with scratch() as folder, Embedded() as etcd:
-        words = ("ftkit.lab.bench.steady_worker", folder)
-        flags = {"groups": groups, "ranks": ranks, "shards": shards, "steps": steps, "pairs": pairs, **size}
-        options = [
-            "--etcd",
-            etcd.endpoints[0],
-            *["--check-gradients"] * getattr(args, "check_gradients", False),
-        ]
-        with (
-            launch(*words, 1, groups * ranks, kind="torch", **flags) as torch_alone,
-            launch(*words, groups, ranks, *options, kind="ftkit", **flags) as with_ftkit,
-        ):
-            with_ftkit.wait(limit_s)
-            torch_alone.wait(limit_s)
-        own, kit = results(folder, "torch.*.json"), results(folder, "ftkit.*.json")
-    both = [zip(a["medians_ms"], b["medians_ms"], strict=True) for a, b in zip(own, kit, strict=True)]
-    first, *_, last = kit[0]["requests"]
-    requests = Counter(last) - Counter(first)
+    shards = 1 if args.unsharded else ranks
+    limit_s = 120 + steps * groups * ranks * 0.1
+    flags = {"shards": shards} | ({"width": 1024, "model_mib": 16} if model == "medium" else {})
+    with (
+        on_call("with_torch", flags, 1, groups * ranks, limit_s) as (_, plain),
+        on_call("with_ftkit", flags, groups, ranks, limit_s, check_gradients=args.check_gradients) as (
+            job,
+            ours,
+        ),
+    ):
+        take_turns(plain, ours, 1, steps)  # The first pair is a warm-up.
+        time.sleep(2 * FOLLOW_UP_S)  # The keepers publish their first statistics meanwhile.
+        before = etcd_requests(job.etcd.urls[0])
+        pairs_ms = take_turns(plain, ours, pairs, steps)
+        requests = etcd_requests(job.etcd.urls[0]) - before
     return {
         "groups": groups,
         "ranks": ranks,
         "model": model,
-        **compare("ddp" if shards == 1 else "hsdp", [pair for of_rank in both for pair in of_rank]),
+        **compare("ddp" if shards == 1 else "hsdp", pairs_ms),
         "steps": steps * pairs,
         "etcd_requests": sum(requests.values()),
         "etcd_requests_by_method": dict(requests),

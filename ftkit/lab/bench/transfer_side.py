@@ -34,6 +34,11 @@ class Spent(NamedTuple):
     The value is None if the system does not allow this measurement.
     """
 
+    @property
+    def extra_mib(self) -> float | None:
+        """The same in MiB."""
+        return None if self.extra_bytes is None else round(self.extra_bytes / 2**20, 1)
+
 
 class Stopwatch:
     """A meter of wall-clock time, CPU time and peak memory since its construction."""

@@ -23,8 +23,10 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
     step: int
     batches: int
     """The number of replicas whose gradients the step has used."""
-    replica: int = 0
+    replica: int = msgspec.field(default=0, name="number")
     pid: int = 0
+    built_at: float = 0.0
+    """When the process had built its workload, and began to set up its system."""
     loss: float = 0.0
     digest: str = ""
     """In a sharded group, a hash of the rank's samples and of its state before the step."""

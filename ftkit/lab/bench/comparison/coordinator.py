@@ -6,16 +6,18 @@ The benchmark kills only replicas. It never kills this server, just as it never 
 from __future__ import annotations
 
 import importlib
+import json
 import signal
 import socket
+import sys
+from types import SimpleNamespace
 
 from ftkit.groups.torch_inside import TCPStore
-from ftkit.lab.bench.figures import read_flags
 
 
 def main() -> None:
     """Start the server that the command line describes."""
-    flags = read_flags()
+    flags = SimpleNamespace(**json.loads(sys.argv[1]))
     if flags.lighthouse is not None:
         lighthouse = importlib.import_module("torchft.coordination").LighthouseServer
         _server = lighthouse(bind=f"{flags.host}:{flags.port}", **flags.lighthouse)

@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import itertools
 import sys
-import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack
-from pathlib import Path
 
-from ftkit.lab.bench.comparison.accounting import read_commits
-from ftkit.lab.bench.comparison.job import Host
+from ftkit.lab.bench.comparison.job import Job, started
+from ftkit.lab.bench.comparison.systems import System
 from ftkit.lab.bench.comparison.trace import Period
-from ftkit.lab.bench.figures import Row, write_flags
-from ftkit.lab.job import environment
-from ftkit.launcher.guardian import Guardian
+from ftkit.lab.bench.figures import Row
+from ftkit.lab.bench.harness import script
 
 
 def arrivals(periods: Sequence[Period]) -> list[int]:
@@ -32,19 +28,14 @@ def floor_s(periods: Sequence[Period], workload: Row) -> float:
 
 def _start_s(number: int, workload: Row) -> float:
     """Start processes together, and return the sum of their times until their first steps begin."""
-    folder = Path(tempfile.mkdtemp(prefix="ftkit-bench-"))
-    journal = folder / "journal.jsonl"
-    journal.touch()
-    script = Path(__file__).with_name("with_nothing.py")
-    argv = [sys.executable, str(script), write_flags(**workload, journal=journal, replica=0)]
-    with Guardian(str(folder), environment({})), ExitStack() as stack:
+    bare = System(
+        label="the floor",
+        settings={},
+        coordinator=["sleep", "infinity"],
+        replica=lambda _, flags: [sys.executable, *script("base", **flags, on_call=True)],
+        cycle_s=0.0,
+    )
+    with started(bare, 0, number, workload, Job) as job:
         began = time.monotonic()
-        hosts = []
-        for index in range(number):
-            hosts.append(Host(folder / f"floor-{index}", argv))
-            stack.callback(hosts[-1].end)
-        while len(commits := read_commits(journal)) < number:
-            time.sleep(0.1)
-            for host in hosts:
-                host.check()
-    return float(sum(commit.monotonic - began - workload["period_ms"] / 1e3 for commit in commits))
+        job.call("step")
+        return float(sum(commit.monotonic - began - workload["period_ms"] / 1e3 for commit in job.commits()))

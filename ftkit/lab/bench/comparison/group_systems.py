@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 import sys
-from pathlib import Path
 
 from ftkit.etcd.embedded import find_etcd
 from ftkit.lab.bench.comparison import systems
 from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.comparison.storage import URL
-from ftkit.lab.bench.figures import Row, write_flags
+from ftkit.lab.bench.figures import Row
+from ftkit.lab.bench.harness import script
 from ftkit.lab.faults.netns import SwitchedMachines
 
 NAMES = ("ftkit", "ftkit-default", "ftkit-stored", "torchrun")
@@ -42,13 +42,15 @@ def describe(
     server, lag_s = f"{machines.address(HOSTS[0])}:{port}", write_s + (every + 1) * period_s
     if system == "torchrun":
         flags = [*systems.AGENT, *systems.FORKING, "--rdzv-backend=c10d", f"--rdzv-conf={systems.WAITING}"]
-        agent = systems.agent(f"{systems.PRELOADED}, {__package__}.with_dcp as dcp; dcp.wait_for_place()")
+        agent = systems.agent(
+            f"{systems.PRELOADED}, ftkit.lab.bench.trainers.with_dcp as dcp; dcp.wait_for_place()"
+        )
         launch = [*agent, f"--rdzv-endpoint={server}", "--rdzv-id=goodput", *flags]
         coordinator = systems.coordinator(port, None, machines.address(HOSTS[0]))
     else:
         flags = ["--max-restarts=-1"]
         if name != "ftkit-default":
-            flags += ["--lease-ttl=2", "--gather-window=0", f"--standby={__package__}.workload"]
+            flags += ["--lease-ttl=2", "--gather-window=0", f"--standby={systems.SHARED}"]
         if name == "ftkit-stored":
             flags += [f"--checkpoint-every={every}"]
         else:
@@ -63,16 +65,16 @@ def describe(
     def replica(index: int, workload: Row) -> list[str]:
         host = HOSTS[1 + index]
         if system == "torchrun":
-            own = [f"--local-addr={machines.address(host)}", str(Path(__file__).with_name("with_dcp.py"))]
+            own = [
+                f"--local-addr={machines.address(host)}",
+                *script("with_dcp", **workload, checkpoint_every_steps=every),
+            ]
         else:
             snapshots = f"--snapshot-dir={workload['journal'].with_name(host) / 'snapshots'}"
             own = [f"--advertise={machines.address(host)}", *[snapshots] * (name != "ftkit-stored")]
-            own += ["--", str(Path(__file__).with_name("with_ftkit.py"))]
+            own += ["--", *script("with_ftkit", **workload)]
         variables = "GLOO_SOCKET_IFNAME=e0", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1"
-        encoded = write_flags(**workload, checkpoint_every_steps=every)
-        return machines.command(
-            host, *OWN_KERNEL, "env", *variables, *launch, f"--nnodes={NODES}", *own, encoded
-        )
+        return machines.command(host, *OWN_KERNEL, "env", *variables, *launch, f"--nnodes={NODES}", *own)
 
     return systems.System(
         label=name,

@@ -11,10 +11,11 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from ftkit.errors import FtkitError
 from ftkit.etcd.embedded import EtcdServer
+from ftkit.lab.bench import calls
 from ftkit.lab.bench.comparison.accounting import Commit, read_commits
 from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.comparison.systems import System
@@ -167,6 +168,10 @@ class Job:
             host.end()
         return now
 
+    def call(self, method: str, *args: object) -> list[Any]:
+        """Call a method of all trainers, and return their results."""
+        return calls.call(self.journal.parent, range(self.size), self._wait, method, *args)
+
     def commits(self) -> list[Commit]:
         """Return the steps that the trainers have logged so far."""
         return read_commits(self.journal)
@@ -214,6 +219,6 @@ def started(
             stack.enter_context(EtcdServer(data_dir=folder / "etcd", client_port=port))
         else:
             coordinator = start("coordinator", system.coordinator)
-        flags = [{**workload, "journal": journal, "replica": index} for index in range(groups)]
+        flags = [{**workload, "journal": journal, "number": index} for index in range(groups)]
         replicas = [start(f"replica-{n}", system.replica(n, flags[n])) for n in range(groups)]
         yield make(system, replicas, coordinator, journal, groups - workload.get("spares", 0))

@@ -59,7 +59,7 @@ class TraceJob(Job):
             edges.append(time.monotonic())
             self._take_away(period)
             for slot in sorted(period.slots - self.slots):
-                flags = {**self.workload, "journal": self.journal, "replica": slot}
+                flags = {**self.workload, "journal": self.journal, "number": slot}
                 self.replicas[slot].argv = self.system.replica(next(numbers), flags)
                 self.replicas[slot].start()
                 self.slots.add(slot)

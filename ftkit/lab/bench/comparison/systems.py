@@ -9,7 +9,6 @@ import math
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from ftkit.core.checkpoints import LEAST_S, SHARE
 from ftkit.core.notice import EXIT_S
@@ -17,6 +16,7 @@ from ftkit.etcd.ports import free_port
 from ftkit.lab.bench.comparison.schedule import Schedule
 from ftkit.lab.bench.comparison.trace import REPLAYED_NOTICE_S
 from ftkit.lab.bench.figures import Row, write_flags
+from ftkit.lab.bench.harness import script
 
 NAMES = (
     *("ftkit", "ftkit-cold", "ftkit-default"),
@@ -46,7 +46,9 @@ RESTARTS = "--max-restarts=1000000"
 AGENT = (RESTARTS, "--monitor-interval=0.05")
 FORKING = ("--start-method=fork", "--run-path")
 """The flags with which torchrun forks each worker from its agent, so that the worker inherits the imports."""
-PRELOADED = f"torch._dynamo, {__package__}.workload"
+SHARED = "ftkit.lab.bench.workloads.padded,ftkit.lab.bench.trainers.base"
+"""The modules that the scripts of all systems import."""
+PRELOADED = f"torch._dynamo, {SHARED}"
 """The modules that torchrun's agent imports before it forks workers, so that restarts skip these imports.
 
 This gives torchrun the same advantage as `ftkit launch --standby`. Plain torchrun imports `torch._dynamo`
@@ -70,8 +72,6 @@ SHRINK_AFTER_S = 5.0
 
 For a shorter absence, waiting is cheaper, because torchrun restarts all ranks to shrink and again to grow.
 """
-
-_HERE = Path(__file__).parent
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,7 +133,7 @@ def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, state_m
         "--healthy-after=0",  # The kills follow each other so closely that they look like a crash loop.
         "--no-same-host",  # The other systems send their state through sockets too.
         *(() if variant == "default" else FTKIT),
-        *([f"--standby={__package__}.workload,ftkit.data.loader"] if has_standby else []),
+        *([f"--standby={SHARED},ftkit.data.loader"] if has_standby else []),
     ]
     every = 0
     if schedule.is_trace:
@@ -144,8 +144,8 @@ def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, state_m
         place = [f"--first-index={index}", f"--expected-replicas={schedule.groups}"]
         place += [f"--checkpoint-dir={workload['journal'].with_name('saved')}"] if schedule.is_trace else []
         launch = ["launch", "--groups=1", *place, f"--etcd=http://127.0.0.1:{port}", *flags]
-        script = [str(_HERE / "with_ftkit.py"), write_flags(**workload, checkpoint_every_steps=every)]
-        return [sys.executable, "-m", "ftkit.cli.main", *launch, "--", *script]
+        words = script("with_ftkit", **workload, checkpoint_every_steps=every)
+        return [sys.executable, "-m", "ftkit.cli.main", *launch, "--", *words]
 
     return System(
         label=_label("ftkit", variant, "standby" if has_standby else "best settings"),
@@ -178,8 +178,7 @@ def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, state
     def replica(index: int, workload: Row) -> list[str]:
         store = ["--master-addr=127.0.0.1", f"--master-port={free_port([port])}"]
         more = {"node": index, "port": port, "groups": schedule.groups, "checkpoint_every_steps": every}
-        flags = write_flags(**workload, **times, **more)
-        return [*agent(modules), *store, *restarts, str(_HERE / "with_torchft.py"), flags]
+        return [*agent(modules), *store, *restarts, *script("with_torchft", **workload, **times, **more)]
 
     return System(
         label=_label("torchft", variant),
@@ -215,10 +214,10 @@ def _torchrun(variant: str, schedule: Schedule, port: int, period_s: float, stat
 
     def replica(index: int, workload: Row) -> list[str]:
         place = [f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=goodput", "--local-addr=127.0.0.1"]
-        script = [str(_HERE / "with_torchrun.py"), write_flags(**workload, checkpoint_every_steps=every)]
+        words = script("with_torchrun", **workload, checkpoint_every_steps=every)
         # With the agents' shared store, restarted workers would read the addresses of their predecessors.
         own_store = ["env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1"]
-        return [*own_store, *agent(modules), *place, *flags, *script]
+        return [*own_store, *agent(modules), *place, *flags, *words]
 
     saving = f"every {every} steps, with torch.save in a background thread and without fsync"
     return System(

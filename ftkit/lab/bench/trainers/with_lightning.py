@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import itertools
-import logging
-import os
 import statistics
 import time
-import warnings
 from typing import Any
 
 import lightning
 import torch
-import torch.distributed as dist
 from lightning.pytorch.plugins.environments import LightningEnvironment
 from lightning.pytorch.strategies import DDPStrategy
 
-from ftkit.config import Settings
-from ftkit.lab.bench.figures import read_flags, write_result
+from ftkit.lab.bench.trainers.base import Trainer, read_flags
 from ftkit.lightning import FtkitStrategy
 
 WARM = 20
@@ -85,24 +80,15 @@ def fit(strategy: Any, *, groups: int, steps: int) -> tuple[float, float]:
     return statistics.median(times), (ended[-1][1] - ended[0][1]) * 1e3 / len(times)
 
 
-def main() -> None:
-    """Run the pairs of fits and write their timings to a file."""
-    args = read_flags()
-    warnings.simplefilter("ignore")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
-    torch.set_num_threads(1)
-    settings = Settings.resolve(None)
-    rank = int(settings.replica_id.rpartition("-")[2])
-    pairs = []
-    # All DDP fits share the first one's process group. ftkit does not use it in a replica of one rank.
-    for pair in range(args.pairs):
-        plain = DDPStrategy(cluster_environment=_Place(rank, args.port), process_group_backend="gloo")
-        ours = FtkitStrategy(job=f"{settings.job}-{pair}")  # Each fit is a separate job.
-        pairs.append([fit(strategy, groups=args.groups, steps=args.steps) for strategy in (plain, ours)])
-    write_result(args, rank, pairs)
-    dist.barrier()
-    os._exit(0)  # Tearing down the process group can deadlock; see `trainer.train_with_torch`.
+class WithLightning(Trainer):
+    """A replica that only answers calls, because the loop to be measured is Lightning's."""
+
+    def fit_both(self, job: str, port: int, steps: int) -> list[tuple[float, float]]:
+        """Fit with Lightning's strategy, and then with ftkit's as a new job of that name."""
+        # All DDP fits share the first one's process group. ftkit does not use it in a replica of one rank.
+        plain = DDPStrategy(cluster_environment=_Place(self.flags.number, port), process_group_backend="gloo")
+        return [fit(one, groups=self.flags.groups, steps=steps) for one in (plain, FtkitStrategy(job=job))]
 
 
 if __name__ == "__main__":
-    main()
+    WithLightning(read_flags()).run()

@@ -1,4 +1,4 @@
-"""The model, the data and the training step that the benchmark uses for ftkit, torchft and torchrun.
+"""The workload of `ftkit bench goodput`, which is the language model of `scripts/tiny_lm.py`.
 
 The computation is real, but a sleep pads each step to a fixed period. Each replica therefore behaves as if it
 had a device of its own. It does not become faster while another replica is dead, and it does not become
@@ -12,13 +12,11 @@ from __future__ import annotations
 
 import importlib
 import itertools
-import json
 import os
 import sys
 import time
 from collections.abc import Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -28,9 +26,9 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Shard
 from torch.distributed.tensor import zeros as sharded_zeros
-from torch.utils.data import DataLoader, DistributedSampler
 
 from ftkit.lab.bench.comparison.storage import HASH, mount
+from ftkit.lab.bench.workloads.base import Workload
 
 TEXT_BYTES = 500_000
 COMPUTE_FRACTION = 0.7
@@ -59,36 +57,33 @@ def order(size: int, position: int) -> Iterator[int]:
         yield from shuffled[max(0, position - epoch * size) :].tolist()
 
 
-class Workload:
-    """One replica's model, optimizer and dataset, built from the JSON object on the command line."""
+class Padded(Workload):
+    """The language model with AdamW and its text. With the flag `spares`, the ranks form one FSDP2 group."""
 
-    def __init__(self) -> None:
-        self.flags: dict[str, Any] = json.loads(sys.argv[1])
-        sys.path.append(self.flags["scripts"])
+    def __init__(self, flags: Any) -> None:
+        self.flags = flags
+        sys.path.append(flags.scripts)
         tiny_lm = importlib.import_module("tiny_lm")
-        torch.manual_seed(0)
-        self.model = tiny_lm.LanguageModel(**self.flags["model"])
-        self.is_sharded = "spares" in self.flags
-        """Whether this process is a rank of one FSDP2 group, and not a replica."""
-        if self.is_sharded:
+        self.model = tiny_lm.LanguageModel(**flags.model)
+        if hasattr(flags, "spares"):
             self._shard()
-        self.dataset = tiny_lm.Windows(tiny_lm.read_text(TEXT_BYTES), self.flags["model"]["context"])
-        if "samples" in self.flags:
-            self._count_samples(self.flags["samples"])
+        self.dataset = tiny_lm.Windows(tiny_lm.read_text(TEXT_BYTES), flags.model["context"])
+        if flags.samples:
+            self._count_samples(flags.samples)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-3, fused=True)
-        if self.flags["state_mib"]:
-            self._add_weights(self.flags["state_mib"] << 20)
+        if flags.state_mib:
+            self._add_weights(flags.state_mib << 20)
         self._end = 0.0
-        self._digest = ""
         self.model.bytes.register_forward_hook(self._pad)
 
     def _shard(self) -> None:
         """Join the other ranks, shard the model, and mount the storage."""
         dist.init_process_group("gloo")
-        folder, self.flags["replica"] = Path(self.flags["journal"]).parent, dist.get_rank()
-        (folder / f"rank-{dist.get_rank()}").write_text(str(os.getpid()))
-        mount(folder, self.flags["storage_mib_s"])
+        self.flags.number = dist.get_rank()  # A host's rank changes when a spare replaces a host.
+        self.flags.journal.with_name(f"rank-{dist.get_rank()}").write_text(str(os.getpid()))
+        mount(self.flags.journal.parent, self.flags.storage_mib_s)
         fully_shard(self.model)
+        self.mesh = self.model.places.device_mesh
 
     def _count_samples(self, size: int) -> None:
         """Give each sample a weight of its own, whose averaged gradient shows whether a step has used it."""
@@ -103,7 +98,7 @@ class Workload:
         self.model.forward = with_weights
 
     def _used_samples(self) -> list[int]:
-        gradient = self.model.per_sample.grad if "samples" in self.flags else None
+        gradient = self.model.per_sample.grad if self.flags.samples else None
         if gradient is None or not gradient.any():
             return []
         return torch.repeat_interleave((gradient / gradient[gradient > 0].min()).round().long()).tolist()
@@ -115,8 +110,8 @@ class Workload:
         sharded group they are never gathered, like the experts of a mixture.
         """
         zeros: Any = torch.zeros
-        if self.is_sharded:
-            zeros = partial(sharded_zeros, device_mesh=self.model.places.device_mesh, placements=[Shard(0)])
+        if self.mesh is not None:
+            zeros = partial(sharded_zeros, device_mesh=self.mesh, placements=[Shard(0)])
         extra = self.model.extra = nn.ParameterList(zeros(state_bytes // 16 // 32) for _ in range(32))
         self.optimizer.add_param_group({"params": [*extra], "amsgrad": True})
 
@@ -128,9 +123,9 @@ class Workload:
 
     def _pad(self, _module: nn.Module, _inputs: object, embedded: torch.Tensor) -> None:
         """Pad the backward pass with a sleep at the embedding, whose gradient is computed last."""
-        end = self._end = end_of_backward(time.monotonic(), self._end, self.flags["period_ms"] / 1e3)
-        if self.is_sharded:  # The next step does not make up for a stall, which is part of the result.
-            end = time.monotonic() + SHARDED_FRACTION * self.flags["period_ms"] / 1e3
+        end = self._end = end_of_backward(time.monotonic(), self._end, self.flags.period_ms / 1e3)
+        if self.mesh is not None:  # The next step does not make up for a stall, which is part of the result.
+            end = time.monotonic() + SHARDED_FRACTION * self.flags.period_ms / 1e3
         embedded.register_hook(lambda _: time.sleep(max(0.0, end - time.monotonic())))  # type: ignore[no-untyped-call]
 
     def _hash(self, batch: torch.Tensor) -> str:
@@ -144,47 +139,20 @@ class Workload:
             b"".join(xxhash.xxh3_64_digest(_local(t.detach()).numpy().data) for t in tensors)
         )
 
-    def batch(self, indices: list[int]) -> torch.Tensor:
-        """Return the batch of these samples."""
+    def batch(self, position: int, rank: int, ranks: int) -> torch.Tensor:
+        """Return a rank's share of the step that begins with the job's sample number `position`."""
+        indices = itertools.islice(
+            order(len(self.dataset), position), rank, ranks * self.flags.batch_size, ranks
+        )
         return torch.stack([self.dataset[index] for index in indices])
 
-    def batches(self, sampler: DistributedSampler[int], first_epoch: int) -> Iterator[torch.Tensor]:
-        """Yield batches from torch's DataLoader without end."""
-        loader = DataLoader(self.dataset, self.flags["batch_size"], sampler=sampler, drop_last=True)
-        for epoch in itertools.count(first_epoch):
-            sampler.set_epoch(epoch)
-            yield from loader
-
-    def train(self, model: nn.Module, optimizer: Any, batch: torch.Tensor) -> float:
-        """Run one step and return the loss. The model and optimizer may be wrapped, for example by DDP."""
-        if Path(self.flags["journal"]).with_name(HASH).exists():
-            self._digest = self._hash(batch)
-        optimizer.zero_grad()
+    def loss(self, model: nn.Module, batch: torch.Tensor) -> Any:
+        """Run the forward pass, and keep what the journal needs."""
+        digest = self._hash(batch) if self.flags.journal.with_name(HASH).exists() else ""
         loss = model(batch)
-        loss.backward()
-        optimizer.step()
-        return float(loss.detach())
+        self._record = {"digest": digest, "loss": float(loss.detach())}
+        return loss
 
-    def log(self, step: int, batches: int, loss: float) -> None:
-        """Append a committed step to the journal, with one write so that a kill cannot truncate the line."""
-        line = {
-            "monotonic": time.monotonic(),
-            "step": step,
-            "batches": batches,
-            "loss": loss,
-            "replica": self.flags["replica"],
-            "pid": os.getpid(),
-            "digest": self._digest,
-            "samples": self._used_samples(),
-        }
-        with open(self.flags["journal"], "ab", buffering=0) as journal:
-            journal.write(json.dumps(line).encode() + b"\n")
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state of the model and the optimizer."""
-        return {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load a result of `state_dict`."""
-        self.model.load_state_dict(state["model"])
-        self.optimizer.load_state_dict(state["optimizer"])
+    def after_commit(self) -> dict[str, Any]:
+        """Report the loss, and the hash and the samples if the benchmark checks them."""
+        return {**self._record, "samples": self._used_samples()}
