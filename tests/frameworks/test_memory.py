@@ -33,6 +33,7 @@ ROWS = {
     "step": "A step",
     "heal": "a heal",
     "shared": "Several optimizers",
+    "muon": "Several optimizers",
     "gan": "GAN",
     "grpo": "GAN",
     "closure": "closure",
@@ -69,7 +70,10 @@ def train(feature, device, settings):
     halves = [nn.Sequential(*layers[::2]), nn.Sequential(*layers[1::2])]
     nets = halves if feature == "gan" else [nn.Sequential(*layers)]
     kind = WithClosure if feature == "closure" else torch.optim.AdamW
-    optimizers = [kind(net.parameters(), foreach=False) for net in (halves if feature == "shared" else nets)]
+    shares = feature in ("shared", "muon")
+    optimizers = [kind(net.parameters(), foreach=False) for net in (halves if shares else nets)]
+    if feature == "muon":  # More iterations take much longer, but no more memory.
+        optimizers[0] = torch.optim.Muon(halves[0].parameters(), ns_steps=1)
     x = torch.ones(2, WIDTH, device=device)
 
     def iterate():
@@ -78,7 +82,7 @@ def train(feature, device, settings):
                 optimizers[0].step(lambda: models[0](x).sum().backward())
             else:
                 models[turn](x).sum().backward()
-                for optimizer in optimizers if feature == "shared" else [optimizers[turn]]:
+                for optimizer in optimizers if shares else [optimizers[turn]]:
                     optimizer.step()
             for optimizer in optimizers:
                 optimizer.zero_grad()
@@ -97,7 +101,7 @@ def train(feature, device, settings):
             models = [ftkit.prepare(m, net) for net in nets]
             optimizers = [ftkit.prepare(m, optimizer) for optimizer in optimizers]
             loop = m.steps(3, count="iterations" if feature in ("gan", "grpo", "lora") else "updates")
-            if feature in ("shared", "epoch"):
+            if shares or feature == "epoch":
                 loader = ftkit.prepare(m, torch.utils.data.DataLoader(range(6)))
                 loop = (m.current_step() for _ in m.epochs(1) for _ in loader)
             elif feature == "snapshot":
@@ -180,6 +184,8 @@ def measure(world, feature, device, **settings):
 )
 def test_a_feature_takes_the_documented_memory(world, feature, device, tmp_path):
     """Users size their jobs by the table, and a hidden copy of a large model ends the job."""
+    if feature == "muon" and not hasattr(torch.optim, "Muon"):
+        pytest.skip("Muon needs torch 2.9")
     stored = {"checkpoint_dir": str(tmp_path / "stored")}
     settings = {
         "checkpoint": {**stored, "checkpoint_every": 1},
@@ -201,7 +207,7 @@ def test_a_feature_takes_the_documented_memory(world, feature, device, tmp_path)
         rounding = 4 / 3 if feature == "diloco" else 1  # Its buffers of 24 MiB get blocks of 32 MiB.
         buffers = 0.6 if feature == "heal" else 0.05  # A transfer has a few pinned ones of a fixed size.
         assert least[1] - 0.05 < pinned < rounding * most[1] + buffers
-        assert feature != "shared" or pinned < 0.05, "torch would keep the memory of the single copy"
+        assert feature not in ("shared", "muon") or pinned < 0.05, "torch would keep the copy's memory"
 
 
 def test_a_round_does_not_copy_frozen_weights(world, device):
