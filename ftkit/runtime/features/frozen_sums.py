@@ -7,14 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+import numpy as np
 import torch
 
+from ftkit.core.drift import digest_of
 from ftkit.core.model import Quorum, Record
 from ftkit.core.rank import Phase
 from ftkit.runtime.feature import Feature, Numbers
-from ftkit.runtime.state.digest import checksum, large_frozen, plain_tensors
+from ftkit.runtime.state.digest import large_frozen, plain_tensors, sums_of
 from ftkit.runtime.state.registry import StateRegistry
+from ftkit.runtime.state.stacks import Stacks
 from ftkit.runtime.step.training_step import TrainingStep
+from transport.state.tensors import is_ordinary, memory_view
 
 
 class FrozenSums(Feature):
@@ -45,9 +49,7 @@ class FrozenSums(Feature):
         if not self._frozen or self._step.num_copies() < 2:
             return None
         tensors = plain_tensors(p for p in self._frozen if p not in state.divergence.exempt)
-        rows = (tensor.view(-1) if tensor.is_contiguous() else tensor for tensor in tensors)
-        slices = (one[len(one) * index // count : len(one) * (index + 1) // count] for one in rows)
-        return Numbers(digest=checksum(slices))
+        return Numbers(digest=digest_of(filter(None, (_sum_slice(one, index, count) for one in tensors))))
 
     def _omitted(self) -> list[torch.Tensor]:
         """Return the parameters that a digest omits. Only that of a periodic vote omits any."""
@@ -55,3 +57,15 @@ class FrozenSums(Feature):
         if rank.phase is not Phase.COMPUTING or not self._step.collectives.finite or rank.plan is None:
             return []
         return [] if rank.drift.follows_heal(rank.version.step, rank.plan) else self._frozen or []
+
+
+def _sum_slice(tensor: torch.Tensor, index: int, count: int) -> int:
+    """Sum one of `count` slices as `checksum` does. torch would have to copy a slice that is not aligned."""
+    length = tensor.numel() if tensor.is_contiguous() else len(tensor)
+    start, stop = length * index // count, length * (index + 1) // count
+    if not (is_ordinary(tensor) and tensor.is_cpu and tensor.is_contiguous()):
+        part = (tensor.view(-1) if tensor.is_contiguous() else tensor)[start:stop]
+        return sum(sums_of(Stacks([part]))[id(part)])
+    data = memory_view(tensor)[start * tensor.itemsize : stop * tensor.itemsize]
+    words = np.frombuffer(data, np.int64, len(data) // 8)
+    return (int(words.sum()) + sum(data[words.nbytes :]) + 2**63) % 2**64 - 2**63

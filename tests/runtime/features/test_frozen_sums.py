@@ -8,9 +8,10 @@ import pytest
 import torch
 from torch import nn
 
+from ftkit.core.drift import digest_of
 from ftkit.core.model import FRESH, Quorum, QuorumMember, Version
 from ftkit.core.rank import Phase, Rank
-from ftkit.runtime.features.frozen_sums import FrozenSums
+from ftkit.runtime.features.frozen_sums import FrozenSums, _sum_slice
 from ftkit.runtime.state import digest
 from ftkit.runtime.state.registry import StateRegistry
 
@@ -54,3 +55,14 @@ def test_only_the_digest_of_a_periodic_vote_omits_them(member, phase, finite, is
     member.hashes()
     member.rank.phase, member.collectives.finite = phase, finite
     assert member.state.digest() == digest.digest(member.model if is_whole else [], [])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int8, torch.complex128])
+@pytest.mark.parametrize("count", [1, EVERY, 100])
+def test_a_slice_has_the_checksum_that_earlier_releases_send(dtype, count):
+    """Their replicas may share the job. Some of these slices are empty, and most are not aligned."""
+    matrix = (50 * torch.randn(10, 9)).to(dtype)[1:]
+    for tensor, rows in ((matrix, matrix.view(-1)), (matrix.t(), matrix.t())):
+        for index in range(count):
+            part = rows[len(rows) * index // count : len(rows) * (index + 1) // count]
+            assert digest_of(filter(None, [_sum_slice(tensor, index, count)])) == digest.checksum([part])
