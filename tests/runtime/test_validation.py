@@ -119,12 +119,15 @@ def test_weights_that_were_swapped_in_for_the_validation_are_not_saved(
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("twin", ["none", "stacked", "resized"])
 def test_a_swap_of_one_row_of_one_of_many_layers_is_not_saved(
-    tmp_path: Path, dtype: torch.dtype, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, dtype: torch.dtype, twin: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A moving average may cover only a few layers, such as the embeddings."""
     model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(20)))
     model[1].unused = torch.nn.Parameter(torch.ones(8, 64, dtype=dtype))
+    if twin != "none":  # Small weights of the same shape are measured together.
+        model[2].unused = copy.deepcopy(model[1].unused)
     inner = torch.optim.SGD(model.parameters(), 0.1)
     state = {"model": model, "optimizer": inner}
     with suppress(Killed), ftkit.Manager(state=state, alone=True, checkpoint_dir=tmp_path) as manager:
@@ -133,6 +136,8 @@ def test_a_swap_of_one_row_of_one_of_many_layers_is_not_saved(
         model(torch.ones(2, 4)).sum().backward()
         optimizer.step()
         model[1].unused.data[0].mul_(0.99)
+        if twin == "resized":
+            model[2].unused.data = model[2].unused.data[:4]
         validate_until(model, lambda: "weights have changed" in caplog.text or stored(tmp_path))
         raise Killed
     assert stored(tmp_path) == []
