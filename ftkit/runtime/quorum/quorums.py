@@ -20,7 +20,7 @@ from ftkit.core import events as ev
 from ftkit.core.exits import Failure, Kind, kind_of_exception
 from ftkit.core.model import BROKEN, Quorum, newest_quorums
 from ftkit.core.packing import unpack
-from ftkit.core.rank import FINISHED, Fault, Phase
+from ftkit.core.rank import FINISHED, ITERATION_S, Fault, Phase
 from ftkit.core.role import RoleEvent
 from ftkit.core.status import GroupStatus
 from ftkit.errors import (
@@ -627,6 +627,14 @@ class Quorums:
     def _leave_job(self) -> None:
         """Leave the job gracefully, and stop training in this process."""
         why = self.rank.leaving
+        if self.rank.loop.place and why != FINISHED and not self.finished:
+            logger.warning(
+                "%s leaves after update %d of an iteration that may have more. A leaving replica gets at "
+                "most %g s to complete its iteration, and a job that resumes from this step skips the rest",
+                self.settings.replica_id,
+                self.rank.loop.place,
+                ITERATION_S,
+            )
         for feature in self.features if why != FINISHED else ():
             feature.before_exit(ended=self.finished)
         self.say_goodbye(planned=self.rank.planned, finished=self.finished)
