@@ -16,7 +16,7 @@ from transport.state.index import Index, tensors_by_path
 from transport.state.manifest import dump, parse
 from transport.state.tensors import are_separate
 
-KEYS = ["a", "b", "a/b", "a~2", "", "__metadata__", 7]
+KEYS = ["a", "b", "a/b", "a~2", "", "__metadata__", 7, frozenset([8, 0])]
 LEAVES = [
     *[lambda pool: torch.rand(2, 3)] * 6,
     lambda pool: torch.nn.Parameter(torch.rand(2, 3)),

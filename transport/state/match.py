@@ -181,6 +181,8 @@ class _Matcher:
             if not isinstance(value, Mapping):
                 self._no_tensor("a dict", value, path)
                 value = {}
+            if not {*map(type, there), *map(type, value)} <= {str, int}:
+                self._paths = None  # Other keys may be equal although they print differently.
             here = {key: item for key, item in value.items() if key in there or isinstance(key, str)}
             self._items(there, here, path, depth)
         elif tag in LISTS:
