@@ -150,6 +150,7 @@ def upgrade_one_replica_at_a_time(release, start):
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", [r for r, schema in RELEASES.items() if schema == SCHEMA], indirect=True)
 def test_a_job_that_is_upgraded_one_replica_at_a_time_trains_as_with_plain_torch(release, start, tmp_path):
     """Each release heals from the other, and from both at once. They also write one checkpoint together."""
