@@ -35,6 +35,10 @@ class BucketCache(Feature):
         """Check the buckets before their next use, because loading a state may convert parameters."""
         self._is_doubtful = True
 
+    def on_quorum(self) -> None:
+        """Check the buckets as a new member does, because the script may have converted its model (H4)."""
+        self._is_doubtful = True
+
     def on_commit(self) -> None:
         """Record that the peers may wait for this replica's requests from now on."""
         self._has_trained = True

@@ -52,6 +52,44 @@ def test_no_member_scans_its_model_or_builds_buckets_after_a_heal(replicas, monk
     assert not late
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("when", ["at step 2", "from step 2 on", "in setup 0", "in setup 1"])
+def test_a_join_trains_as_plain_torch_whenever_a_script_changes_the_memory_format(replicas, when):
+    """Members with different formats, or with buckets of an earlier one, would add unrelated elements."""
+    initial, is_running = nn.Conv2d(3, 4, 2).double(), threading.Event()
+    images = torch.randn(2, 3, 4, 4).double()
+
+    def create(net):
+        return torch.optim.Adam(net.parameters(), fused="setup" in when)
+
+    def train(manager, index):
+        assert not index or is_running.wait(60)
+        net = copy.deepcopy(initial)
+        if when == f"in setup {index}":
+            net.to(memory_format=torch.channels_last)
+        model, optimizer = ftkit.prepare(manager, net, create(net))
+        together = 0
+        while together < 4:
+            step = optimizer.zero_grad()
+            if (when, step) == ("at step 2", 2) or (when == "from step 2 on" and step >= 2):
+                net.to(memory_format=torch.channels_last)
+            if step == 4:
+                is_running.set()
+            model(images).mean().backward()
+            optimizer.step()
+            together += optimizer.committed and manager.num_participants() == 2
+        return net.weight, manager.current_step()
+
+    results = replicas(2, train, min_replicas=1, rehearse=False)
+    optimizer = create(initial)
+    for _ in range(results[0][1]):
+        optimizer.zero_grad()
+        initial(images).mean().backward()
+        optimizer.step()
+    for weight, _ in results:
+        torch.testing.assert_close(weight, initial.weight)
+
+
 @pytest.mark.parametrize("has_flag", [False, True])
 def test_the_first_pass_uses_the_reserved_memory(has_flag):
     [bucket] = make_buckets([nn.Parameter(torch.zeros(600, 600))])

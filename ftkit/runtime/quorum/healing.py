@@ -329,7 +329,7 @@ class Healer:
                 flatten(state)  # every member, not only the source, must find what cannot be sent
             self._begin(plan.quorum_id, name)
             if not heals:
-                self._serve(served_as, self._state.rewind.applied(state))
+                self._serve(served_as, self._state.for_joiner(state))
             elif self.downloads:
                 with report, self._connections.script_waits():
                     received = self._receive(name, state, routes[rank.replica_id], records, rank, report)

@@ -33,6 +33,7 @@ from ftkit.runtime.state.structure.describe import Declared, Description
 from ftkit.runtime.state.structure.layout import layout_of
 from ftkit.runtime.state.structure.restore import Restoration
 from ftkit.runtime.state.structure.specs import is_plain
+from ftkit.runtime.state.structure.strides import adopt_strides, strides_of
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, has_scheduler, steps_in_backward
 from ftkit.runtime.state.tree import map_tensors, tensors_in, walk
 from ftkit.runtime.state.untrained import unmark
@@ -226,6 +227,17 @@ class StateRegistry:
             self._look_for_schedules(state)
         return state | structure
 
+    def for_joiner(self, saved: object) -> object:
+        """Return what a heal sends, given the result of `save`."""
+        state = self.rewind.applied(saved)
+        if STRUCTURE not in state:
+            return state
+        strides = strides_of(self._named_parameters(), self._optimizers)
+        return state | {STRUCTURE: state[STRUCTURE] | {"strides": strides}}
+
+    def _named_parameters(self) -> dict[str, torch.Tensor]:
+        return {key: p for name, model in self._models.items() for key, p in model.named_parameters(name)}
+
     def script_parts(self) -> dict[str, object]:
         """Return the state without the position in the loops and data, which the script does not change."""
         return {name: part for name, part in self.save().items() if name not in ("ftkit", *self.positions)}
@@ -309,6 +321,9 @@ class StateRegistry:
             self._let_script_rebuild(state, edits)
         self.rewind.clear()
         self.load_parts(state, edits, is_same=is_same)
+        description: Any = state.get(STRUCTURE, {})
+        if "strides" in description:
+            adopt_strides(self._named_parameters(), self._optimizers, description["strides"])
         for callback in self.after_load:
             callback()
         self.received = True
