@@ -199,7 +199,7 @@ def test_accumulated_steps_train_each_sample_once_through_a_total_loss_and_anoth
 
     lost = start(before, "--pause-at", 11)
     job.wait(lambda: all(one.rows() for one in lost), "the fourth step", lost, 180)
-    job.wait(lambda: any(tmp_path.glob("saved/*/manifest.json")), "a checkpoint", lost)
+    job.wait(lambda: any(tmp_path.glob("saved/*/committed")), "a checkpoint", lost)
     job.end()
     for found in job.wait_end(start(after), 180):
         assert found["resumed_with"] > 0

@@ -81,7 +81,7 @@ evaluator.add_event_handler(Events.COMPLETED, stopping)
 def die():
     if trainer.state.iteration == args.die_at:
         folder, every = Path(manager.settings.checkpoint_dir), manager.settings.checkpoint_every
-        while manager.current_step() >= every and not any(folder.glob(f"step-{every:09d}-*/manifest.json")):
+        while manager.current_step() >= every and not any(folder.glob(f"step-{every:09d}-*/committed")):
             time.sleep(0.02)  # The job must resume from the checkpoint that the test expects.
         args.until.with_name(f"dying-{args.die_at}-{os.getpid()}").touch()
         while len([*args.until.parent.glob(f"dying-{args.die_at}-*")]) < args.victims:

@@ -95,7 +95,7 @@ def test_the_port_gives_the_weights_of_ddp_without_a_fault_after_a_kill_and_afte
     assert results(job, [job.start("trainer-0", ported), second]) == expected
 
     job = begin("loss", checkpoint_dir="checkpoints", checkpoint_every=40)
-    dies = ("--die-at", 50, "--victims", 2, "--after", "checkpoints/*/manifest.json")
+    dies = ("--die-at", 50, "--victims", 2, "--after", "checkpoints/*/committed")
     lost = [job.start(f"trainer-{i}", *dies, ported) for i in range(2)]
     job.wait(lambda: not any(group.alive for group in lost), "both replicas to die", timeout=PATIENCE_S)
     resumed = [job.start(f"trainer-{i}", ported) for i in range(2)]
