@@ -12,7 +12,9 @@ from ftkit.errors import ConfigError
 from ftkit.runtime.state.generators import AnyGenerator, RandomGenerator, is_generator
 from ftkit.runtime.state.layers import loading_all_entries
 from ftkit.runtime.state.optimizer_state import is_zero, load_optimizer_state, members_of, save_zero
+from ftkit.runtime.state.structure.specs import join
 from ftkit.runtime.state.torch_inside import buffers_of, has_custom_loading, non_persistent_of, parameters_of
+from ftkit.runtime.state.tree import memory_of
 from transport.state.tensors import is_ordinary
 
 _METHODS = ("state_dict", "load_state_dict")
@@ -130,17 +132,11 @@ def _loaded_in_place(item: Stateful, state: object) -> list[torch.Tensor] | None
         for key, own in (*parameters_of(module).items(), *buffers_of(module).items()):
             if own is None or key in non_persistent_of(module):
                 continue
-            if _memory(state.get(f"{path}.{key}" if path else key)) != _memory(own):
+            given: Any = state.get(join(path, key))
+            if not (is_ordinary(given) and is_ordinary(own) and memory_of(given) == memory_of(own)):
                 return None
             found.append(own)
     return found if len(found) == len(state) else None
-
-
-def _memory(tensor: Any) -> object:
-    """Return where and how an ordinary tensor lies in memory. Any other value equals nothing."""
-    if not is_ordinary(tensor):
-        return object()
-    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
 def _schedulers_in(item: object) -> dict[str, ReduceLROnPlateau]:

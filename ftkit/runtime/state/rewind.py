@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from ftkit.runtime.state.digest import has_same_bits, plain_tensors, sketch
-from ftkit.runtime.state.tree import tensors_in
+from ftkit.runtime.state.tree import memory_of, tensors_in
 from transport.state.subclasses import clone
 
 logger = logging.getLogger(__name__)
@@ -69,8 +69,8 @@ class Rewind:
             )
             return
         self.is_repeated = is_repeated
-        trained = set(map(_place, plain_tensors(self._trained())))
-        tensors = {_place(tensor): tensor for tensor in plain_tensors(tensors_in(self._parts))}
+        trained = set(map(memory_of, plain_tensors(self._trained())))
+        tensors = {memory_of(tensor): tensor for tensor in plain_tensors(tensors_in(self._parts))}
         room = {False: MOST_BYTES, True: MOST_TRAINED_BYTES}
         for place, tensor in sorted(tensors.items(), key=lambda item: item[1].nbytes):
             room[place in trained] -= tensor.nbytes
@@ -99,7 +99,7 @@ class Rewind:
 
     def _before(self, tensor: torch.Tensor) -> torch.Tensor:
         inner = [*plain_tensors([tensor])]
-        copies = [self._copies.get(_place(one), (one, one))[1] for one in inner]
+        copies = [self._copies.get(memory_of(one), (one, one))[1] for one in inner]
         if all(old is one or has_same_bits(old, one) for old, one in zip(copies, inner, strict=True)):
             return tensor
         if type(tensor) is torch.Tensor:  # The GPU may have no room for a large one.
@@ -108,11 +108,6 @@ class Rewind:
         for one, old in zip(plain_tensors([found]), copies, strict=True):
             one.copy_(old)
         return found
-
-
-def _place(tensor: torch.Tensor) -> object:
-    """Identify the memory of a plain tensor, which `state_dict` wraps in a new object each time."""
-    return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
 def _alias(tensor: torch.Tensor) -> torch.Tensor:

@@ -45,3 +45,8 @@ def map_tensors(state: object, function: Callable[[torch.Tensor], torch.Tensor])
 def deep_copy(state: object) -> Any:
     """Return a deep copy of a state, also if it holds tensor subclasses that cannot clone themselves."""
     return copy.deepcopy(state, {id(one): clone(one) for one in tensors_in(state) if is_wrapper(one)})
+
+
+def memory_of(tensor: torch.Tensor) -> object:
+    """Identify the memory of a plain tensor, which `state_dict` wraps in a new object each time."""
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
