@@ -2,6 +2,7 @@
 
 import copy
 import threading
+from functools import partial
 
 import pytest
 import torch
@@ -88,6 +89,36 @@ def test_a_join_trains_as_plain_torch_whenever_a_script_changes_the_memory_forma
         optimizer.step()
     for weight, _ in results:
         torch.testing.assert_close(weight, initial.weight)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("converts", "frozen_until"), [(0, 0), (1, 0), (1, 1), (0, 4)])
+def test_replicas_with_different_memory_formats_start_and_resume_as_plain_torch(
+    replicas, tmp_path, converts, frozen_until
+):
+    initial, images = nn.Conv2d(3, 4, 2).double(), torch.randn(2, 3, 4, 4).double()
+    initial.weight.requires_grad_(not frozen_until)
+
+    def loop(net, model, optimizer, steps):
+        for step in steps:
+            net.weight.requires_grad_(step >= frozen_until)
+            optimizer.zero_grad()
+            model(images).mean().backward()
+            optimizer.step()
+        return net.weight
+
+    def train(manager, index, steps):
+        net = copy.deepcopy(initial)
+        if index == converts:
+            net.to(memory_format=torch.channels_last)
+        prepared = ftkit.prepare(manager, net, torch.optim.Adam(net.parameters(), fused=True))
+        return loop(net, *prepared, manager.steps(steps))
+
+    for steps in (3, 6):
+        plain = copy.deepcopy(initial)
+        expected = loop(plain, plain, torch.optim.Adam(plain.parameters()), range(steps))
+        for weight in replicas(2, partial(train, steps=steps), checkpoint_dir=tmp_path):
+            torch.testing.assert_close(weight, expected)
 
 
 @pytest.mark.parametrize("has_flag", [False, True])

@@ -25,6 +25,7 @@ from ftkit.runtime.checkpoints.loop_watch import LoopWatch
 from ftkit.runtime.checkpoints.switch import INNER, Switch, is_local
 from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.registry import STRUCTURE, StateRegistry
+from ftkit.runtime.state.structure.strides import hash_strides
 
 DIRECTORY = "directory"
 """The key under which a manifest's `info` names the directory that the checkpoint was written to."""
@@ -220,6 +221,10 @@ class Contents:
                 f"resume that job, set the job name to {job!r}. Otherwise use another checkpoint_dir, and "
                 "pass this one as resume_from if the new job should start from it"
             )
+
+    def memory_format(self) -> int:
+        """Return a hash of the strides of this rank's weights."""
+        return hash_strides(self._registry.named_parameters())
 
     def difference(self, checkpoint: Checkpoint) -> str | None:
         """Return how this rank's model differs from that of rank 0 in a checkpoint, or None."""

@@ -190,8 +190,23 @@ class Resumer:
             self._compared = rank.version
         with suppress(StorageError):
             claim.check()  # Another job may have started at the same moment.
-        if self._everyone(is_used, limit_s):
+        if self._conclude(is_used=is_used, has_loaded=checkpoint is not None):
             raise Aborted("the replicas have resumed from a checkpoint")
+
+    def _conclude(self, *, is_used: bool, has_loaded: bool) -> bool:
+        """Return whether `is_used` holds on any replica, and make replicas with another memory format heal.
+
+        A heal converts their weights (H4). Both questions share one number, because ftkit 0.4 exchanges only
+        that one, and only tests it for zero.
+        """
+        rank, connections = self._quorums.rank, self._quorums.connections
+        number, holds_state = int(is_used), not self._agree(not has_loaded or rank.version == BROKEN)
+        if holds_state:
+            number += sum(set(connections.gather(self._contents.memory_format())))
+        highest = self._everyone(number, self._settings.heal_timeout)
+        if holds_state and number != highest:
+            rank.begin_heal()
+        return highest > 0
 
     def _is_own_token(self, token: int) -> bool:
         """Return whether this job's record in etcd shows that it has held the lock with `token`."""

@@ -33,7 +33,7 @@ from ftkit.runtime.state.structure.describe import Declared, Description
 from ftkit.runtime.state.structure.layout import layout_of
 from ftkit.runtime.state.structure.restore import Restoration
 from ftkit.runtime.state.structure.specs import is_plain
-from ftkit.runtime.state.structure.strides import adopt_strides, strides_of
+from ftkit.runtime.state.structure.strides import adopt_strides, align_fused_state, strides_of
 from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, has_scheduler, steps_in_backward
 from ftkit.runtime.state.tree import map_tensors, tensors_in, walk
 from ftkit.runtime.state.untrained import unmark
@@ -232,10 +232,11 @@ class StateRegistry:
         state = self.rewind.applied(saved)
         if STRUCTURE not in state:
             return state
-        strides = strides_of(self._named_parameters(), self._optimizers)
+        strides = strides_of(self.named_parameters(), self._optimizers)
         return state | {STRUCTURE: state[STRUCTURE] | {"strides": strides}}
 
-    def _named_parameters(self) -> dict[str, torch.Tensor]:
+    def named_parameters(self) -> dict[str, torch.Tensor]:
+        """Return the parameters of all models."""
         return {key: p for name, model in self._models.items() for key, p in model.named_parameters(name)}
 
     def script_parts(self) -> dict[str, object]:
@@ -323,7 +324,9 @@ class StateRegistry:
         self.load_parts(state, edits, is_same=is_same)
         description: Any = state.get(STRUCTURE, {})
         if "strides" in description:
-            adopt_strides(self._named_parameters(), self._optimizers, description["strides"])
+            adopt_strides(self.named_parameters(), self._optimizers, description["strides"])
+        elif description:
+            align_fused_state(self._optimizers)
         for callback in self.after_load:
             callback()
         self.received = True

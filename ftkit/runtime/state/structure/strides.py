@@ -1,12 +1,13 @@
 """Give a joiner the memory format of its source's weights, such as channels_last.
 
 A bucket holds each gradient in the order of its weight's memory. Replicas with different formats would
-therefore add unrelated elements (H4). A resume keeps the script's format instead.
+therefore add unrelated elements (H4). A resume keeps the script's format, unless the replicas differ.
 """
 
 from __future__ import annotations
 
 import logging
+import zlib
 from collections.abc import Mapping, Sequence
 
 import torch
@@ -23,12 +24,17 @@ Strides = dict[str, list[tuple[int, ...]]]
 
 
 def strides_of(weights: Mapping[str, torch.Tensor], optimizers: Optimizers) -> Strides:
-    """Describe the memory format of the trainable weights."""
+    """Describe the memory format of the weights, including frozen ones, which may train later."""
     return {
         name: [tensor.stride() for tensor in _with_state(weight, optimizers)]
         for name, weight in weights.items()
-        if weight.requires_grad and is_plain(weight) and not weight.is_contiguous()
+        if is_plain(weight) and not weight.is_contiguous() and 0 not in weight.stride()
     }
+
+
+def hash_strides(weights: Mapping[str, torch.Tensor]) -> int:
+    """Return a number that identifies the memory format of the weights."""
+    return zlib.crc32(repr(sorted(strides_of(weights, ()).items())).encode())
 
 
 def adopt_strides(weights: Mapping[str, torch.Tensor], optimizers: Optimizers, theirs: Strides) -> None:
@@ -45,9 +51,23 @@ def adopt_strides(weights: Mapping[str, torch.Tensor], optimizers: Optimizers, t
             num_converted += 1
             weight.grad = None
             for tensor, stride in zip(tensors, strides, strict=False):
-                tensor.data = tensor.data.new_empty_strided(weight.shape, stride).copy_(tensor.data)
+                _convert(tensor, stride)
     if num_converted:
         logger.warning("converted %d weight(s) to the memory format of the other replicas", num_converted)
+
+
+def align_fused_state(optimizers: Optimizers) -> None:
+    """Give the state of fused optimizers the format of its weights, because a checkpoint may have another."""
+    for optimizer in optimizers:
+        fused = (group for group in optimizer.param_groups if group.get("fused"))
+        for weight in filter(is_plain, (weight for group in fused for weight in group["params"])):
+            for tensor in _with_state(weight, [optimizer]):
+                if not same_stride(weight.shape, tensor.stride(), weight.stride()):
+                    _convert(tensor, weight.stride())
+
+
+def _convert(tensor: torch.Tensor, stride: tuple[int, ...]) -> None:
+    tensor.data = tensor.data.new_empty_strided(tensor.shape, stride).copy_(tensor.data)
 
 
 def _with_state(weight: torch.Tensor, optimizers: Optimizers) -> list[torch.Tensor]:
