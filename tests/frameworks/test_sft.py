@@ -161,11 +161,14 @@ def test_a_tiny_model_survives_the_loss_of_one_node_and_of_both(etcd_url, job, t
     compare_with_torchrun(tmp_path, "tiny", *words)
 
 
-@pytest.mark.extended
+@pytest.mark.deploy
 @pytest.mark.timeout(1800)
 @pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
 def test_a_pretrained_model_survives_the_loss_of_one_node_and_of_both(tmp_path):
-    """The nodes cannot reach the Hub, so the test downloads the model first."""
+    """The nodes cannot reach the Hub, so the test downloads the model first.
+
+    The four ranks need about 16 GB of memory, so the test must not run beside others.
+    """
     from huggingface_hub import snapshot_download
 
     model = snapshot_download(PRETRAINED, allow_patterns=["*.json", "model.safetensors", "merges.txt"])
