@@ -88,7 +88,8 @@ def test_the_score_does_not_count_an_inconclusive_or_crashed_check_as_a_find(all
         (Spec(ema=True, faults=(Fault("error", 5),)), "if optimizer.committed:", "if True:", "ema"),
         (Spec(loader="shuffle", seeding="none"), "loader = ftkit.prepare(manager, loader)", "", "epochs"),
         (
-            Spec(head=("anneal",), faults=(Fault("kill", 2),)),
+            # A victim that returns in the first epoch would compute the right value by itself.
+            Spec(head=("anneal",), faults=(Fault("kill", 6),)),
             'manager.register_state({"stats": stats})',
             "",
             "weights",

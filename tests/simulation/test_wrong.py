@@ -20,6 +20,7 @@ def seeds_of(kind, count):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", AILMENTS)
 @pytest.mark.parametrize("count", [4, pytest.param(60, marks=pytest.mark.extended)])
+@pytest.mark.timeout(400)
 def test_only_a_member_that_is_wrong_leaves(kind, count):
     outcomes = [run(draw_wrong(seed)) for seed in seeds_of(kind, count)]
     for outcome in outcomes:
@@ -95,6 +96,7 @@ def with_stretch(kind, count):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", STRETCHES)
 @pytest.mark.parametrize("count", [4, pytest.param(50, marks=pytest.mark.extended)])
+@pytest.mark.timeout(400)
 def test_a_bad_stretch_of_data_excludes_nobody_and_hides_no_sick_member(kind, count):
     for outcome in with_stretch(kind, count):
         assert not outcome.violation, run(outcome.schedule, keep_story=True)
