@@ -6,6 +6,8 @@ Each response has the number of its command and the seconds that the command too
 
 from __future__ import annotations
 
+import ctypes
+import gc
 import itertools
 import json
 import os
@@ -198,13 +200,14 @@ class Member:
         return longest
 
     def usage(self) -> dict[str, int]:
+        return {"fds": len(os.listdir("/proc/self/fd")), "threads": len(os.listdir("/proc/self/task"))}
+
+    def memory(self) -> int:
+        """Return the resident bytes, without uncollected cycles and free pages, which vary by megabytes."""
+        gc.collect()
+        ctypes.CDLL(None).malloc_trim(0)
         with open("/proc/self/statm") as file:
-            pages = int(file.read().split()[1])
-        return {
-            "fds": len(os.listdir("/proc/self/fd")),
-            "threads": len(os.listdir("/proc/self/task")),
-            "rss": pages * os.sysconf("SC_PAGE_SIZE"),
-        }
+            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
     def fork(self) -> int:
         """Fork a child that outlives this process, like a DataLoader worker whose trainer is killed."""

@@ -492,17 +492,14 @@ def test_nothing_leaks_over_many_quorums(peers: Peers) -> None:
             assert said.error == "", said.message
 
     run(0, 30)
-    before = [peer.ask("usage") for peer in members]
+    before = [peer.ask("usage") | {"memory": peer.ask("memory")} for peer in members]
     run(30, 270)
 
     def is_flat(peer: Any, was: dict[str, int]) -> bool:
         now = peer.ask("usage")
-        return (
-            now["fds"] <= was["fds"] + 12
-            and now["threads"] <= was["threads"] + 6
-            and now["rss"] <= was["rss"] + 12 * 2**20
-        )
+        return now["fds"] <= was["fds"] + 12 and now["threads"] <= was["threads"] + 6
 
     for peer, was in zip(members, before, strict=True):  # the last threads may take a moment to end
         wait_until(lambda peer=peer, was=was: is_flat(peer, was))
+        assert peer.ask("memory") <= was["memory"] + 6 * 2**20
     assert members[0].ask("num_keys") <= 10
