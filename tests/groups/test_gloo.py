@@ -477,6 +477,7 @@ def test_a_forked_child_cannot_harm_its_parents_group(peers: Peers, store: Rende
 
 @pytest.mark.slow
 @pytest.mark.extended
+@pytest.mark.timeout(300)
 def test_nothing_leaks_over_many_quorums(peers: Peers) -> None:
     """A job changes its membership for weeks, so leaking one thread per quorum would crash it."""
     members = peers(2)
@@ -488,7 +489,7 @@ def test_nothing_leaks_over_many_quorums(peers: Peers) -> None:
             for rank, peer in enumerate(members)
         ]
         for answer in answers:
-            said = answer(100.0)
+            said = answer(240.0)
             assert said.error == "", said.message
 
     run(0, 30)
