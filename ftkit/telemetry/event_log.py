@@ -205,7 +205,10 @@ def tidy(folder: Folder, limit: int) -> None:
         while len(small) >= _FAN_IN:
             # The same batch gives the same file, so a store that refuses to delete collects no copies.
             batch = _first(small[:_FAN_IN], _BATCH_BYTES)
-            events, _ = decode(folder.read(file.path) for file in batch)
+            try:
+                events, _ = decode(folder.read(file.path) for file in batch)
+            except FileNotFoundError:  # Another keeper has just merged these files.
+                return
             if events:
                 write(folder, _without_routine(events), level + 1)
             for file in batch:

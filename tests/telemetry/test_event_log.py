@@ -61,6 +61,18 @@ def test_small_files_are_merged_without_losing_an_event(tmp_path: Path) -> None:
     assert len(list((tmp_path / "events").iterdir())) < 32
 
 
+def test_two_keepers_may_merge_the_same_files(tmp_path: Path) -> None:
+    class Overtaken(Disk):
+        def read(self, path):
+            tidy(Disk(tmp_path), event_log.DIRECTORY_BYTES)
+            return super().read(path)
+
+    for event in events(20):
+        event_log.write(Disk(tmp_path), [event])
+    tidy(Overtaken(tmp_path), event_log.DIRECTORY_BYTES)
+    assert read(Disk(tmp_path)) == (events(20), [])
+
+
 def test_the_log_in_etcd_is_bounded_and_says_that_it_has_lost_events(etcd_url: str, job: str) -> None:
     with Etcd(EtcdSettings(endpoints=(etcd_url,))) as etcd:
         folder, written = EtcdFolder(etcd, JobKeys(job)), events(4000, "x" * 1000)
