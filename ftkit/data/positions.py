@@ -111,11 +111,13 @@ class OwnPositions:
         self._large: set[int] = set()
         self._at_start: list[int] = []
         """The hash of each part's state when the current epoch was opened."""
+        self._at_first: list[int] = []
+        """The same for the first epoch of this process. A new process starts with these states too."""
         self._saved: list[int] = []
 
     def state_dict(self) -> dict[str, list[int]]:
         """Return the findings, and the hashes of the states that have changed in this epoch."""
-        moved = {*map(_state_of, self._parts)} - {*self._at_start} if self._at_start else ()
+        moved = {*map(_state_of, self._parts)} - {*self._at_start, *self._at_first} if self._at_start else ()
         return {"positioned": self.found, "moved": sorted(moved)}
 
     def load(self, state: Any) -> None:
@@ -129,6 +131,7 @@ class OwnPositions:
         """Watch the start of an epoch, and warn if a checkpoint that is not ftkit's has moved a stream."""
         saved = [] if self._at_start else self._saved
         self._at_start = [*map(_state_of, self._parts)]
+        self._at_first = self._at_first or self._at_start
         with self.watching():
             yield
         for at, part in enumerate(self._parts):

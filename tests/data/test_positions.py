@@ -82,6 +82,19 @@ def test_a_position_that_the_script_loads_from_its_own_file_gets_a_warning(tmp_p
     assert ("DATA IS SKIPPED" in caplog.text) == loads
 
 
+def test_a_stream_that_a_new_epoch_has_reset_does_not_make_a_new_stream_look_loaded(caplog):
+    stream = Seeking()
+    source, joiner = (OwnPositions(DataLoader(one), "data") for one in (stream, Seeking()))
+    with source.opening():
+        list(stream)
+    with source.opening():
+        stream.at = 0
+    joiner.load(source.state_dict())
+    with joiner.opening():
+        assert joiner.found
+    assert "DATA IS SKIPPED" not in caplog.text
+
+
 def test_a_position_that_changes_late_in_the_epoch_is_found():
     stream = Seeking()
     positions = OwnPositions(DataLoader(stream), "data")
