@@ -39,6 +39,8 @@ class Iteration:
         """
         self._has_begun = False
         """Whether the current optimizer step has begun. The value stays True if that step fails."""
+        self.is_spoiled = False
+        """Whether a failure has interrupted this iteration, so that its later steps may be undone."""
         self.has_top = False
         """Whether it is known which optimizer step comes first in an iteration of the training loop.
 
@@ -49,6 +51,7 @@ class Iteration:
     def begin(self, *, can_commit: bool = True) -> None:
         """Record that a step begins. A quorum that cannot commit skips the rest of an iteration."""
         self._has_begun = True
+        self.is_spoiled &= self.place > 0
         self.is_out_of_step |= self.place > 0 and not can_commit
 
     def end(self, following: int) -> None:

@@ -426,6 +426,7 @@ class Rank:
             self.leaving = self.leaving or FINISHED
 
     def _count_failure(self) -> None:
+        self.loop.is_spoiled = self.loop.place > 0
         self._own_failures += int(self.error_is_own)
         self._failures = 0 if self._is_fault_of_peer() else self._failures + 1
         if self._own_failures > self._max_retries:
@@ -796,7 +797,7 @@ class Rank:
         assert self.quorum is not None, "a step was voted on"
         self.version = Version(self.quorum.id, self.version.step + 1)
         self._last_step = self.version.step
-        if not self.loop.place:  # Otherwise a failure of the iteration's next step may undo this one.
+        if not (self.loop.place or self.loop.is_spoiled):  # Otherwise this step may be undone.
             self._own_failures = self._failures = 0
         self._go_on()
 

@@ -194,6 +194,8 @@ class Triage:
         """The decision that members must leave, if there is one."""
         self._num_skips = 0
         self._is_trial = False
+        self._refused: Data | None = None
+        """The kind of data of a step that was refused earlier in this iteration, if there is one."""
 
     @property
     def is_searching(self) -> bool:
@@ -203,7 +205,8 @@ class Triage:
     def greeting(self) -> list[int]:
         """Return this rank's part of a MAX all-reduce, whose result goes to `met`."""
         evidence = (self._members, self._attempts, self._scores, self._scales, self._muted, self._verdict)
-        digest = crc32(repr((evidence, self._takers, self._num_skips, self._is_trial)).encode())
+        refused = () if self._refused is None else (self._refused,)  # Release 0.4.0 lacks this item.
+        digest = crc32(repr((evidence, self._takers, self._num_skips, self._is_trial, *refused)).encode())
         return [self._is_asked_for, digest, -digest]
 
     def met(self, reduced: Sequence[int], holders: Collection[str]) -> Finding:
@@ -231,21 +234,47 @@ class Triage:
         return self._is_agreed and members == self._members
 
     def judge(
-        self, reports: Mapping[str, Measurement], *, ends_iteration: bool = True, is_trial: bool = False
+        self,
+        reports: Mapping[str, Measurement],
+        *,
+        begins_iteration: bool = True,
+        ends_iteration: bool = True,
+        is_trial: bool = False,
     ) -> Finding:
         """Decide on a step that the vote would commit. `reports` is empty if no rank has asked for them.
 
-        With several optimizers, a batch is finished only after the step that `ends_iteration`.
+        With several optimizers, a batch is finished only after the step that `ends_iteration`, and only if
+        no step of that iteration was refused.
         """
         suspects = suspects_of(reports) if reports else {}
         if reports and not self._applies_to(tuple(reports)):
             self._start(tuple(reports))
+        refused = None if begins_iteration else self._refused
+        data = max((report.data for report in reports.values()), default=Data.UNKNOWN)
+        if refused not in (None, Data.UNKNOWN) and data is Data.UNKNOWN:
+            # The step has drawn nothing, so the batches have not moved, and it is no further attempt.
+            finding = Finding(Action.REPEAT if suspects else Action.COMMIT, tuple(suspects))
+        else:
+            finishes = ends_iteration and refused is None
+            finding = self._decide(reports, suspects, finishes=finishes, is_trial=is_trial)
+            refused = refused if finding.action is Action.COMMIT else data
+        self._refused = None if ends_iteration else refused
+        return finding
+
+    def _decide(
+        self,
+        reports: Mapping[str, Measurement],
+        suspects: dict[str, float],
+        *,
+        finishes: bool,
+        is_trial: bool,
+    ) -> Finding:
         if is_trial:  # If a member has died in it, its norms show nothing.
             self._attempts += [self._attempt(reports, suspects)] * self._is_trial
             self._takers, self._is_trial = self._members, False
             return Finding(Action.REPEAT)
         if not suspects:
-            if self._members and ends_iteration:
+            if self._members and finishes:
                 self._note_clean_step(reports)
             return Finding(Action.COMMIT)
         whole = combine(reports.values())

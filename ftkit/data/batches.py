@@ -234,7 +234,8 @@ class Batches(LoaderProxy):
             if self._loop is None:
                 is_planned = self._manager.settings.planned_epochs and self._epochs.source.is_shared
                 self._planned = length_of(self) if is_planned else None
-                if total == 0 or not start.within.ended(total):
+                # If the rest of the epoch has just been skipped, this loop must end with it.
+                if total == 0 or not (self._ledger.after or self._place).within.ended(total):
                     self._loop = max(start.loop, self._next_loop)
             if not start.within.ended(total):
                 return self._draw(epoch, start, owners, total)

@@ -62,6 +62,11 @@ class Place:
         """Return the place after one more draw, which has reached `within`."""
         return Place(self.epoch, within, self.lag, self.index + 1, self.skipped_before)
 
+    def skipping(self, entries: Iterable[Entry]) -> Place:
+        """Return this place without those of the positions that belong to its epoch."""
+        spans = [span for epoch, span in entries if epoch == self.epoch]
+        return replace(self, within=self.within.skipping(spans)) if spans else self
+
     def wrapped(self, total: int | None, planned: int | None = None) -> Place:
         """Return this place, or the start of the next pass or loop if one of them is complete.
 
@@ -109,6 +114,8 @@ class Ledger:
         self.proposed: set[Entry] = set()
         """The positions that this replica wants to skip. They stay here until a commit has skipped them."""
         self._agreed: set[Entry] = set()
+        self._newly_skipped: set[Entry] = set()
+        """The positions that committed steps have skipped since the latest savepoint."""
         self.reached = self.place
         """The place that the latest failed step had reached."""
         self.num_votes = 0
@@ -117,9 +124,7 @@ class Ledger:
     @property
     def head(self) -> Place:
         """The place at which the next draw begins."""
-        place = self.after or self.place
-        spans = [span for epoch, span in self._agreed if epoch == place.epoch]
-        return replace(place, within=place.within.skipping(spans)) if spans else place
+        return (self.after or self.place).skipping(self._agreed)
 
     @property
     def fingerprint(self) -> int:
@@ -155,6 +160,7 @@ class Ledger:
         movable = (deal for deal in self.deals if deal.mobility is Data.MOVABLE)
         lost = [span for deal in movable for span in deal.held_by(lambda taker: taker not in present)]
         self.move_to(replace(after, within=after.within.without(lost)) if lost else after)
+        self._newly_skipped |= self._agreed
         self._agreed = {
             one for one in self._agreed if (one[0], one[1][1]) > (after.epoch, after.within.position)
         }
@@ -174,6 +180,11 @@ class Ledger:
         """Forget the draws of the running step, so that the same positions are drawn again."""
         self.after = None
         self.deals = []
+
+    def savepoint(self) -> Callable[[], None]:
+        """Return a function that takes back all later commits. Positions that they skip stay skipped."""
+        place, self._newly_skipped = self.place, set()
+        return lambda: self.move_to(place.skipping(self._newly_skipped))
 
     def move_to(self, place: Place) -> None:
         """Continue at `place`, which comes from a received state or from the script's own decision."""

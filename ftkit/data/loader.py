@@ -170,6 +170,10 @@ class DataLoader:
     more than `max_retries` steps or batches in a row exits with its error. With `checkpoint_dir`, it first
     saves the last committed step, unless its peers continue.
 
+    **Several updates per batch.** If prepared optimizers take turns inside `manager.epochs` or a counted
+    iteration, a failed update undoes the others, and the batch is drawn again. In any other loop, the batch
+    is drawn again only if its first update fails, and no update is undone.
+
     **Differences from torch's loader.** The shuffled order is not that of torch's `DistributedSampler`. A
     batch can span two epochs, so only the very last one can be short, and it never has exactly one sample,
     which BatchNorm would reject. `len()` counts the iterations of all `epochs`, or else of one, for the

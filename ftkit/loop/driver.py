@@ -110,6 +110,8 @@ class Loops(Feature):
         self.epoch_loaders = EpochLoaders(script, step)
         self.backup: BatchBackup | None = None
         """It exists if the script has prepared its objects."""
+        self.data_savepoints: list[Callable[[], Callable[[], None]]] = []
+        """`Ledger.savepoint` of each `ftkit.DataLoader`, which is not among the prepared objects."""
         self.on_epoch: list[Callable[[], None]] = []
         """The callbacks that run when the body of an epoch has ended."""
         self.on_batch: Callable[[bool], None] = lambda repeats: None
@@ -313,16 +315,22 @@ class Loops(Feature):
         if not source.repeats_steps and source.has_ended(script.epoch):
             self._driver.end_data()
         # An iteration that the script counts is undone as a whole, and not batch by batch.
-        is_first = not (source.repeats_steps or self._step.started) and script.iteration is None
+        is_first = is_led and not self._step.started and script.iteration is None
         if is_first:
             self._end_iteration()
+        if is_first and not source.repeats_steps:
             self.on_batch(self._has_failed)
             self._has_failed = False
         if not is_led:
             self._hold_schedulers(is_batch_over=self.pace.waits)
         elif not self._begin_step(name, lambda: source.has_ended(script.epoch)):
             return None
+        begun = self._step.passes.step
         batch = source.draw(script.epoch if script.is_in_epoch else None)
+        has_given_up = source.repeats_steps and self._step.passes.step != begun
+        if has_given_up and is_led and script.iteration is None and self.backup is not None:
+            self.backup.end()  # The failed step belongs to the previous batch.
+            is_first = True
         if batch is None:  # The loader is empty, or the peers have left the epoch.
             if is_led:
                 self._end_data(name)
@@ -406,8 +414,13 @@ class Loops(Feature):
 
     def _back_up_batch(self) -> None:
         if self.backup is not None:
-            script = self.script
-            self.backup.begin(lambda: self.small.savepoint().add(script.num_iterations, script.recount))
+            self.backup.begin(self._start_of_batch)
+
+    def _start_of_batch(self) -> Savepoint:
+        found = self.small.savepoint().add(self.script.num_iterations, self.script.recount)
+        for savepoint in self.data_savepoints:
+            found.add(savepoint(), lambda take_back: take_back())
+        return found
 
     def _take_back_batch(self) -> None:
         """Undo a failed step, and any updates that were committed for the same batch."""

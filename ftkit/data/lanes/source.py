@@ -110,7 +110,7 @@ class LanedSource:
         """The step's draws by epoch and index. A draw that repeats a peek must not exchange reports again."""
         self._is_running = False
         self._spots: dict[tuple[int, int], Spot] = {}
-        """The batches of all ranks since the last commit, by their epoch and position in the ledger."""
+        """The batches of all ranks since the last committed draw, by epoch and position in the ledger."""
 
     def deal(self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner] = ()) -> Draw:
         """Make the draw at the ledger's place `start`. All ranks must call this together.
@@ -247,7 +247,7 @@ class LanedSource:
             if draw.place:
                 self._pool.keep(draw.batch)
             self._pool.release(draw.table.cursors)
-        if voters:
+        if voters and self._draws:  # Another optimizer's step may precede the draw that skips a batch.
             self._spots = {}
         self._draws = {}
 

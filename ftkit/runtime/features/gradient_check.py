@@ -50,6 +50,7 @@ class GradientCheck(Feature):
         self._recent = Recent()
         self._own = Measurement(())
         self._is_muted = self._is_trial = False
+        self._begins_iteration = True
         self._probation: dict[str, int] = {}
         """For each replica that was excluded, how many clean steps it still owes if it returns."""
         self._num_skips = 0
@@ -98,6 +99,7 @@ class GradientCheck(Feature):
         # Only the averages show whether a muted replica still spoils its peers' passes.
         step.passes.norms.begin(is_exact=triage.is_on, withholds=triage.is_on and not muted)
         self._is_muted = self._name in muted
+        self._begins_iteration = not step.rank.loop.place
         self._is_trial = triage.is_trial(step.begun_by)
         step.arrange(triage.takers(step.begun_by), is_muted=self._is_muted)
 
@@ -123,7 +125,9 @@ class GradientCheck(Feature):
         if reports is None:
             return False
         is_last = not self._step.rank.loop.place
-        finding = self._triage.judge(reports, ends_iteration=is_last, is_trial=self._is_trial)
+        finding = self._triage.judge(
+            reports, begins_iteration=self._begins_iteration, ends_iteration=is_last, is_trial=self._is_trial
+        )
         why = self._announce(finding, reports) if finding.names else _TRIAL
         if finding.action is Action.COMMIT:
             self._count_update(finding, reports)

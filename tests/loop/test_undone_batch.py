@@ -1,0 +1,133 @@
+"""If one of a batch's updates fails, the others are undone, and each kind of loader repeats the batch."""
+
+import pytest
+import torch
+
+import ftkit
+from ftkit.errors import StepFailed
+
+SAMPLES = torch.arange(1.0, 7.0)[:, None]
+LOADERS = {
+    "prepared": lambda manager: ftkit.prepare(manager, torch.utils.data.DataLoader(SAMPLES)),
+    "ftkit": lambda manager: ftkit.DataLoader(manager, SAMPLES, shuffle=False),
+}
+
+
+class Turns:
+    """Two models that take turns. Each one's weight is the sum of the samples on which it has trained."""
+
+    def __init__(self, manager, fails_at=None):
+        self.manager, self.fails_at, self.num_updates = manager, fails_at, 0
+        self.nets = [torch.nn.Linear(1, 1, bias=False) for _ in range(2)]
+        for net in self.nets:
+            torch.nn.init.zeros_(net.weight)
+        self.pairs = [ftkit.prepare(manager, n, torch.optim.SGD(n.parameters(), lr=1)) for n in self.nets]
+
+    def update(self, turn, batch):
+        model, optimizer = self.pairs[turn]
+        optimizer.zero_grad()
+        (-model(batch)).sum().backward()
+        if self.num_updates == self.fails_at:
+            self.manager.report_error(RuntimeError("on purpose"))
+        optimizer.step()
+        self.num_updates += 1
+        assert self.num_updates < 300, "the loop repeats a batch forever"
+
+    def sums(self):
+        return [net.weight.item() for net in self.nets]
+
+
+def by_epochs(manager, loader):
+    for _ in manager.epochs(2):
+        yield from loader
+
+
+def by_iterations(manager, loader):
+    batches = (batch for _ in range(9) for batch in loader)
+    for _ in manager.steps(12, count="iterations"):
+        yield next(batches)
+
+
+@pytest.mark.parametrize("fails_at", [0, 1, 4, 5, 10, 11, 12, 13, 22, 23])
+@pytest.mark.parametrize("loop", [by_epochs, by_iterations])
+@pytest.mark.parametrize("loader", LOADERS)
+def test_each_optimizer_trains_on_each_sample_once_per_epoch(loader, loop, fails_at):
+    with ftkit.Manager(alone=True) as manager:
+        turns = Turns(manager, fails_at)
+        for batch in loop(manager, LOADERS[loader](manager)):
+            turns.update(0, batch)
+            turns.update(1, batch)
+    assert turns.sums() == [42, 42]
+
+
+def test_an_undone_iteration_does_not_draw_a_skipped_batch_again():
+    with ftkit.Manager(alone=True) as manager:
+        turns, loader = Turns(manager), LOADERS["ftkit"](manager)
+        for _ in manager.steps(2, count="iterations"):
+            for turn in range(2):
+                while (batch := next(loader)) == 4:
+                    loader.skip()
+                turns.update(turn, batch)
+    assert (turns.sums(), loader.num_trained, loader.num_skipped) == ([1 + 3, 2 + 5], 4, 1)
+
+
+def test_a_skipped_batch_does_not_undo_the_next_one():
+    """The peers see the failed step in an iteration of its own, and would keep the next one."""
+    with ftkit.Manager(alone=True) as manager:
+        turns, loader = Turns(manager), LOADERS["ftkit"](manager)
+        for batch in by_epochs(manager, loader):
+            if batch == 4:
+                loader.skip()
+                continue
+            turns.update(0, batch)
+            turns.update(1, batch)
+    assert (turns.sums(), turns.num_updates) == ([34, 34], 20)
+
+
+@pytest.mark.parametrize("bad_turns", [[0], [1], [0, 1]], ids=str)
+@pytest.mark.parametrize("bad", [1, 4, 6])
+@pytest.mark.parametrize("loader", LOADERS)
+def test_the_gradient_check_gets_past_a_batch_that_is_bad_in_any_turn(loader, bad, bad_turns):
+    with ftkit.Manager(alone=True, check_gradients=True) as manager:
+        turns = Turns(manager)
+        for batch in by_epochs(manager, LOADERS[loader](manager)):
+            for turn in range(2):
+                turns.update(turn, batch * torch.nan if batch == bad and turn in bad_turns else batch)
+    # After a skipped last batch, the step of an `ftkit.DataLoader` continues into the next pass.
+    extra = loader == "ftkit" and bad == 6 and 0 in bad_turns
+    assert turns.sums() == [42 - 2 * bad + extra] * 2
+
+
+@pytest.mark.parametrize("bad_turn", [0, 1])
+def test_the_gradient_check_gets_past_an_iteration_whose_own_data_is_bad(bad_turn):
+    with ftkit.Manager(alone=True, check_gradients=True) as manager:
+        turns = Turns(manager)
+        for number in manager.steps(6, count="iterations"):
+            for turn in range(2):
+                turns.update(turn, SAMPLES[number] * (torch.nan if (number, turn) == (3, bad_turn) else 1))
+    assert turns.sums() == [17, 17]
+
+
+@pytest.mark.parametrize("bad_turn", [0, 1])
+@pytest.mark.parametrize("loop", [by_epochs, by_iterations])
+@pytest.mark.parametrize("loader", LOADERS)
+def test_an_update_that_always_fails_ends_the_job_although_the_other_one_succeeds(loader, loop, bad_turn):
+    def train(manager):
+        turns = Turns(manager)
+        for batch in loop(manager, LOADERS[loader](manager)):
+            turns.fails_at = turns.num_updates + bad_turn if batch == 4 else None
+            turns.update(0, batch)
+            turns.update(1, batch)
+
+    with pytest.raises(StepFailed, match="on purpose"), ftkit.Manager(alone=True) as manager:
+        train(manager)
+
+
+def test_failures_that_a_repeat_cures_do_not_add_up():
+    with ftkit.Manager(alone=True, max_retries=2) as manager:
+        turns = Turns(manager)
+        for batch in by_epochs(manager, LOADERS["ftkit"](manager)):
+            turns.fails_at = turns.num_updates // 4 * 4
+            turns.update(0, batch)
+            turns.update(1, batch)
+    assert (turns.sums(), turns.num_updates) == ([42, 42], 48)
