@@ -21,7 +21,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
-from torch.nn.modules.module import register_module_forward_hook
+from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from tests.generated.spec import Fault, Spec
@@ -102,6 +102,14 @@ class Oracle(Host):
         self._planned_rate = None
         self._batches_before = 0
         register_optimizer_step_pre_hook(self._impose_rate)
+        register_module_forward_pre_hook(self._swap_batch)
+
+    def _swap_batch(self, module: torch.nn.Module, _: tuple) -> tuple | None:
+        """Give the second turn a survivor's batch, if the job has lost a replica after the first turn."""
+        rows = self.order["second_turns"].get(str(self._step))
+        if rows and module is self.script.get("net") and self.update and "weights" not in self.update:
+            return self.script["features"][rows], self.script["labels"][rows]
+        return None
 
     def _weigh(self, gradient: torch.Tensor) -> torch.Tensor:
         return gradient * self._factor
@@ -195,6 +203,7 @@ class Replica(Host):
 
     def _on_commit(self) -> None:
         if "weights" not in self.update:  # The second optimizer's turn follows.
+            self.update["first_members"] = self._manager.members()
             return
         self.forget_batches()
         if not self._manager.is_participating():

@@ -12,7 +12,7 @@ import json
 import math
 import re
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import cycle, groupby, pairwise
 from pathlib import Path
 
@@ -54,6 +54,8 @@ class Step:
     """The seed with which each rank's process has started. It identifies the process."""
     fillers: list[list[bool]]
     """Which micro-batches have got no gradient, because the rank had run out of lanes."""
+    second_turn: Step | None = None
+    """The second optimizer's step, if a replica has taken part only in the first one's."""
 
 
 def judge(spec: Spec, folder: Path, etcd: str, source: str | None = None) -> Verdict:
@@ -120,6 +122,8 @@ def _check_drift(job: Job) -> None:
 def _compare(job: Job, folder: Path) -> None:
     spec, steps = job.spec, _committed(job)
     is_whole = all(len(step.batches) == spec.world and not any(map(any, step.fillers)) for step in steps)
+    seconds = {n: _ranks_of(spec, step.second_turn) for n, step in enumerate(steps) if step.second_turn}
+    is_whole &= not seconds
     _check_samples(spec, steps, is_whole=is_whole)
     replays = not (is_whole and _has_fixed_order(spec))
     # In a longer epoch, a schedule waits at the end of its plan. No script for torchrun does that.
@@ -128,7 +132,7 @@ def _compare(job: Job, folder: Path) -> None:
     rates = [next(iter(step.commits.values()))["rate"] for step in steps] if is_longer else []
     with Torchrun(spec, folder, render.original(spec, replays=replays)) as oracle:
         (folder / "batches.json").write_text(json.dumps(_replay(spec, steps)))
-        oracle.run(steps[0].seeds[0], rates, _factors(spec, steps))
+        oracle.run(steps[0].seeds[0], rates, _factors(spec, steps), seconds)
     updates = [process.notes("update") for process in oracle.processes]
     _check_steps(spec, steps, updates)
     if is_longer:
@@ -167,28 +171,38 @@ def _committed(job: Job) -> list[Step]:
             (note for note in commits if note["step"] == number), key=lambda n: n["time"], default=None
         )
         _require(last, f"steps: no replica has committed step {number}")
-        latest = {
-            (f"trainer-{process.order['replica']}", process.order["rank"]): (vote, process)
-            for vote, process in votes
-            if vote["version"] == last["version"] and vote["time"] < last["time"]
-        }
-        places = [(member, rank) for member in last["members"] for rank in range(spec.ranks)]
-        _require(latest.keys() >= set(places), f"steps: not all members have voted in step {number}")
-        ranks = [latest[place] for place in places]
-        epochs = {vote["epoch"] for vote, _ in ranks}
-        _require(len(epochs) == 1, f"epochs: the ranks of step {number} are in the epochs {epochs}")
-        own = {
-            place: note
-            for place, (vote, process) in enumerate(ranks)
-            for note in process.notes("commit")
-            if note["step"] == number and note["time"] > vote["time"]
-        }
-        epoch = {"trainer": number // spec.steps_per_epoch}.get(spec.front, epochs.pop())
-        epoch = number if spec.loader == "none" else epoch
-        seeds = [process.order["seed"] for _, process in ranks]
-        fillers = [vote["fillers"] for vote, _ in ranks]
-        steps.append(Step(epoch, [vote["batches"] for vote, _ in ranks], own, seeds, fillers))
+        step = _step_of(spec, last, votes)
+        if (members := last.get("first_members", last["members"])) != last["members"]:
+            first = last | {"members": members, "version": last["version"] - 1}
+            step = replace(_step_of(spec, first, votes), second_turn=step)
+        steps.append(step)
     return steps
+
+
+def _step_of(spec: Spec, last: dict, votes: list[tuple[dict, Process]]) -> Step:
+    """Return the step whose last commit is noted in `last`."""
+    number = last["step"]
+    latest = {
+        (f"trainer-{process.order['replica']}", process.order["rank"]): (vote, process)
+        for vote, process in votes
+        if vote["version"] == last["version"] and vote["time"] < last["time"]
+    }
+    places = [(member, rank) for member in last["members"] for rank in range(spec.ranks)]
+    _require(latest.keys() >= set(places), f"steps: not all members have voted in step {number}")
+    ranks = [latest[place] for place in places]
+    epochs = {vote["epoch"] for vote, _ in ranks}
+    _require(len(epochs) == 1, f"epochs: the ranks of step {number} are in the epochs {epochs}")
+    own = {
+        place: note
+        for place, (vote, process) in enumerate(ranks)
+        for note in process.notes("commit")
+        if note["step"] == number and note["time"] > vote["time"]
+    }
+    epoch = {"trainer": number // spec.steps_per_epoch}.get(spec.front, epochs.pop())
+    epoch = number if spec.loader == "none" else epoch
+    seeds = [process.order["seed"] for _, process in ranks]
+    fillers = [vote["fillers"] for vote, _ in ranks]
+    return Step(epoch, [vote["batches"] for vote, _ in ranks], own, seeds, fillers)
 
 
 def _distinct(items: list) -> list:
@@ -286,9 +300,10 @@ def _close(found: object, expected: object) -> bool:
 
 def _check_steps(spec: Spec, steps: list[Step], updates: list[list[dict]]) -> None:
     for number, (step, *ranks) in enumerate(zip(steps, *updates, strict=False)):
-        batches = [rank["batches"] for rank in ranks]
+        batches, last = _ranks_of(spec, step), [rank["batches"] for rank in ranks]
         _require(
-            _ranks_of(spec, step) == batches, f"batches: step {number} has {step.batches}, not {batches}"
+            _ranks_of(spec, step.second_turn or step) == last,
+            f"batches: step {number} has {step.batches}, not {last}",
         )
         for place, commit in step.commits.items():
             own = step.batches[place]

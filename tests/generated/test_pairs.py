@@ -25,6 +25,10 @@ ROWS = {
     "a-preemption-between-two-turns": Spec(
         second_optimizer="turns", checkpoint_every=100, faults=(Fault("preemption", 5, delay=8),)
     ),
+    "a-kill-between-two-turns": Spec(second_optimizer="turns", faults=(Fault("kill", 1, delay=11),)),
+    "our-loader-and-a-failed-first-turn": Spec(
+        loader="ftkit", second_optimizer="turns", faults=(Fault("error", 3),)
+    ),
     "lanes-with-an-idle-rank-and-two-turns": Spec(
         loader="lanes", samples=56, second_optimizer="turns", faults=(Fault("kill", 2),)
     ),
