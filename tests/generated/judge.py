@@ -254,7 +254,7 @@ def _check_samples(spec: Spec, steps: list[Step], *, is_whole: bool) -> None:
         if is_whole or spec.has_fixed_epochs:
             length = len(found)
             _require(length == spec.steps_per_epoch, f"epochs: epoch {epoch} has {length} steps")
-        passes.append([rows for step in found for rows in _distinct([*_dealt(step)])])
+        passes.append([rows for step in found for rows in _distinct([*_dealt(spec, step)])])
     size = spec.batches * spec.world
     continues = (spec.has_fixed_epochs or spec.loader == "ftkit") and not is_whole
     if continues:  # The next epoch continues the pass over the data.
@@ -282,8 +282,11 @@ def _check_samples(spec: Spec, steps: list[Step], *, is_whole: bool) -> None:
     return None
 
 
-def _dealt(step: Step):
+def _dealt(spec: Spec, step: Step):
     """Yield the batches of a step in the order in which they were dealt out."""
+    if spec.loader == "ftkit":  # Each rank takes all its batches at once.
+        yield from (rows for rank in step.batches for rows in rank)
+        return
     for micro in range(max(map(len, step.batches))):
         for rank, fillers in zip(step.batches, step.fillers, strict=True):
             if micro < len(rank) and not fillers[micro]:

@@ -265,10 +265,9 @@ def objections(spec: Spec) -> list[str]:
         "Trainer validates with each rank's own buffers": spec.front == "trainer"
         and spec.buffers == "batchnorm"
         and validates,
-        "manual optimization validates with each rank's own buffers": spec.front == "lightning"
+        "DDP shares no buffers under manual optimization": spec.front == "lightning"
         and spec.second_optimizer != "none"
-        and spec.buffers == "batchnorm"
-        and validates,
+        and (spec.buffers == "counter" or (spec.buffers == "batchnorm" and validates)),
         "FSDP2's ranks need one seed, and would draw the same batches": spec.shards
         and (spec.loader, spec.seeding) == ("none", "none"),
         "DDP's ranks would round differently": spec.optimizer == "rounding"
