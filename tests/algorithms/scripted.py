@@ -50,6 +50,7 @@ class ScriptedManager:
         self.around_load = self.state.around_load.append
         self._loops = SimpleNamespace(
             script=Script(),
+            data_savepoints=[],
             next_batch=lambda source: source.draw(None),
             warn=logging.getLogger(__name__).warning,
         )
