@@ -88,6 +88,8 @@ class Script:
         """The one among them whose body is running on an example."""
         self._cut_short: set[str] = set()
         """The data loops that were ended because their epoch is stale."""
+        self._last_ended = ""
+        """The data loop whose last batch this script has committed most recently."""
         self._undo = Undo.NEVER
         self.is_tail_saved = self.has_broken_out = False
         """Whether the script has saved a checkpoint in this tail, and has broken out of a data loop."""
@@ -233,6 +235,14 @@ class Script:
         if "epochs" in self._running:
             self.stage = Stage.TAIL
             self._ended.add(name)
+            self._last_ended = name
+
+    def undo_batch(self) -> None:
+        """Record that the updates of the running batch are undone. It may have been its loop's last one."""
+        self.keep()
+        if self.stage is Stage.TAIL and not self.has_tail_mark:
+            self.stage = Stage.DATA
+            self._ended.discard(self._last_ended)
 
     def end_data(self, name: str, *, is_rehearsal: bool) -> list[Do]:
         """Leave the data loop `name`, whose latest batch was taken back if necessary.

@@ -426,7 +426,7 @@ class Loops(Feature):
         """Undo a failed step, and any updates that were committed for the same batch."""
         if self.backup is not None and self.backup.before is not None and self.backup.is_partial:
             self.backup.before.restore()
-            self.script.keep()
+            self.script.undo_batch()
         self._carry_out(self.script.take_back())
         self._hold_schedulers(is_batch_over=False)
 

@@ -1,10 +1,13 @@
 """If one of a batch's updates fails, the others are undone, and each kind of loader repeats the batch."""
 
+from contextlib import suppress
+
 import pytest
 import torch
 
 import ftkit
 from ftkit.errors import StepFailed
+from tests.data.jobs import Crash
 
 SAMPLES = torch.arange(1.0, 7.0)[:, None]
 LOADERS = {
@@ -131,3 +134,18 @@ def test_failures_that_a_repeat_cures_do_not_add_up():
             turns.update(0, batch)
             turns.update(1, batch)
     assert (turns.sums(), turns.num_updates) == ([42, 42], 48)
+
+
+@pytest.mark.parametrize("loader", LOADERS)
+def test_a_state_from_an_undone_last_batch_does_not_end_the_epoch(loader, tmp_path):
+    """A joiner can receive this state too."""
+    for fails_at in (11, None):
+        with suppress(Crash), ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
+            turns = Turns(manager, fails_at)
+            for batch in by_epochs(manager, LOADERS[loader](manager)):
+                turns.update(0, batch)
+                turns.update(1, batch)
+                if turns.num_updates - 1 == fails_at:
+                    assert manager.save_checkpoint()
+                    raise Crash
+    assert (turns.sums(), turns.num_updates) == ([42, 42], 14)
