@@ -58,7 +58,6 @@ docs/concepts
 docs/joining
 docs/benchmarks
 docs/glossary
-ARCHITECTURE
 ```
 ```{toctree}
 :caption: Reference
@@ -71,14 +70,29 @@ docs/api
 docs/upgrading
 SECURITY
 CHANGELOG
+```
+```{toctree}
+:caption: Development
+:hidden:
 CONTRIBUTING
+ARCHITECTURE
+docs/internals/step
+docs/internals/membership
+docs/internals/state
+docs/internals/data
+docs/internals/script
+docs/internals/launchers
+docs/internals/invariants
+docs/internals/keys
+docs/internals/threads
+docs/internals/process
 ```
 """
 
 project = "ftkit"
 copyright = "The ftkit developers"
 root_doc = "README"
-include_patterns = ["*.md", "docs/*.md", "docs/*.rst"]
+include_patterns = ["*.md", "docs/*.md", "docs/internals/*.md", "docs/*.rst"]
 exclude_patterns = [".*", "build", "dist", "ftkit-demo*"]
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinxcontrib.mermaid"]

@@ -135,8 +135,18 @@ def test_the_reference_lists_every_event_kind():
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
-def test_the_readme_links_to_each_page(path):
-    assert path == README or f"({path.relative_to(ROOT).as_posix()})" in README.read_text(encoding="utf-8")
+def test_an_index_links_to_each_page(path):
+    index = ROOT / "ARCHITECTURE.md" if path.parent.name == "internals" else README
+    assert path == README or f"({path.relative_to(ROOT).as_posix()})" in index.read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize(
+    "path", [ROOT / "ARCHITECTURE.md", *sorted(ROOT.glob("docs/internals/*.md"))], ids=lambda p: p.name
+)
+def test_source_files_that_are_named_exist(path):
+    """A map that names a moved file misleads the newcomer who needs it."""
+    for name in re.findall(r"`(\w[\w/]*(?:\.py|/\w+/))`", path.read_text(encoding="utf-8")):
+        assert (ROOT / "ftkit" / name).exists() or (ROOT / name).exists(), f"{path.name} names {name}"
 
 
 def test_the_table_has_a_line_for_every_setting():

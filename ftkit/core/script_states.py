@@ -1,6 +1,6 @@
 """Name the states of a script within an epoch, and list all transitions between them.
 
-`Script` owns the state, and changes it only through `State.after`. ARCHITECTURE.md has the diagram.
+`Script` owns the state, and changes it only through `State.after`. docs/internals/script.md has a diagram.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ matches the job.
 
 An incarnation is one run of a replica group between restarts. A ticket is a request to join the next quorum.
 A proof of death is the `departed/` key that confirms that an incarnation has exited. The invariants (I3, I8
-and so on) are listed in ARCHITECTURE.md.
+and so on) are listed in docs/internals/invariants.md.
 
 A trainer cannot renew its lease reliably, because it may hold the GIL for half a minute, fork data loader
 workers, or crash. etcd receives only keep-alives, periodic metrics and membership changes, so its load does

@@ -28,7 +28,7 @@ def test_each_part_of_an_epoch_takes_effect_once(is_fresh):
 
 
 def test_the_diagram_shows_each_state_and_only_transitions_of_the_table():
-    page = (Path(__file__).parents[2] / "ARCHITECTURE.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/internals/script.md").read_text(encoding="utf-8")
     diagram = page.partition("## The script's loop")[2].split("```")[1]
     arrows = {(State[a], State[b]) for a, b in re.findall(r"(\w+) --> (\w+)", diagram)}
     assert {before for before, _ in arrows} == set(State)
