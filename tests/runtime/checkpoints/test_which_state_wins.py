@@ -42,11 +42,11 @@ CLAIMS = {
             "sharded_local_training_resumes_with_another_number_of_ranks",
             "an_edit_applies_as_it_does_when_plain_torch_loads_the_numbers",
         ],
-        "The newer of the running job's state and `checkpoint_dir` wins": [
+        "the running replicas, unless `checkpoint_dir` has a newer one": [
             "a_replica_that_restarts_into_a_running_job_does_not_use_storage",
             "an_older_live_state_yields_to_a_newer_checkpoint",
         ],
-        "wins only if no live replica has trained, and its step is later": [
+        "used only if no live replica has trained, and its step is later": [
             "a_running_job_wins_over_a_later_checkpoint_of_the_script",
             "the_scripts_checkpoint_wins_only_with_a_later_step",
             "the_latest_checkpoint_that_any_starting_replica_has_loaded_wins",
@@ -60,8 +60,8 @@ CLAIMS = {
         ],
         "trains two more epochs": ["a_finished_job_ends_at_once_or_continues_to_a_higher_total"],
         "also set a [new run ID]": ["a_replica_started_after_the_end_exits_and_a_new_run_trains"],
-        "it runs that code again": ["a_job_that_is_preempted_in_each_tail_ends_like_plain_torch"],
-        "A script for Fabric or Accelerate skips the rest of it, unless": [
+        "job runs that code again": ["a_job_that_is_preempted_in_each_tail_ends_like_plain_torch"],
+        "Under Fabric and Accelerate, it does so only if": [
             "a_frameworks_script_skips_the_rest_of_a_tail_outside_of_a_validation",
             "a_job_that_is_preempted_in_each_tail_ends_like_plain_torch",
         ],
@@ -99,7 +99,7 @@ CLAIMS = {
         "The directory belongs to another job": [
             "a_second_job_in_the_directory_is_refused_and_the_first_continues",
         ],
-        "Checkpoints appear that the running state does not descend from": [
+        "Checkpoints of another training appear": [
             "checkpoints_that_arrive_after_the_start_stop_the_saving_and_are_kept",
         ],
         "a restarted job resumes from the newest of them": [
@@ -132,14 +132,14 @@ CLAIMS = {
         ],
     },
     "porting.md": {
-        "ftkit updates `best` in place": ["a_running_job_wins_over_a_later_checkpoint_of_the_script"],
-        "pass the position as `manager.steps(n, start=step)`": [
+        "into the same dict": ["a_running_job_wins_over_a_later_checkpoint_of_the_script"],
+        "`manager.steps(n, start=step)` | The one with the later step is used": [
             "the_scripts_checkpoint_wins_only_with_a_later_step",
         ],
-        "`current_step()` starts at 0, so `checkpoint_dir` wins": [
+        "`manager.epochs(n, start=epoch)` | ftkit's checkpoint is used": [
             "a_first_epoch_applies_only_until_the_job_has_a_checkpoint",
         ],
-        "A resume returns `best` to the checkpoint's value": [
+        "The dict `best` now has the older score": [
             "a_best_score_agrees_with_its_file_only_after_save_checkpoint",
         ],
         "runs epochs 3 and 4": ["a_second_loop_continues_the_count"],
