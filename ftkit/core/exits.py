@@ -70,6 +70,8 @@ _HARDWARE_TEXT = re.compile(
     r"|NCCL communicator was aborted|\bECC error|Error \[CUDA\]|No CUDA GPUs are|no NVIDIA driver",
     re.IGNORECASE,
 )
+_BUG_TEXT = re.compile(r"device-side assert triggered|invalid device ordinal|no kernel image is available")
+"""The errors of CUDA that mean an index out of range, a wrong device number, or a build for another GPU."""
 _PEER_TEXT = re.compile(
     r"gloo/transport/|Gloo connectFullMesh failed|Connection closed by peer|a rank of this group has stopped"
 )
@@ -86,6 +88,8 @@ def kind_of_exception(class_name: str, message: str) -> Kind:
         return Kind.SICK
     if _OUTSIDE_CLASS.fullmatch(name):
         return Kind.OUTSIDE
+    if _BUG_TEXT.search(message):
+        return Kind.SCRIPT
     if _HARDWARE_CLASS.fullmatch(name) or _HARDWARE_TEXT.search(message):
         return Kind.HARDWARE
     return Kind.OUTSIDE if _PEER_TEXT.search(message) else Kind.SCRIPT

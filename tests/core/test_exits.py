@@ -18,6 +18,13 @@ from ftkit.core.model import Departed
         ("torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2 GiB", Kind.SCRIPT),
         ("ftkit.errors.ConfigError: NCCL needs a GPU", Kind.SCRIPT),
         ("GroupErrorRate: too high", Kind.SCRIPT),
+        ("torch.AcceleratorError: CUDA error: device-side assert triggered", Kind.SCRIPT),
+        ("RuntimeError: CUDA error: invalid device ordinal", Kind.SCRIPT),
+        ("RuntimeError: CUDA error: no kernel image is available for execution on the device", Kind.SCRIPT),
+        (
+            "RuntimeError: CUDA error: unknown\nCompile with it to enable device-side assertions",
+            Kind.HARDWARE,
+        ),
         ("torch.AcceleratorError: unspecified launch failure", Kind.HARDWARE),
         ("torch.distributed.DistBackendError: timeout", Kind.HARDWARE),
         ("RuntimeError: CUDA error: uncorrectable ECC error encountered", Kind.HARDWARE),
