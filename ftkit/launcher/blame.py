@@ -6,6 +6,7 @@ named only if its rank has failed first, and no rank of another node has failed 
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -17,9 +18,12 @@ from ftkit.core.exits import Failure, Kind, kind_of_exception
 from ftkit.errors import SICK_EXIT
 from ftkit.keeper.processes import describe_code
 from ftkit.launcher.outcome import NO_RESTART, StartOutcome, Symptom
+from ftkit.launcher.tracebacks import WATCHDOG
 
 _NEVER_A_VICTIM = (*NO_RESTART, -signal.SIGKILL)
 """The exit statuses that another rank's failure does not cause."""
+_OF_A_WAITING_RANK = re.compile(r"collective operation timeout|remote process exited")
+"""The errors of NCCL that a healthy rank gets if another rank or a link fails."""
 
 
 class Blame(NamedTuple):
@@ -35,6 +39,11 @@ class Blame(NamedTuple):
     symptom: Symptom | None = None
 
     @property
+    def is_abort(self) -> bool:
+        """Whether the ranks have died of SIGABRT, as after a failure of the script's own NCCL group."""
+        return self.symptom is not None and self.symptom.status == -signal.SIGABRT
+
+    @property
     def accused(self) -> int | None:
         """The node against which this failure counts.
 
@@ -46,8 +55,9 @@ class Blame(NamedTuple):
 
 def symptom_of(host: str, rank: int, status: int, traceback: Sequence[str]) -> dict[str, Symptom]:
     """Describe a rank's failure by its exit status and the last traceback in its output."""
+    is_watchdog = status == -signal.SIGABRT and WATCHDOG in traceback
     # With code 76, a traceback belongs to an earlier exception that the script has caught.
-    if status < 0 or status == SICK_EXIT or not traceback:
+    if (status < 0 and not is_watchdog) or status == SICK_EXIT or not traceback:
         return {str(status): Symptom(Failure(Kind.CRASH, host, rank), status, rank, rank)}
     name, _, message = traceback[-1].partition(":")
     failure = Failure(kind_of_exception(name, message), host, rank, error=name.rpartition(".")[2])
@@ -97,6 +107,10 @@ def find_blame(outcome: StartOutcome, nproc: int) -> Blame:
     failure = reported if is_first(symptom) and reported.error else symptom.failure
     how = f"failed ({describe_code(symptom.status)})" if symptom.status else "was suspended"
     cause = f"rank {symptom.failure.rank} {how}"
-    if is_local(symptom) and failure.kind is not Kind.OUTSIDE:
+    if (
+        is_local(symptom)
+        and failure.kind is not Kind.OUTSIDE
+        and not _OF_A_WAITING_RANK.search(symptom.error)
+    ):
         return Blame(failure, key, cause, symptom.low // nproc, symptom)
     return Blame(replace(failure, host="", rank=None), key, cause, None, symptom)

@@ -31,6 +31,11 @@ FORGIVEN_AFTER_S = 1800.0
 """How long a group must train until earlier failures no longer count against a host."""
 JITTER = 0.25
 """The random variation of a restart's delay, so that groups that failed together do not restart together."""
+DECLINED = (
+    "its restart has exited with 0 without joining the job, so it has not resumed the training. Check "
+    "whether the script refuses to run beside the files of its earlier start"
+)
+"""Why a group ends although no rank has failed. Code 0 would claim that the training has finished."""
 
 
 class Host(NamedTuple):
@@ -113,6 +118,9 @@ class Review:
             before = replace(before, restarts=0)
         accused = "" if self._blame.accused is None else self._hosts[self._blame.accused].id
         strikes = before.strikes if accused == before.accused else 0
+        # The keeper sees only a crash if the script's error has ended a thread of C++.
+        is_abort = self._blame.is_abort and self._blame.failure.kind.blames_script
+        is_repeat = is_abort and before.restarts > 0 and self._blame.key == before.key
         return replace(
             before,
             starts=before.starts + 1,
@@ -120,7 +128,7 @@ class Review:
             restarts=before.restarts + 1,
             short_runs=1 if self._outcome.ran_s >= self._spec.healthy_after_s else before.short_runs + 1,
             # The keeper also counts the starts of earlier commands, after which the script may have changed.
-            repeats=min(view.repeats, before.starts),
+            repeats=before.repeats + 1 if is_repeat else min(view.repeats, before.starts),
             key=self._blame.key,
             accused=accused,
             strikes=strikes + 1 if accused else 0,
@@ -129,6 +137,8 @@ class Review:
     def decide(self, uniform: float, *, is_stopped: bool) -> Decision:
         """Return the decision. `uniform` is a random number. A node that `is_stopped` must exit."""
         code, why = self._verdict(is_stopped)
+        if code == 0 and self._before.joined and not (self._outcome.view.joined or is_stopped):
+            return Decision(self._history, DECLINED, FINAL_EXIT)
         if code == 0 or (code == FINAL_EXIT and self._outcome.view.unsaved):
             return Decision(self._history, why, code)
         if is_stopped:
@@ -276,7 +286,8 @@ class Review:
             nodes += self._newcomers()
         # A hang or a bad link shows on several nodes, and so does a directory that one host cannot see.
         may_be_mount = view.joined and self._blame.failure.error == ConfigError.__name__
-        is_hidden = kind in (Kind.HANG, Kind.HARDWARE, Kind.OUTSIDE) or may_be_mount
+        may_be_link = kind is Kind.CRASH and self._blame.is_abort
+        is_hidden = kind in (Kind.HANG, Kind.HARDWARE, Kind.OUTSIDE) or may_be_mount or may_be_link
         if is_hidden and (self._blame.node is None or kind is Kind.HARDWARE):
             nodes += sorted({*range(len(self._hosts))} - {replacement.node for replacement in replacements})
         return [

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
 from ftkit.launcher.messages import Exit
 from ftkit.launcher.outcome import StartOutcome, shell_code
+from ftkit.launcher.restarts import DECLINED
 from ftkit.launcher.status import StatusTracker
 
 _LATE = "training has finished, but the rest of the script has failed"
@@ -67,6 +68,8 @@ class Summary:
                 self._has_result = False
         elif not outcome.status and group.was_in_quorum and not outcome.view.asked:
             self._has_result |= self._unsaved_by in ("", name)
+        if self._has_result or self._late:  # The training has finished, so nobody has to resume it.
+            self.exits |= {name: Exit(0, end.why) for name, end in self.exits.items() if end.why == DECLINED}
 
     @property
     def late_failure(self) -> tuple[str, StartOutcome] | None:
@@ -125,8 +128,9 @@ class Summary:
             return 0, []
         if absent := [name for name, group in self._status.groups.items() if not group.view.joined]:
             lines = [f"{name}: its script exited without joining job {self._job}" for name in absent]
+            ever = "" if any(self.exits[name].why == DECLINED for name in absent) else "ever "
             return 0, [
                 *lines,
-                f"{len(absent)} of {num} replica groups exited without ever joining job {self._job}",
+                f"{len(absent)} of {num} replica groups exited without {ever}joining job {self._job}",
             ]
         return 0, [f"{f'all {num} replica groups' if num > 1 else 'the replica group'} ended well"]

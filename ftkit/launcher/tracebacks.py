@@ -9,6 +9,9 @@ _HEADER = "Traceback (most recent call last):"
 _RANK = re.compile(r"^\[rank\d+\]: ")
 """The prefix that `torch.distributed` gives each line of a traceback."""
 _MOST_LINES = 60
+WATCHDOG = "NCCL's watchdog has aborted the process:"
+"""The first of `lines` if the last exception is that of torch's watchdog thread, which has no traceback."""
+_WATCHDOG_ERROR = re.compile(r"watchdog thread terminated with exception: (.*)")
 
 
 class LastTraceback:
@@ -24,6 +27,8 @@ class LastTraceback:
         line = _RANK.sub("", line.rstrip())
         if line.endswith(_HEADER):  # A progress bar may precede it.
             self._open = deque(maxlen=_MOST_LINES)
+        elif found := _WATCHDOG_ERROR.search(line):
+            self.lines = (WATCHDOG, f"DistBackendError: {found[1]}")
         elif self._open is not None and line:
             self._open.append(line)
             if not line.startswith(" "):

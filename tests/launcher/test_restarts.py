@@ -13,9 +13,10 @@ from hypothesis import strategies as st
 from ftkit.core.exits import Failure, Kind
 from ftkit.launcher.blame import find_blame, symptom_of
 from ftkit.launcher.outcome import KeeperView, StartOutcome
-from ftkit.launcher.restarts import FORGIVEN_AFTER_S, History, Replacement, restart_delay
+from ftkit.launcher.restarts import FORGIVEN_AFTER_S, History, Host, Replacement, Review, restart_delay
 from ftkit.launcher.spec import LaunchSpec
-from tests.launcher.group import RUN, Group
+from ftkit.launcher.tracebacks import LastTraceback
+from tests.launcher.group import RUN, Group, trained_to
 from tests.launcher.histories import BUG, CASES, DEVICE, EXITS, MOST_STARTS, VICTIM
 
 KILLED = [(0, -9, ())]
@@ -200,3 +201,48 @@ def test_a_spare_replica_may_wait_for_as_long_as_its_peers_train(was_spare, code
             [(0, 1, ("ftkit.errors.QuorumTimeout: none",))], 3600, 0, trained=False, was_spare=was_spare
         )
     assert group.codes() == [code]
+
+
+@pytest.mark.parametrize("policy", [{}, RUN])
+@pytest.mark.parametrize("size", [1, 2])
+@pytest.mark.parametrize(("first", "second", "code"), [(8, None, 2), (8, 20, 0), (None, None, 0)])
+def test_a_restart_that_declines_to_resume_the_training_is_no_success(policy, size, first, second, code):
+    group = Group(size, 2 // size, **policy).run(EXITS["all killed"], step=first)
+    assert group.run(EXITS["success"], step=second).codes() == [code] * size
+
+
+def aborts(error, nodes):
+    """Return the decisions about four starts in which the ranks of these nodes die of SIGABRT."""
+    output = LastTraceback()
+    if error:
+        output.read(
+            f"  what():  [PG ID 0 Rank 1] Process group watchdog thread terminated with exception: {error}"
+        )
+    view = trained_to(5, failure=Failure(Kind.CRASH, rank=nodes[0]))
+    outcome = StartOutcome(status=-6, failed=True, view=view, has_spare=True)
+    for node in nodes:
+        outcome = outcome.merge(StartOutcome(symptoms=symptom_of("", node, -6, output.lines)))
+    spec = LaunchSpec(argv=("true",), num_groups=1, nodes=2, **RUN)
+    hosts = [Host("a", "a", True), Host("b", "b", True)]
+    history = History()
+    for _ in range(4):
+        decision = Review(spec, history, outcome, find_blame(outcome, 1), hosts).decide(0.5, is_stopped=False)
+        history = decision.history
+        yield decision
+
+
+TIMEOUT = "[Rank 1] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=9)"
+
+
+@pytest.mark.parametrize(("error", "nodes"), [("", [0, 1]), (TIMEOUT, [0, 1]), (TIMEOUT, [1])])
+def test_after_aborts_of_nccl_the_hosts_change_places_with_the_spare_in_turn(error, nodes):
+    """The first rank that times out has only waited for the broken one, so its host is not retired."""
+    decisions = [*aborts(error, nodes)]
+    assert [one.steps_aside for one in decisions] == [None, None, 0, 1]
+    assert {one.retired for one in decisions} == {None}
+
+
+def test_the_watchdogs_message_tells_a_broken_device_from_a_bug():
+    assert [*aborts("CUDA error: uncorrectable ECC error encountered", [1])][2].retired == 1
+    decisions = aborts("CUDA error: device-side assert triggered", [0, 1])
+    assert [(one.code, one.steps_aside) for one in decisions] == [(None, None)] * 3 + [(2, None)]

@@ -4,6 +4,9 @@ import signal
 
 import pytest
 
+from ftkit.launcher.messages import Exit
+from ftkit.launcher.outcome import StartOutcome
+from ftkit.launcher.restarts import DECLINED
 from ftkit.launcher.status import StatusTracker
 from ftkit.launcher.summary import Summary
 from tests.launcher.group import ONCE, Group, trained_to
@@ -21,3 +24,19 @@ def test_a_failure_after_the_training_counts_while_the_launcher_stops(status, is
     summary.start_ended("a", start.outcome)
     assert start.outcome.stopped
     assert (summary.late_failure is not None) == is_failure
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+@pytest.mark.parametrize(("asked", "code"), [(False, 0), (True, 2)])
+def test_a_restart_need_not_resume_a_training_that_another_group_finishes(order, asked, code):
+    status = StatusTracker("job", "ab", 0.0)
+    status.groups["b"].was_in_quorum = True
+    summary = Summary("job", status, [])
+    ends = {
+        "a": (Exit(2, DECLINED), StartOutcome()),
+        "b": (Exit(0, ""), StartOutcome(view=trained_to(9, asked=asked))),
+    }
+    for name in order:
+        summary.exits[name], outcome = ends[name]
+        summary.start_ended(name, outcome)
+    assert (summary.of_launch()[0], summary.of_run()[0]) == (code, code)
