@@ -55,7 +55,7 @@ examples:
     ftkit launch --groups 2 --log-dir logs -- train.py
 
 exit code: 0 if all groups succeeded, otherwise the code of the first group that failed (128 + n for
-signal n). A launched shell script should `exec` its last command, so that SIGTERM reaches it.
+signal n).
 """
 
 STANDBY_DELAY_S = 0.05

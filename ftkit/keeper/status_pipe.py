@@ -93,6 +93,12 @@ class Alone(msgspec.Struct, frozen=True, tag="alone"):
     group: str
 
 
+class Trainer(msgspec.Struct, frozen=True, tag="trainer"):
+    """A rank's own message that it has a manager. The launcher may know only a wrapper of this process."""
+
+    pid: int
+
+
 class Raised(msgspec.Struct, frozen=True, tag="raised"):
     """A rank's own message that an exception has ended its script, so that it should exit with `code`."""
 
@@ -120,7 +126,7 @@ class EtcdProbe(msgspec.Struct, frozen=True, tag="etcd"):
 
 
 KeeperMessage: TypeAlias = Waiting | QuorumFormed | Training | Position | Exiting | Saved | Alone
-StatusMessage: TypeAlias = KeeperMessage | EtcdProbe | Raised
+StatusMessage: TypeAlias = KeeperMessage | EtcdProbe | Trainer | Raised
 
 
 class StatusWriter:

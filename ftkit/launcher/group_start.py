@@ -136,6 +136,17 @@ class GroupStart:
         cause = f"rank {rank} has raised an exception, but has not exited within {self.exit_s:g} s (timeout)"
         self._limits[rank] = now + self.exit_s, StartOutcome(status=status, cause=cause, failed=True)
 
+    def unwrap(self, rank: int, status: int, raised: int, view: KeeperView) -> int:
+        """Return the status of a rank whose wrapper has exited with `status`, which may hide a failure.
+
+        `raised` is the code of the trainer's exception. Only rank 0 waits for the keeper's last report.
+        """
+        is_unreported = rank == 0 and bool(view.incarnation) and view.stage is not Stage.AFTER
+        if status or not (raised or view.failure or is_unreported):
+            return status
+        self._emit(f"the wrapper of rank {rank} has exited with 0, although its trainer has failed")
+        return raised or 1
+
     def rank_exited(self, rank: int, status: int, traceback: Sequence[str], now: float) -> None:
         """Take the exit of a rank. `status` is negative if a signal has killed it."""
         self.alive.discard(rank)

@@ -46,17 +46,11 @@ def start_rank(
     )
 
 
-def terminate(process: subprocess.Popen[str]) -> None:
-    """Send SIGTERM to a rank, but not to its data loader workers, which it needs to finish its step."""
-    os.kill(process.pid, signal.SIGTERM)
-    os.kill(process.pid, signal.SIGCONT)  # A suspended process would not handle SIGTERM.
-
-
 def kill(process: subprocess.Popen[str] | subprocess.Popen[bytes]) -> None:
     """Send SIGKILL to the rank and to the other processes in its POSIX process group.
 
-    Call this function before `process.wait()`. The id of the process group is the rank's process id. After
-    `wait()`, the system may give that id to an unrelated process.
+    The id of the process group is the rank's process id. Once all its processes are reaped, the system
+    eventually gives that id to an unrelated process, so do not call this function much later.
     """
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
@@ -88,7 +82,7 @@ def exited(ranks: Container[int | None]) -> Iterator[int]:
 
 @contextlib.contextmanager
 def stop_signals(received: list[signal.Signals]) -> Iterator[None]:
-    """Catch SIGTERM, SIGINT and SIGHUP within the `with` block, and append the signals to `received`.
+    """Catch the signals that ask for a stop within the `with` block, and append them to `received`.
 
     Call this function on the main thread, because Python installs signal handlers only there.
     """
@@ -100,7 +94,8 @@ def stop_signals(received: list[signal.Signals]) -> Iterator[None]:
             received.append(signal.Signals(number))
             last = now
 
-    stops = [signal.SIGTERM, signal.SIGINT]
+    # Slurm's users send SIGUSR1 or SIGUSR2 before a time limit.
+    stops = [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # Under nohup, SIGHUP must not stop the ranks.
         stops.append(signal.SIGHUP)
     before = {number: signal.signal(number, note) for number in stops}

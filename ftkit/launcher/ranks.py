@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import threading
 from collections.abc import Mapping
 from typing import IO
@@ -10,6 +9,7 @@ from typing import IO
 from ftkit.launcher.node import NodeMachine, Phase
 from ftkit.launcher.output import Console, forward_output
 from ftkit.launcher.processes import NOT_STARTED, discard, start_rank, with_early_keeper
+from ftkit.launcher.rank_process import RankProcess
 from ftkit.launcher.spec import LaunchSpec, rank_environment
 from ftkit.launcher.standby import Standbys
 from ftkit.launcher.tracebacks import LastTraceback
@@ -31,7 +31,7 @@ class Ranks:
         self._console = console
         self._index = spec.replica_ids().index(machine.name)
         self._standbys = Standbys(spec)
-        self.running: dict[int, subprocess.Popen[str]] = {}
+        self.running: dict[int, RankProcess] = {}
         self._outputs: dict[int, tuple[threading.Thread, LastTraceback]] = {}
 
     def spawn(self, now: float) -> list[str]:
@@ -49,7 +49,7 @@ class Ranks:
                 messages.append(f"could not start {self._spec.argv[0]}: {error}")
                 self.machine.attempt.rank_exited(rank, NOT_STARTED, (), now)
             else:
-                self.running[rank] = process
+                self.running[rank] = RankProcess(process)
                 if process.stdout is not None:  # Otherwise the scheduler collects the output.
                     self._forward(rank, process.stdout)
         return messages
@@ -102,7 +102,7 @@ class Ranks:
     def kill(self) -> None:
         """Kill all remaining processes."""
         self._standbys.stop()
-        discard(*self.running.values())
+        discard(*(one.process for one in self.running.values()))
 
     def flush(self) -> None:
         """Wait briefly for the ranks' last output."""

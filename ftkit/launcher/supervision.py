@@ -20,8 +20,7 @@ from ftkit.cloud_notices import USUAL_S, Notices
 from ftkit.config import Settings
 from ftkit.config.deadline import Deadline, limit_deadline
 from ftkit.etcd.ports import free_port
-from ftkit.keeper.processes import is_suspended
-from ftkit.keeper.status_pipe import Raised
+from ftkit.keeper.status_pipe import Raised, Trainer
 from ftkit.launcher.guardian import Guardian
 from ftkit.launcher.health import HealthCheck
 from ftkit.launcher.leftovers import folder_prefix, warn_about_leftovers
@@ -31,7 +30,8 @@ from ftkit.launcher.node import NodeMachine, Phase
 from ftkit.launcher.outcome import StartOutcome
 from ftkit.launcher.output import Console
 from ftkit.launcher.places import Places
-from ftkit.launcher.processes import POLL_S, exited, kill, stop_signals, terminate
+from ftkit.launcher.processes import POLL_S, exited, stop_signals
+from ftkit.launcher.rank_process import RankProcess
 from ftkit.launcher.ranks import Ranks
 from ftkit.launcher.records import Records, prove_death
 from ftkit.launcher.restarts import Host
@@ -176,39 +176,55 @@ class Launcher:
         is_promised = notice_s is not None and not self._signals
         limit_deadline(self._context.pipe.path, time.monotonic() + left_s, is_promised=is_promised)
 
-    def _running(self) -> dict[int, tuple[Ranks, int]]:
-        """Return the group and the number of each rank, by its process id."""
-        return {one.pid: (group, rank) for group in self._groups for rank, one in group.running.items()}
+    def _running(self) -> list[tuple[Ranks, int, RankProcess]]:
+        return [(group, rank, one) for group in self._groups for rank, one in group.running.items()]
 
     def _reap(self) -> None:
-        running = self._running()
-        for pid in exited([*running, self._check.process.pid if self._check else None]):
-            if pid not in running:
+        by_pid = {one.process.pid: one for _, _, one in self._running()}
+        for pid in exited([*by_pid, self._check.process.pid if self._check else None]):
+            if pid in by_pid:
+                by_pid[pid].reap()
+            else:
                 self._end_check()
-                continue
-            group, rank = running[pid]
-            traceback = group.traceback(rank)
-            self._read_status()
-            kill(group.running[rank])  # Kill the processes that the rank has left behind.
-            status = group.running.pop(rank).wait()
-            if status and not group.machine.attempt.outcome.status:
-                self._summary.first_failure(group.machine.name, status, traceback)
-            group.machine.attempt.rank_exited(rank, status, traceback, time.monotonic())
-            self._status.ended(group.machine.name, time.monotonic())
+        for group, rank, one in self._running():
+            if one.has_ended():
+                self._rank_ended(group, rank)
+
+    def _rank_ended(self, group: Ranks, rank: int) -> None:
+        name = group.machine.name
+        attempt = group.machine.attempt
+        traceback = group.traceback(rank)
+        self._read_status()
+        one = group.running.pop(rank)
+        status = one.process.returncode
+        if one.is_wrapper:
+            status = attempt.unwrap(rank, status, one.raised, self._status.view(name))
+        if status and not attempt.outcome.status:
+            self._summary.first_failure(name, status, traceback)
+        attempt.rank_exited(rank, status, traceback, time.monotonic())
+        self._status.ended(name, time.monotonic())
 
     def _read_status(self) -> None:
         for message in self._context.pipe.read():
-            if not isinstance(message, Raised):
+            if isinstance(message, Raised | Trainer):
+                self._hear_rank(message)
+            else:
                 self._say(*self._status.receive(message, time.monotonic()))
-            elif found := self._running().get(message.pid):  # A rank may survive its child's exception.
-                group, rank = found
+
+    def _hear_rank(self, message: Raised | Trainer) -> None:
+        for group, rank, one in self._running():
+            if isinstance(message, Trainer):
+                one.adopt(message.pid)
+            elif message.pid == one.process.pid:  # A rank may survive its child's exception.
                 group.machine.attempt.rank_raised(rank, message.code, time.monotonic())
+            elif message.pid in one.announced:
+                one.raised = message.code
 
     def _observe(self, group: Ranks, now: float) -> None:
         machine = group.machine
         if machine.phase is Phase.RUNNING and machine.node == 0:
             machine.attempt.hear_keeper(self._status.view(machine.name), now)
-        machine.attempt.see_suspended([r for r, one in group.running.items() if is_suspended(one.pid)], now)
+        machine.attempt.see_suspended([r for r, one in group.running.items() if one.is_suspended], now)
 
     def _checking(self) -> list[NodeMachine]:
         return [group.machine for group in self._groups if group.machine.phase is Phase.CHECKING]
@@ -256,7 +272,7 @@ class Launcher:
                 if machine.attempt.outcome.stopped:  # The notice may be another node's.
                     self._tell_deadline(machine.attempt.outcome.notice_s)
                 for process in group.running.values():
-                    (terminate if effect is Action.TERMINATE else kill)(process)
+                    (process.terminate if effect is Action.TERMINATE else process.kill)()
             case Event():
                 self._records.log(effect, machine.history.directory)
             case Ended():

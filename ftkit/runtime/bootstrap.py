@@ -28,6 +28,7 @@ from ftkit.groups.store import RendezvousStore
 from ftkit.keeper.client import KeeperAddress, KeeperClient
 from ftkit.keeper.messages import AskSetup, Hello, Moved, SetupStatus, Welcome
 from ftkit.keeper.processes import pid_space
+from ftkit.keeper.status_pipe import StatusWriter, Trainer
 from ftkit.runtime.alone import LoneKeeper
 from ftkit.runtime.quorum.mailbox import Mailbox
 from ftkit.runtime.state.registry import StateRegistry, fingerprint
@@ -128,6 +129,7 @@ class Bootstrap:
         This method does not join the job; `join` does.
         """
         settings = self._settings
+        StatusWriter(*launch_pipe()).send(Trainer(os.getpid()))
         if settings.group_rank == 0:
             self.store = RendezvousStore(settings.bind, settings.advertise)
             if settings.group_world_size > 1 and settings.is_on_one_host:
