@@ -43,6 +43,7 @@ from ftkit.runtime.interfaces.adapters import AdapterInterface
 from ftkit.runtime.interfaces.loaders import LoaderInterface
 from ftkit.runtime.interfaces.wrappers import WrapperInterface
 from ftkit.runtime.private_names import check_private_names
+from ftkit.runtime.process_changes import undo_later
 from ftkit.runtime.reporting import choose_log_format
 from ftkit.runtime.state.objects import StateObject, check_objects
 from ftkit.runtime.state.registry import Load, Save, StateRegistry
@@ -826,3 +827,8 @@ def keep_group(manager: Manager) -> None:
 def train_locally(manager: Manager, allocator: object) -> Peers:
     """Switch a manager to LocalSGD or DiLoCo, and return the interface for their background thread."""
     return manager._engine.train_locally(allocator)
+
+
+def undo_at_shutdown(manager: Manager, undo: Callable[[], object]) -> None:
+    """End a change to the whole process when the manager shuts down, and in each forked child."""
+    undo_later(manager._engine.opened, undo)

@@ -36,6 +36,7 @@ LAYERS = {
     "ftkit.groups": 3,
     "ftkit.etcd": 3,
     "ftkit.keeper": 3,
+    "ftkit.runtime.process_changes": 3.9,
     "ftkit.runtime.exit_code": 4.0,
     "ftkit.runtime.feature": 4.0,
     "ftkit.runtime.telemetry": 4.0,

@@ -18,6 +18,7 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from ftkit.algorithms.torch_inside import ScheduleStep
+from ftkit.runtime.process_changes import Patch
 
 Around = Callable[[ScheduleStep], AbstractContextManager[None]]
 
@@ -30,19 +31,31 @@ def follow_schedules(modules: Sequence[nn.Module], around: Around) -> RemovableH
     This affects only schedules that have a stage in `modules`. Call `remove()` on the returned handle to undo
     it.
     """
-    _wrap_schedules()
-    handle = RemovableHandle(_followers)
+    handle = _Handle()
     _followers[handle.id] = {part for module in modules for part in module.modules()}, around
     return handle
 
 
+class _Handle(RemovableHandle):
+    """Keeps the schedules wrapped until it is removed."""
+
+    def __init__(self) -> None:
+        super().__init__(_followers)
+        self._held = ExitStack()
+        for patch in _patches():
+            patch.hold(self._held)
+
+    def remove(self) -> None:
+        super().remove()
+        self._held.close()
+
+
 @cache
-def _wrap_schedules() -> None:
+def _patches() -> list[Patch]:
     from torch.distributed.pipelining import schedules  # slow to import, and rarely needed
 
     kinds: list[Any] = [schedules.PipelineScheduleSingle, schedules.PipelineScheduleMulti]
-    for kind in kinds:
-        kind.step = _followed(kind.step)
+    return [Patch(kind, "step", _followed) for kind in kinds]
 
 
 def _followed(step: Callable[..., object]) -> Callable[..., object]:

@@ -9,7 +9,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ftkit.errors import ConfigError
-from ftkit.manager import Manager, adapter_interface, state_of
+from ftkit.manager import Manager, adapter_interface, state_of, undo_at_shutdown
 from ftkit.runtime.state.optimizer_state import calls_closure_once, nested_optimizers, parameters_of
 
 logger = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ class OptimizerCheck:
         self._named: dict[int, str] = {}
         """The class of each optimizer that has got a warning, by the job's step at that time."""
         handle = register_optimizer_step_pre_hook(self._before_update)
-        weakref.finalize(manager, handle.remove)
+        undo_at_shutdown(manager, handle.remove)
 
     def _before_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if torch.compiler.is_compiling() or optimizer in self._seen or (manager := self._manager()) is None:

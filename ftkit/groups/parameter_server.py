@@ -12,6 +12,7 @@ import hmac
 import http.client
 import json
 import logging
+import os
 import select
 import socket
 import time
@@ -88,6 +89,7 @@ class ParameterServer(ABC):
             self.__store = RendezvousStore(bind, self.__host, store_port)
             opened.pop_all()
         self.__port = self.__listener.getsockname()[1]
+        self.__pid = os.getpid()
         atexit.register(self.__close)
         TorchThread(self.__accept, "ftkit-parameter-server").start()
 
@@ -126,6 +128,8 @@ class ParameterServer(ABC):
     def shutdown(self) -> None:
         """Stop listening and abort all sessions. This also happens when the process exits."""
         atexit.unregister(self.__close)
+        if os.getpid() != self.__pid:  # A forked child shares the connections, and lacks the threads.
+            return
         self.__is_closed = True
         for sock in (self.__listener, *self.__strangers.copy()):
             net.shut_down(sock)

@@ -110,6 +110,8 @@ class StackResponder:
     A process has only one handler per signal, so the handlers cannot serve several instances.
     """
     _signals: ClassVar[set[int]] = set()
+    _threads: ClassVar[set[int]] = set()
+    """The threads to which a keeper may send a signal. The handlers are removed after the last one."""
 
     def __init__(self, rank: int, connect: Callable[[bytes], Connection]) -> None:
         """Start the thread, install the signal handlers and connect to the keeper process.
@@ -122,6 +124,7 @@ class StackResponder:
         thread = self._thread.native_id or 0
         try:
             with self._lock:
+                self._threads.add(thread)
                 self._signals.add(_stack_signal())
                 # Rank 0 is always on the keeper's node. A library written in Go uses SIGURG itself.
                 if rank > 0 and not handles_signal(signal.SIGURG):
@@ -149,17 +152,34 @@ class StackResponder:
             sock = None if responder is None else responder._sock
             faulthandler.register(number, _STDERR if sock is None else sock.fileno(), all_threads=True)
 
+    @classmethod
+    def _remove_handlers(cls) -> None:
+        while cls._signals:
+            faulthandler.unregister(cls._signals.pop())
+
+    @classmethod
+    def forget_in_child(cls) -> None:
+        """Remove the handlers in a forked child, where they would write to an unrelated descriptor."""
+        cls._lock, cls._newest, cls._threads = threading.Lock(), None, set()
+        cls._remove_handlers()
+
     def _run(self) -> None:
         self._connected.wait()
-        if self._sock is None:
-            return
         with contextlib.suppress(OSError):
-            while self._sock.recv(4096):
+            while self._sock is not None and self._sock.recv(4096):
                 self._sock.sendall(own_stacks().encode(errors="replace") + _END)
         with self._lock:
+            signal.pthread_sigmask(signal.SIG_BLOCK, self._signals)  # A late signal must not end the process.
+            self._threads.discard(threading.get_native_id())
             if self._newest is self:  # The descriptor is about to be closed, and may be reused.
                 self._receive_signals(None)
-        self._sock.close()
+            if not self._threads:
+                self._remove_handlers()
+        if self._sock is not None:
+            self._sock.close()
+
+
+os.register_at_fork(after_in_child=StackResponder.forget_in_child)
 
 
 class _Answer:

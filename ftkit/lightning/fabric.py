@@ -31,7 +31,7 @@ from ftkit.lightning import create_parallel, first_of
 from ftkit.lightning.checkpoints import is_confirmed, make_atomic
 from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.lightning_inside import forward_loader_state
-from ftkit.lightning.loose_metrics import connect_metrics, disconnect_metrics
+from ftkit.lightning.loose_metrics import connect_metrics
 from ftkit.lightning.objects import broadcast, broadcast_in_setup
 from ftkit.lightning.options import refuse_group
 from ftkit.lightning.parallel import FabricWithinGroup
@@ -390,9 +390,8 @@ class _ReplicaStrategy(CommonStrategy):
         self._unreadable.settle(recovered=step > 0)
 
     def teardown(self) -> None:
-        """Leave the job, and undo the changes to torchmetrics."""
+        """Leave the job."""
         self.manager.shutdown()
-        disconnect_metrics()
         super().teardown()
 
 

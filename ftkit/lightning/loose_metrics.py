@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib.util
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any, ClassVar
 
 import torch
@@ -18,7 +19,7 @@ from ftkit.frameworks.numbers import gather
 from ftkit.frameworks.prepared import Prepared
 from ftkit.lightning.metrics import save_totals, wrap_all_metrics
 from ftkit.loop.savepoint import Savepoint
-from ftkit.manager import adapter_interface, loops_of
+from ftkit.manager import adapter_interface, loops_of, undo_at_shutdown
 
 _IS_DIVIDED = "_ftkit_is_divided"
 """The name of a flag that ftkit sets on a metric.
@@ -53,10 +54,7 @@ class _Job:
     @classmethod
     def running(cls) -> _Job | None:
         job = cls.latest() if cls.latest else None
-        if job is None or job.has_ended:
-            disconnect_metrics()  # the script has shut its manager down without `teardown`
-            return None
-        return job if job._prepared.manager.quorum_id else None
+        return job if job is not None and not job.has_ended and job._prepared.manager.quorum_id else None
 
     def count(self, metric: Any, is_added: bool) -> None:
         """Record that a metric is about to be updated, and snapshot its totals in case the step fails."""
@@ -92,12 +90,12 @@ def connect_metrics(prepared: Prepared) -> None:
         job = _Job(prepared)
         loops_of(prepared.manager).on_batch, _Job.latest = job.begin_step, weakref.ref(job)
         _Job.unwrap = _Job.unwrap or wrap_all_metrics(_before_update, _gather_for)
+        undo_at_shutdown(prepared.manager, partial(_disconnect, _Job.latest))
 
 
-def disconnect_metrics() -> None:
-    """Give torchmetrics its own methods back, unless a job is still using the wrappers."""
-    job = _Job.latest() if _Job.latest else None
-    if _Job.unwrap is not None and (job is None or job.has_ended):
+def _disconnect(job: weakref.ref[_Job]) -> None:
+    """Give torchmetrics its own methods back, unless a later job is using the wrappers."""
+    if _Job.unwrap is not None and _Job.latest is job:
         _Job.unwrap()
         _Job.unwrap = None
 

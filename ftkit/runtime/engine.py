@@ -73,6 +73,7 @@ from ftkit.runtime.joining.copy_ahead import CopyAhead
 from ftkit.runtime.joining.copy_source import CopySource
 from ftkit.runtime.joining.rehearsal import Rehearsal
 from ftkit.runtime.notice import Notice
+from ftkit.runtime.process_changes import in_this_process, undo_later
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.quorum.copies import Copies
 from ftkit.runtime.quorum.healing import Healer
@@ -130,12 +131,13 @@ class Engine:
 
         They last as long as the training, so keeping them holds no memory that the script has released.
         """
+        self._pid = os.getpid()
         self.opened = ExitStack()
         with ExitStack() as failure:  # If creating a component fails, this closes the others.
             failure.push(self.opened)
             self._open(pg, transport, user_data)
             failure.pop_all()
-        atexit.register(_shut_down, weakref.ref(self), running_script())
+        atexit.register(in_this_process(_shut_down), weakref.ref(self), running_script())
         if self.checkpoints is not None:
             before_thread_pools_close(_shut_down_early, weakref.ref(self), running_script())
 
@@ -183,7 +185,7 @@ class Engine:
             healer=self._healer,
             timeline=self.timeline,
         )
-        opened.callback(quorums.progress.close)
+        undo_later(opened, quorums.progress.close)
         self.checkpoints = create_checkpointer(quorums, self.state, self.bootstrap.training)
         """The checkpoints in `checkpoint_dir`, or None if that setting is not given."""
         if self.checkpoints is not None:
@@ -428,6 +430,8 @@ class Engine:
 
     def shutdown(self) -> None:
         """Leave the job gracefully, and record whether training has finished."""
+        if os.getpid() != self._pid:  # A forked child that exits passes the end of `with manager:` too.
+            return
         error = sys.exc_info()[1]
         if isinstance(error, SystemExit) and not (error.code or isinstance(error, Left | AlreadyFinished)):
             ended = self.exits_at_end()
@@ -466,17 +470,21 @@ class Engine:
         """
         return isinstance(error, AlreadyFinished) and self.step.rank.holds_result
 
-    def exits_at_end(self) -> bool:
+    def exits_at_end(self, *, is_seen: bool = True) -> bool:
         """Return whether the script's `sys.exit()` call means that training is complete.
 
         That is assumed only if all data loaders are exhausted, or if `epochs` or `steps` has ended.
+        Without `is_seen`, the script may also have reached its last line, as under `python -c`.
         """
         if self.loaders.data_has_ended() or self.script.exit is Exit.COMPLETED:
             return True
-        if self.writer.saves and not (self.driver.closed or self.mailbox.gone):
+        is_own_exit = not (self.step.rank.leaving or self.mailbox.fatal or self.mailbox.gone)
+        if self.writer.saves and is_own_exit and not self.driver.closed:  # `Left` is a SystemExit too.
             logger.warning(
-                "the script has called sys.exit(), so it is not known whether training has finished. A "
-                "replica that restarts now would train from the start. Call manager.shutdown() before exiting"
+                "the script has %s, so it is not known whether training has finished. A replica that "
+                "restarts now would %s. Call manager.shutdown() before exiting",
+                "called sys.exit()" if is_seen else "ended with an open manager",
+                "train from the start" if self.checkpoints is None else "resume from the newest checkpoint",
             )
         return False
 
@@ -552,7 +560,7 @@ def _shut_down(reference: weakref.ref[Engine], script: FrameType | None) -> None
         except SystemExit:  # The engine now sees what a `with` block would show it.
             engine.leave(ended=False)
     elif ended is None:
-        ended = engine.exits_at_end()
+        ended = engine.exits_at_end(is_seen=script is not None)
         if engine.checkpoints is not None and not engine.step.rank.leaving:
             engine.checkpoints.contents.is_exit_unknown = True
     try:

@@ -25,6 +25,7 @@ from ftkit.config.scrub import scrub
 from ftkit.core.exits import Failure, Kind, kind_of_exception
 from ftkit.errors import FINAL_ERRORS, FINAL_EXIT, LEFT_EXIT, SICK_EXIT, ConfigError, Overtaken, ReplicaSick
 from ftkit.keeper.status_pipe import Raised, StatusWriter
+from ftkit.runtime.process_changes import in_this_process
 
 _GRACEFUL = (None, 0, LEFT_EXIT, 128 + signal.SIGTERM)
 """The exit codes that do not mean a failure. Many SIGTERM handlers use the last one."""
@@ -197,11 +198,5 @@ def before_thread_pools_close(function: Callable[..., None], *arguments: object)
     `concurrent.futures`, which accepts no more work by then.
     """
     importlib.import_module("concurrent.futures.thread")  # It must register first, so that it runs later.
-    pid = os.getpid()
-
-    def call() -> None:
-        if os.getpid() == pid:  # Forked processes, such as a data loader's workers, run these hooks too.
-            function(*arguments)
-
     with suppress(AttributeError, RuntimeError):  # The function is private, and refuses calls during exit.
-        threading._register_atexit(call)  # type: ignore[attr-defined]
+        threading._register_atexit(in_this_process(function), *arguments)  # type: ignore[attr-defined]

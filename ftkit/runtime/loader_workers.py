@@ -15,22 +15,25 @@ import os
 import signal
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
-from functools import cache, partial, wraps
+from contextlib import ExitStack, suppress
+from functools import partial, wraps
 from multiprocessing import resource_tracker
 from multiprocessing.process import BaseProcess
 from typing import Any
+
+from ftkit.runtime.process_changes import Patch, replace_handler
 
 SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 """The signals of a shutdown. systemd adds SIGHUP for the processes of a login shell."""
 _WORKER_MODULES = ("torch.utils.data.", "torchdata.stateful_dataloader.")
 
 
-@cache
-def shield_workers() -> None:
-    """Shield each loader worker that this process starts from now on."""
-    start = BaseProcess.start
+def shield_workers(opened: ExitStack | None = None) -> None:
+    """Shield each loader worker that this process starts until `opened` is closed, or until its exit."""
+    _START.hold(opened or ExitStack())
 
+
+def _shielded(start: Callable[[Any], None]) -> Callable[[Any], None]:
     @wraps(start)
     def start_shielded(process: Any) -> None:
         target = getattr(process, "_target", None)
@@ -54,7 +57,10 @@ def shield_workers() -> None:
         if is_worker:
             process._popen.terminate = partial(_kill, weakref.proxy(process._popen))
 
-    BaseProcess.start = start_shielded  # type: ignore[assignment]
+    return start_shielded
+
+
+_START = Patch(BaseProcess, "start", _shielded)
 
 
 class _Mask(frozenset[int]):
@@ -72,16 +78,16 @@ def _run_worker(loop: Callable[..., object], *args: object, **kwargs: object) ->
     inside["_set_worker_signal_handlers"]()
     inside["_set_worker_signal_handlers"] = lambda: None
     for number in SHUTDOWN_SIGNALS:
-        signal.signal(number, partial(_outlive, os.getpid()))
+        replace_handler(number, _outlive)
         signal.siginterrupt(number, False)  # A library's read must not fail with EINTR.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SHUTDOWN_SIGNALS)
     loop(*args, **kwargs)
 
 
-def _outlive(worker: int, number: int, _: object) -> None:
-    """Ignore a signal, except in a worker's own child and in a worker whose trainer has died."""
+def _outlive(number: int, _: object) -> None:
+    """Ignore a signal, except in a worker whose trainer has died."""
     trainer = multiprocessing.parent_process()
-    if os.getpid() != worker or trainer is None or not trainer.is_alive():
+    if trainer is None or not trainer.is_alive():
         os._exit(128 + number)
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -19,9 +18,8 @@ from functools import partial
 from types import FrameType
 from typing import NoReturn
 
+from ftkit.runtime.process_changes import Handler, is_main_thread, replace_handler, restore_handler
 from ftkit.runtime.sigterm import is_second_request
-
-Handler = Callable[[int, FrameType | None], object]
 
 
 class SharedSignals:
@@ -39,12 +37,12 @@ class SharedSignals:
     def install(self, opened: ExitStack) -> None:
         """Wrap the handlers until `opened` is closed."""
         opened.callback(self.resume)  # Training may end or fail before the replica has left.
-        for number in signal.valid_signals() if _is_main_thread() else ():
+        for number in signal.valid_signals() if is_main_thread() else ():
             theirs = signal.getsignal(number)
             if callable(theirs) and (number == signal.SIGTERM or _requeues(theirs)):
                 ours = partial(self._handle, theirs)
-                signal.signal(number, ours)
-                opened.callback(_restore, number, ours, theirs)
+                replace_handler(number, ours)
+                opened.callback(restore_handler, ours)
 
     def resume(self) -> None:
         """Do what a handler has been kept from doing. Call this when the replica has left the job."""
@@ -79,12 +77,3 @@ def _requeues(handler: object) -> bool:
 
 def _raise(error: BaseException) -> NoReturn:
     raise error
-
-
-def _is_main_thread() -> bool:
-    return threading.current_thread() is threading.main_thread()
-
-
-def _restore(number: int, ours: Handler, theirs: Handler) -> None:
-    if _is_main_thread() and signal.getsignal(number) is ours:
-        signal.signal(number, theirs)

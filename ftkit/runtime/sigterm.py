@@ -6,7 +6,6 @@ import atexit
 import os
 import select
 import signal
-import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -14,6 +13,7 @@ from types import FrameType
 
 from ftkit.config.settings import launch_pipe
 from ftkit.runtime.loader_workers import SHUTDOWN_SIGNALS, shield_workers
+from ftkit.runtime.process_changes import is_main_thread, replace_handler, restore_handler
 
 
 def is_second_request(asked_at: float) -> bool:
@@ -30,32 +30,36 @@ def install_sigterm(notify: Callable[[str], None], opened: ExitStack) -> None:
 
     A signal is left alone if the script has its own handler for it, or ignores it, as under `nohup`.
     """
-    if threading.current_thread() is not threading.main_thread():
+    if not is_main_thread():
         return
-    shield_workers()
+    shield_workers(opened)
+    numbers = [number for number in SHUTDOWN_SIGNALS if signal.getsignal(number) is signal.SIG_DFL]
     asked_at: dict[int, float] = {}
+    pid: int | None = os.getpid()
 
     def leave(number: int, frame: FrameType | None) -> None:
-        if is_second_request(asked_at.setdefault(number, time.monotonic())) and number == signal.SIGTERM:
+        is_repeated = is_second_request(asked_at.setdefault(number, time.monotonic()))
+        # A later handler may call this one even in a child, and then expects the default action.
+        if os.getpid() != pid or (is_repeated and number == signal.SIGTERM):
             signal.signal(number, signal.SIG_DFL)
             os.kill(os.getpid(), number)
             return
         notify(signal.Signals(number).name)
 
-    def forget(number: int) -> None:
-        """Restore the default handler, unless this process is already exiting because of a signal."""
-        on_main = threading.current_thread() is threading.main_thread()
-        if not on_main or signal.getsignal(number) is not leave:
-            return
-        if asked_at:  # Otherwise a duplicate signal during interpreter shutdown would change the exit code.
-            atexit.register(signal.signal, number, signal.SIG_IGN)
-        else:
-            signal.signal(number, signal.SIG_DFL)
+    @opened.callback
+    def forget() -> None:
+        """Restore the default handlers, unless this process is already exiting because of a signal."""
+        nonlocal pid
+        if not asked_at:
+            pid = None  # The handler stays if this is not the main thread, and a library may put it back.
+            restore_handler(leave)
+        for number in numbers:
+            if asked_at and signal.getsignal(number) is leave:
+                # Otherwise a duplicate signal during interpreter shutdown would change the exit code.
+                atexit.register(replace_handler, number, signal.SIG_IGN)
 
-    for number in SHUTDOWN_SIGNALS:
-        if signal.getsignal(number) is signal.SIG_DFL:
-            signal.signal(number, leave)
-            opened.callback(forget, number)
+    for number in numbers:
+        replace_handler(number, leave)
 
 
 def discard_unread_output() -> None:

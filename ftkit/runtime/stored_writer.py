@@ -8,6 +8,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, ParamSpec, TypeVar, cast
 
+from ftkit.runtime.process_changes import in_this_process
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -41,7 +43,8 @@ class StoredWriter:
         """
         logger = _Logger(functools.partial(create, *args, **kwargs))
         self._loggers.append(logger)
-        atexit.register(logger.flush)  # The manager keeps the logger alive, so its finalizer may never run.
+        # The manager keeps the logger alive, so its finalizer may never run.
+        atexit.register(in_this_process(logger.flush))
         if self:
             logger.open()
         return cast(T, _StandIn(self, logger, ()))

@@ -16,6 +16,7 @@ from ftkit.runtime.activity.progress import ProgressReporter
 from ftkit.runtime.activity.sections import section
 from ftkit.runtime.activity.timer import StepTimer
 from ftkit.runtime.feature import Feature, Numbers
+from ftkit.runtime.process_changes import undo_later
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +60,7 @@ class Compilations(Feature):
 
         handler.register_start_callback(start)
         handler.register_end_callback(end)
-        opened.callback(remove)
+        undo_later(opened, remove)
 
     def _count(self, began: float) -> None:
         self._ms += int((time.monotonic() - began) * 1000)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import threading
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
@@ -16,15 +17,12 @@ import torch
 from torch.utils.data import dataloader
 
 from ftkit.runtime.activity.timer import StepTimer, Use
+from ftkit.runtime.process_changes import Patch
 
 _timers: dict[int, StepTimer] = {}
 """The timer of each training thread, by thread id."""
 _sources: dict[int, tuple[object, object]] = {}
 """The dataset and sampler of each training thread's latest batch, unless gradients were disabled."""
-_ITERATOR: Any = dataloader._BaseDataLoaderIter
-_wrapped: list[tuple[object, object]] = []
-"""ftkit's wrapper and the method that it has replaced, while the wrapper is installed."""
-_lock = threading.Lock()
 
 
 def time_loaders(timer: StepTimer, opened: ExitStack) -> None:
@@ -34,19 +32,14 @@ def time_loaders(timer: StepTimer, opened: ExitStack) -> None:
     is restored when the last measurement ends, unless another library has wrapped it too.
     """
     thread = threading.get_ident()
-    with _lock:
-        _timers[thread] = timer
-        if not _wrapped:
-            _wrap()
+    _timers[thread] = timer
+    _NEXT.hold(opened)
 
     @opened.callback
     def forget() -> None:
-        with _lock:
-            if _timers.get(thread) is timer:  # The thread may have started to train with another manager.
-                del _timers[thread]
-                _sources.pop(thread, None)
-            if not _timers and _wrapped and _ITERATOR.__next__ is _wrapped[0][0]:
-                _ITERATOR.__next__ = _wrapped.pop()[1]
+        if _timers.get(thread) is timer:  # The thread may have started to train with another manager.
+            del _timers[thread]
+            _sources.pop(thread, None)
 
 
 def latest_source() -> tuple[object, Any]:
@@ -54,12 +47,11 @@ def latest_source() -> tuple[object, Any]:
     return _sources.pop(threading.get_ident(), (None, None))
 
 
-def _wrap() -> None:
-    """Replace `__next__` of torch's `DataLoader` iterators with a wrapper that measures the call.
+def _timed(fetch: Callable[[Any], object]) -> Callable[[Any], object]:
+    """Wrap `__next__` of torch's `DataLoader` iterators, so that it measures the call.
 
     On a thread without a timer, the wrapper just calls the original method.
     """
-    fetch = _ITERATOR.__next__
 
     @functools.wraps(fetch)
     def timed(self: Any) -> object:
@@ -74,5 +66,7 @@ def _wrap() -> None:
         finally:
             timer.switch(before)
 
-    _ITERATOR.__next__ = timed
-    _wrapped.append((timed, fetch))
+    return timed
+
+
+_NEXT = Patch(dataloader._BaseDataLoaderIter, "__next__", _timed)

@@ -84,9 +84,9 @@ def test_a_wait_continues_after_a_checkpoint_has_stalled_the_vote(timer):
 
 
 def test_torchs_loader_is_restored_when_the_last_measurement_ends(monkeypatch):
-    monkeypatch.setattr(loading, "_timers", {})  # Earlier tests may have left managers open.
-    monkeypatch.setattr(loading, "_wrapped", [])
     iterator = torch.utils.data.dataloader._BaseDataLoaderIter
+    # Earlier tests may have left managers open.
+    monkeypatch.setattr(loading, "_NEXT", loading.Patch(iterator, "__next__", loading._timed))
     original = iterator.__next__
     with ExitStack() as opened:
         time_loaders(StepTimer(), opened)
