@@ -21,6 +21,7 @@ import types
 from pathlib import Path
 
 from ftkit.keeper.spawn import spawn_ahead
+from ftkit.launcher.idle_imports import IdleImports
 
 PRELOADED = ("torch", "torch._dynamo", "ftkit.manager", "ftkit.algorithms.ddp", "ftkit.algorithms.optimizer")
 """The modules that are always imported before the process waits for the launcher.
@@ -36,7 +37,8 @@ def main() -> None:
     use_script_path()
     began = time.time()
     for name in (*PRELOADED, *filter(None, modules.split(","))):
-        importlib.import_module(name)
+        with IdleImports(until_readable=sys.stdin.fileno()):
+            importlib.import_module(name)
         if sys.modules["torch"].cuda.is_initialized():
             sys.exit(
                 f"importing {name} initializes CUDA, but a standby process must not use the GPU of the "
