@@ -132,6 +132,8 @@ class Entered(msgspec.Struct, frozen=True, tag="entered"):
 
     quorum_id: int
     version: Version | None = None
+    healed_to: Version | None = None
+    """The state that all members hold after the heal of a planned join, while `version` is not available."""
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):

@@ -612,17 +612,22 @@ class Member:
     def _at_work(self) -> AtWork | None:
         """Return the quorum that is training, and a state version that all of its members have reached.
 
-        Return None before the quorum's first committed step, and after the quorum has ended.
+        Return None before the quorum has committed a step or healed its joiners, and after it has ended.
         """
-        if self.running is None or self.first_version is None or self.running.id in self._over:
+        running, entered = self.running, self._entered
+        if running is None or running.id in self._over:
             return None
-        return self.running, self.first_version
+        if self.first_version is not None:
+            return AtWork(running, self.first_version)
+        if entered is not None and entered.quorum_id == running.id and entered.healed_to is not None:
+            return AtWork(running, entered.healed_to, is_first_step=True)
+        return None
 
     def _propose(self) -> None:
         if self.want is not None and self.ticket is not None and "tickets" in self.seen.listed:
             self.seen.note_own(self.ticket, self._now)
         at_work = self._at_work()
-        order = proposers(self.seen, None if at_work is None else at_work[0])
+        order = proposers(self.seen, None if at_work is None else at_work.quorum)
         mine = self.replica_id in order and self.record is not None and not self.frozen
         watches = mine or self._stalled_at is not None  # the tickets show who else holds the state
         self._emit("watch_tickets", ev.WatchTickets(watches), once=True)

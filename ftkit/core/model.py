@@ -393,7 +393,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     join_timeout: float = 60.0
     gather_window: float = 0.1
     always_gathers: bool = True
-    """Whether `gather_window` also delays joiners that bring a running job back to its expected size."""
+    """Whether joiners wait for exactly `gather_window`. Otherwise the wait depends on who else arrives."""
     takeover_after: float = 90.0
     outage_grace: float = 60.0
     busy_timeout: float = 0.0

@@ -10,6 +10,8 @@ training.
 
 from __future__ import annotations
 
+from collections.abc import Set
+
 from ftkit.core.model import Policy, Quorum, QuorumMember, Ticket, Version
 from ftkit.core.quorum import Propose, View, Wait, describe, exit_reason, is_live, next_id, pending_ticket
 
@@ -25,6 +27,12 @@ PAUSE_S = 1.0
 
 Replicas that arrive during this time are then admitted together. The pause also protects training from a
 replica that keeps joining and crashing. `restarts_pause` decides when a new pause begins.
+"""
+
+TOGETHER_S = 1.0
+"""The longest time for which a joiner waits for the replicas that have arrived together with it.
+
+That wait costs only the joiners' time, whereas each further quorum pauses all members for another heal.
 """
 
 
@@ -125,13 +133,28 @@ def _admitted_joiners(
         return [], None
     until = min(view.tickets_seen[r] for r in able) + policy.gather_window
     if not any(ticket.leaving for ticket in able.values()):
-        if (
-            not policy.always_gathers
-            and len(staying) + len(able) == len(view.members) == policy.expected_replicas
-        ):
-            until = now  # No further replica is expected, or has started.
+        if not policy.always_gathers:
+            until = _gathered_at(view, able.keys(), members, policy)
         until = max(until, begun + PAUSE_S)
     if now < until:
         return [], until
     able = {r: t for r, t in able.items() if not t.leaving}
     return [QuorumMember(r, able[r].incarnation, able[r].version) for r in sorted(able)], None
+
+
+def _gathered_at(view: View, joiners: Set[str], members: Set[str], policy: Policy) -> float:
+    """Return the time from which the joiners no longer wait for further ones.
+
+    Each request extends the wait by `gather_window`. The joiners also wait for a replica that has registered
+    at about the same time, but has not asked yet.
+    """
+    asked_at = [view.tickets_seen[name] for name in joiners]
+    size = len(members) + len(joiners)
+    if size == len(view.members) == policy.expected_replicas or 0 < policy.max_replicas <= size:
+        return min(asked_at)  # No further replica is expected, or would fit.
+    latest = min(asked_at) + TOGETHER_S
+    since = min(view.arrived_at.get(name, view.tickets_seen[name]) for name in joiners) - TOGETHER_S
+    preparing = view.arrived_at.keys() - members - view.tickets.keys()
+    if any(view.arrived_at[name] > since for name in preparing):
+        return latest
+    return min(latest, max(asked_at) + policy.gather_window)

@@ -7,17 +7,16 @@ different delay. The module does no I/O: its inputs are the cached etcd keys and
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 import msgspec
 
 from ftkit.core import events as ev
 from ftkit.core.judge import final_step
 from ftkit.core.model import Policy, Quorum, Run, Version
-from ftkit.core.planned_change import follow, restarts_pause
-from ftkit.core.quorum import Wait, decide, quorum_id
+from ftkit.core.planned_change import PAUSE_S, follow, restarts_pause
+from ftkit.core.quorum import Propose, Wait, decide, quorum_id
 from ftkit.core.seen import Seen
-
-AtWork = tuple[Quorum, Version]
 
 PROPOSE_STAGGER_S = 0.1
 """The seconds by which the replicas stagger their attempts to write the next quorum to etcd.
@@ -31,6 +30,15 @@ REST_S, REST_PER = 0.01, 32
 A decision examines all members, so one decision per ticket would take quadratic time. The last ticket ends
 the rest, and a small job never rests.
 """
+
+
+class AtWork(NamedTuple):
+    """A quorum that is training, and a version that all its members have reached."""
+
+    quorum: Quorum
+    version: Version
+    is_first_step: bool = False
+    """Whether the quorum has healed its joiners, but has not committed a step yet."""
 
 
 class Proposing:
@@ -48,6 +56,8 @@ class Proposing:
         self._waited_at = -math.inf
         self._trained_in: Quorum | None = None
         """The last quorum in which this replica has committed a training step."""
+        self._healed_in = 0
+        """The id of the last quorum in whose first step this replica has looked for further joiners."""
         self._pause_begun = 0.0
         """The time from which the current pause in admitting new replicas is counted.
 
@@ -61,8 +71,7 @@ class Proposing:
 
         Return either the quorum to write, or a `Wait` with the reason and the time at which to check again.
 
-        While this replica is training, `at_work` holds the current quorum and the state version after that
-        quorum's first step. Otherwise `at_work` is None. Several replicas may try to write the quorum, one
+        `at_work` is None unless this replica is training. Several replicas may try to write the quorum, one
         after another. `place` is this replica's position in that order.
         """
         rests = len(seen.members) // REST_PER if len(seen.tickets_seen) < len(seen.members) else 0
@@ -74,11 +83,14 @@ class Proposing:
             if finished_at is not None:  # the quorum commits nothing, so any number of members will do
                 policy = msgspec.structs.replace(policy, min_replicas=1, expected_replicas=0)
             decision = decide(seen, policy, now)
+        elif at_work.is_first_step:
+            decision = self._follow_heal(seen, at_work.quorum, at_work.version, now)
         else:
-            previous, self._trained_in = self._trained_in, at_work[0]
-            if (previous is None or previous.id != at_work[0].id) and restarts_pause(previous, at_work[0]):
+            running = at_work.quorum
+            previous, self._trained_in = self._trained_in, running
+            if (previous is None or previous.id != running.id) and restarts_pause(previous, running):
                 self._pause_begun = now
-            decision = follow(seen, *at_work, self._policy, now, begun=self._pause_begun)
+            decision = follow(seen, running, at_work.version, self._policy, now, begun=self._pause_begun)
         if isinstance(decision, Wait):
             self._ready_since = None
             self._waited_at = now
@@ -108,3 +120,23 @@ class Proposing:
             replaces=seen.quorum,
             unless_recent=decision.unless_recent,
         )
+
+    def _follow_heal(self, seen: Seen, running: Quorum, version: Version, now: float) -> Propose | Wait:
+        """Plan a quorum in the first step after a join, so that latecomers enter at the end of that step.
+
+        The pause between joins usually begins only with that step's commit. It begins now if `running` has
+        itself skipped a pause, so that a stream of joiners cannot interrupt every short step (invariant I15).
+        """
+        # The ranks' report of a quorum's only commit may be overtaken by their entry into the next quorum.
+        has_seen_commit = self._trained_in is not None and self._trained_in.id == running.after
+        has_paused = has_seen_commit and seen.quorum_since >= self._pause_begun + PAUSE_S
+        if self._healed_in != running.id and not has_paused:
+            self._pause_begun = now
+        self._healed_in = running.id
+        decision = follow(seen, running, version, self._policy, now, begun=self._pause_begun)
+        # I1: only their higher version shows which members of a planned quorum are training.
+        if isinstance(decision, Propose) and any(
+            entry.version >= version and not running.names(*entry[:2]) for entry in decision.members
+        ):
+            return Wait(reason=f"quorum {running.id} has not committed a step yet")
+        return decision

@@ -65,6 +65,8 @@ class View(msgspec.Struct, kw_only=True):
 
     The times come from the caller's clock.
     """
+    arrived_at: dict[str, float] = {}
+    """For each replica whose key has appeared since the keys were listed, the time on the caller's clock."""
     behind: set[str] = set()
     """The replicas whose cached etcd entry may be outdated.
 

@@ -77,11 +77,14 @@ class Seen(View):
         entries = self._entries
         gone = list(self.gone_since) if event.section == "epoch" else []
         if isinstance(event, ev.Changed):
+            if event.section == "members" and (event.value is None or event.name not in self.members):
+                _date(self.arrived_at, event.name, event.value is not None, now)
             self._absorb_change(event)
         else:
             self.listed.add(event.section)
             if event.section == "members":
                 self.gone_since.clear()  # a missing member may have been back between the two listings
+                self.arrived_at.clear()
             if event.section != "epoch" and isinstance(table := getattr(self, event.section), dict):
                 table.clear()
             for change in event.found or (ev.Changed(event.section, "", None),):

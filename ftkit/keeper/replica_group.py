@@ -126,7 +126,10 @@ class ReplicaGroup:
         if len(said) < self.size or len({e.quorum_id for e in said}) > 1:
             return None
         versions = [e.version for e in said if e.version is not None]
-        return ev.Entered(said[0].quorum_id, min(versions) if len(versions) == self.size else None)
+        if len(versions) == self.size:
+            return ev.Entered(said[0].quorum_id, min(versions))
+        healed_to = {e.healed_to for e in said}
+        return ev.Entered(said[0].quorum_id, healed_to=healed_to.pop() if len(healed_to) == 1 else None)
 
     def _merged_want(self) -> ev.Want | None:
         """Return the group's request for the next quorum, or None until all ranks have requested one."""

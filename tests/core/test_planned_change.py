@@ -249,3 +249,18 @@ def test_a_planned_quorum_with_a_lower_id_replaces_the_offered_one() -> None:
     ask(talk, "c")
     for number in (5, 3):
         assert only(talk.change("epoch", "", next_quorum("c", number=number)), ev.Offer).quorum.id == number
+
+
+@pytest.mark.parametrize(("copied", "is_planned"), [(Version(1, 8), True), (Version(1, 9), False)])
+def test_a_latecomer_with_the_members_version_waits_for_their_commit(copied, is_planned) -> None:
+    """It could otherwise pass for a training member, and continue without the real ones (I1)."""
+    talk = at_work()
+    talk.tick(PAUSE_S)
+    ask(talk, "c")
+    talk.change("epoch", "", next_quorum("c"))
+    talk.hear(ev.Entered(2, healed_to=Version(1, 9)))
+    ask(talk, "d", 3, version=copied)
+    assert none_of(talk.tick(POLICY.gather_window), ev.PutQuorum) != is_planned
+    if not is_planned:
+        talk.hear(ev.Entered(2, Version(2, 10)))
+        assert only(talk.tick(PAUSE_S), ev.PutQuorum).quorum.newest() == Version(2, 10)

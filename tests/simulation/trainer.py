@@ -624,6 +624,13 @@ class Process:
         self.world.say(self.name, "healed to %s from %s", plan.version, [s.name for s in sources])
         self._collect("healed", HEAL_S)
 
+    def _report_heal(self) -> None:
+        quorum, keeper = self.rank.quorum, self.trainer.keeper
+        if quorum is not None and quorum.after:
+            self._said[ev.Entered] = ev.Entered(quorum.id, healed_to=self.version)
+            if keeper is not None:
+                self._to_keeper.send_slowly(keeper.hear_rank, self.place, self._said[ev.Entered])
+
     # -- a step -----------------------------------------------------------------------------------------
 
     def _compute(self) -> None:
@@ -868,6 +875,7 @@ class Process:
             self._compared(result)
         elif doing == "healed":
             self.rank.healed()
+            self._report_heal()
             self.boundary()
         elif doing == "grads":
             self._talk()

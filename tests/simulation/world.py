@@ -80,6 +80,11 @@ class Pipe:
         self._due = max(self._due, self.world.now + self.world.between(0.0005, self.slowest))
         self.world.after(self._due - self.world.now, call, *args)
 
+    def send_slowly(self, call: Callable[..., None], *args: Any) -> None:
+        """Deliver a message after the longest delay. A random delay would alter the recorded seeds."""
+        self._due = max(self._due, self.world.now + self.slowest)
+        self.world.after(self._due - self.world.now, call, *args)
+
 
 def tell(story: list[tuple[float, str, str]]) -> str:
     """Format a trace with one line per event: its time, its source and its description."""

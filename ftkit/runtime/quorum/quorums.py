@@ -554,6 +554,8 @@ class Quorums:
                 self.give_up(JobMismatch, first_line(error))
                 raise
             rank.healed()
+            if quorum.after:  # Further joiners can connect during the first step.
+                self._keeper.send(ev.Entered(quorum.id, healed_to=plan.version))
             if healed is not None:
                 kept, seconds, names = healed.bytes_kept, healed.elapsed_s, ", ".join(plan.sources)
                 num = healed.bytes_done - kept
