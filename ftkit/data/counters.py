@@ -22,6 +22,7 @@ import numpy as np
 from ftkit.data.helper_generators import generators_of_helpers
 from ftkit.data.streaming_libraries import EPOCH_COUNTERS, library_of
 from ftkit.runtime.state.generators import RandomGenerator
+from ftkit.runtime.state.hidden import attributes_of, report
 
 Values = dict[str, Any]
 
@@ -69,8 +70,7 @@ class Counters:
     def _get(self) -> Values:
         found: Values = {key: generator.state_dict() for key, generator in self._of_helpers.items()}
         for label, part in self._owners.items():
-            scopes = map(vars, (*reversed(type(part).__mro__), part))
-            for name, value in dict(item for scope in scopes for item in scope.items()).items():
+            for name, value in attributes_of(part, with_class=True).items():
                 key = f"{label}.{name}"
                 if key in self._of_libraries:
                     found[key] = getattr(part, name)
@@ -115,6 +115,7 @@ class Counters:
         yield
         self._counters |= self._grown_since(before)
         self._drawing |= {key for key, one in self._of_helpers.items() if one.state_dict() != before[key]}
+        report("restores the data's order with", self._replicated(before))
 
     def end(self, epoch: int) -> None:
         """Find the counters of an iteration that has ended. Others have only looked like one at its start."""

@@ -11,6 +11,7 @@ from types import MethodType, ModuleType
 from typing import Any
 
 from ftkit.runtime.state.generators import RandomGenerator, find_generators, is_generator
+from ftkit.runtime.state.hidden import attributes_of, walk
 
 _ITEMS = 32
 """How many items of a container are searched. A longer one holds samples."""
@@ -21,17 +22,16 @@ _OBJECTS = 4096
 def generators_of_helpers(parts: Mapping[str, Any]) -> dict[str, RandomGenerator]:
     """Return the generators by their paths, except the global ones and the parts' own attributes."""
     known = [one.generator for one in find_generators({}, lambda: None).values()]
-    known += [value for part in parts.values() for value in vars(part).values() if is_generator(value)]
-    seen = {id(one) for one in (*known, *parts.values())}
-    found = [*parts.items()]
-    for path, holder in islice(found, _OBJECTS):
-        with suppress(Exception):  # A proxy may raise anything when it is inspected.
-            for name, value in _members(holder):
-                is_skipped = isinstance(value, int | float | str | bytes | type | ModuleType)
-                if not is_skipped and id(value) not in seen:
-                    seen.add(id(value))
-                    found.append((f"{path}/{name}", value))
-    return {path: RandomGenerator(value) for path, value in found if is_generator(value)}
+    known += [one for part in parts.values() for one in attributes_of(part).values() if is_generator(one)]
+    found = walk(parts, _helpers_in, declared=known, limit=_OBJECTS)
+    return {path: RandomGenerator(value) for path, value in found.items() if is_generator(value)}
+
+
+def _helpers_in(path: str, holder: Any) -> Iterator[tuple[str, object]]:
+    with suppress(Exception):  # A proxy may raise anything when it is inspected.
+        for name, value in _members(holder):
+            if not isinstance(value, int | float | str | bytes | type | ModuleType):
+                yield f"{path}/{name}", value
 
 
 def _members(holder: Any) -> Iterator[tuple[object, object]]:
@@ -44,4 +44,4 @@ def _members(holder: Any) -> Iterator[tuple[object, object]]:
     elif isinstance(holder, MethodType):
         yield "self", holder.__self__
     elif not type(holder).__module__.startswith("ftkit."):
-        yield from [*getattr(holder, "__dict__", {}).items()]
+        yield from attributes_of(holder).items()

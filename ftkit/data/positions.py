@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from ftkit.data.proxy import patched
 from ftkit.data.randomness import Randomness
+from ftkit.runtime.state.hidden import attributes_of, report, walk
 from ftkit.runtime.state.tree import map_leaves
 
 logger = logging.getLogger(__name__)
@@ -53,18 +54,18 @@ _MAY_BE_POSITION = (
 
 def parts_of(loader: Any, *, in_workers: bool = False) -> list[Any]:
     """Return a loader, and the loaders, streams and samplers that it reads here, or also `in_workers`."""
-    found, seen = [loader], {id(loader)}
-    for part in found:
-        for name, value in getattr(part, "__dict__", {}).items():
+
+    def readers_in(path: str, part: Any) -> Iterator[tuple[str, Any]]:
+        for name, value in attributes_of(part).items():
             if name == "dataset" and isinstance(part, DataLoader) and part.num_workers and not in_workers:
                 continue  # The workers read their own copies.
             values = value if isinstance(value, list | tuple) else [value]
-            has_readers = any(isinstance(inner, _READERS) for inner in values[:256])  # Others hold samples.
-            for inner in values if has_readers else ():
-                if isinstance(inner, _READERS) and id(inner) not in seen:
-                    seen.add(id(inner))
-                    found.append(inner)
-    return found
+            if any(isinstance(inner, _READERS) for inner in values[:256]):  # Other lists hold samples.
+                for at, inner in enumerate(values):
+                    if isinstance(inner, _READERS):
+                        yield f"{path}.{name}[{at}]", inner
+
+    return [*walk({"loader": loader}, readers_in).values()]
 
 
 def _text_of(part: Any) -> str:
@@ -134,6 +135,10 @@ class OwnPositions:
         self._at_first = self._at_first or self._at_start
         with self.watching():
             yield
+        report(
+            "restores the position of",
+            (type(part).__name__ for at, part in enumerate(self._parts) if at in self.found),
+        )
         for at, part in enumerate(self._parts):
             if at in self.found and self._at_start[at] in saved and not isinstance(part, Sampler):
                 logger.warning(_LOADED, type(part).__name__, self._name)

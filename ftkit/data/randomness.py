@@ -17,6 +17,8 @@ from typing import Any
 
 import torch
 
+from ftkit.runtime.state.hidden import attributes_of, report
+
 GLOBAL = ("torch", "python", "numpy")
 """The names of the process-wide generators."""
 
@@ -38,11 +40,15 @@ class Randomness:
             self._sources["numpy"] = sys.modules["numpy"].random
         self._seeds: dict[str, tuple[object, str]] = {}
         for number, owner in enumerate(owners):
-            for name, value in getattr(owner, "__dict__", {}).items():
+            for name, value in attributes_of(owner).items():
                 if isinstance(value, torch.Generator) and value is not torch.default_generator:
                     self._sources[f"{number}.{name}"] = value
                 elif name in seeds and isinstance(value, int):
                     self._seeds[f"{number}.{name}"] = owner, name
+                else:
+                    continue
+                if not type(owner).__module__.startswith("torch."):  # torch's attributes are no guess.
+                    report("restores the data's order with", [f"{type(owner).__name__}.{name}"])
 
     def get(self) -> States:
         """Return a dict with the current state of each random generator and the value of each seed."""

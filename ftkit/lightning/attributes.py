@@ -14,6 +14,8 @@ import torch
 from torch.utils.data import Dataset
 
 from ftkit.lightning.lightning_inside import OWN_ATTRIBUTES, combined_loader
+from ftkit.manager import adapter_interface
+from ftkit.runtime.state.hidden import attributes_of, report, walk
 
 _SCALARS = (bool, int, float, str, type(None))
 _LAYER = "layer "
@@ -42,12 +44,18 @@ class ChangedAttributes:
                 self._initial[name] = id(owner), _summary(owner)
 
     def save(self) -> dict[str, dict[str, Any]]:
-        """Return the attributes that have changed since `observe` recorded them, grouped by object name."""
+        """Return the attributes that have changed since `observe` recorded them, grouped by object name.
+
+        The objects in the manager's `state` carry their own state, and are not searched.
+        """
+        manager = self._trainer.strategy.manager
+        declared = () if manager is None else adapter_interface(manager).objects().values()
         found = {}
-        for name, owner in self._owners():
+        for name, owner in self._owners(*declared):
             known, before = self._initial.get(name, (0, {}))
             if known == id(owner) and (changes := _changes(owner, before, is_layer=name.startswith(_LAYER))):
                 found[name] = changes
+        report("replicates the attributes", (f"{name}.{key}" for name in found for key in found[name]))
         return found
 
     def load(self, state: Mapping[str, Mapping[str, Any]], *, layers: bool = True) -> None:
@@ -56,28 +64,34 @@ class ChangedAttributes:
             if name in state and (layers or not name.startswith(_LAYER)):
                 vars(owner).update(state[name])
 
-    def _owners(self) -> Iterator[tuple[str, Any]]:
+    def _owners(self, *declared: object) -> Iterator[tuple[str, Any]]:
         trainer = self._trainer
         module = trainer.lightning_module
-        owners = {"module": module, "datamodule": trainer.datamodule}
-        for name, holder in [*owners.items()]:
-            held = getattr(holder, "__dict__", {})
-            owners |= {f"{name}.{key}": value for key, value in held.items() if isinstance(value, Dataset)}
+        owners = walk({"module": module, "datamodule": trainer.datamodule}, _datasets_in, declared=declared)
         combined = combined_loader(trainer)
-        for number, source in enumerate(() if combined is None else combined.flattened):
-            name, seen = f"loader{number}", {id(None)}
-            while (
-                id(source := getattr(source, "dataset", None)) not in seen
-            ):  # a Subset holds another dataset
-                seen.add(id(source))
-                owners[name := f"{name}.dataset"] = source
+        for number, loader in enumerate(() if combined is None else combined.flattened):
+            outermost = dict(_inner_dataset(f"loader{number}", loader))
+            owners |= walk(outermost, _inner_dataset, declared=declared)
         for number, callback in enumerate(trainer.callbacks):
             if not is_from_lightning(callback):  # Lightning's callbacks hold clocks and progress bars
-                owners[f"callback{number} {type(callback).__name__}"] = callback
+                owners |= walk({f"callback{number} {type(callback).__name__}": callback}, declared=declared)
         for name, layer in module.named_modules():
             if name and not hasattr(layer, "distributed_available_fn"):  # a metric counts its own batches
                 owners[_LAYER + name] = layer
         return ((name, owner) for name, owner in owners.items() if hasattr(owner, "__dict__"))
+
+
+def _datasets_in(path: str, holder: Any) -> Iterator[tuple[str, Any]]:
+    if not isinstance(holder, Dataset):
+        yield from (
+            (f"{path}.{key}", one) for key, one in attributes_of(holder).items() if isinstance(one, Dataset)
+        )
+
+
+def _inner_dataset(path: str, holder: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the dataset of a loader, or of a wrapper such as `Subset`."""
+    if (dataset := getattr(holder, "dataset", None)) is not None:
+        yield f"{path}.dataset", dataset
 
 
 def is_from_lightning(callback: Any) -> bool:
@@ -99,7 +113,7 @@ def _summary(owner: Any) -> dict[str, Any]:
 
     Scalars and tuples of them are kept. Any other value is replaced by `[id(value)]`.
     """
-    attributes = ((key, value) for key, value in vars(owner).items() if key not in OWN_ATTRIBUTES)
+    attributes = ((key, value) for key, value in attributes_of(owner).items() if key not in OWN_ATTRIBUTES)
     return {key: value if _is_plain(value) else [id(value)] for key, value in attributes}
 
 

@@ -29,6 +29,7 @@ from ftkit.lightning.steps import Steps
 from ftkit.loop.batch_backup import BatchBackup
 from ftkit.manager import Manager, adapter_interface, passes_of
 from ftkit.runtime.loader_workers import SHUTDOWN_SIGNALS
+from ftkit.runtime.state.objects import check_objects
 
 
 class ReplicaStrategy(Steps, Collectives):
@@ -118,9 +119,11 @@ class ReplicaStrategy(Steps, Collectives):
         self._reset_steps()
         found = {number: signal.getsignal(number) for number in SHUTDOWN_SIGNALS}
         settings = {**given, "user_data": past.ended() | given.get("user_data", {})}
+        declared = check_objects(settings.pop("state", None) or {})
         self.manager = manager = Manager(
             load_state_dict=self._shared.load, state_dict=self._shared.save, **settings
         )
+        manager.register_state(declared)
         self.loaders = TrainingLoaders(manager, trainer, splits=self._splits_data, on_step=self._follow)
         self.backup = BatchBackup(adapter_interface(manager), passes_of(manager), self._updated_parts)
         adapter_interface(manager).on_quorum(self._share_folders)

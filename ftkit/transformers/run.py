@@ -161,7 +161,7 @@ class Run:
         self._replica = replicate_model(manager, trainer.model, **options)
         self._runtime.follow_scaler(trainer.accelerator.scaler)
         self._limits = Limits(manager, trainer)
-        self._parts = TrainerParts(trainer, optimizer, self._limits)
+        self._parts = TrainerParts(trainer, optimizer, self._limits, self._runtime.objects().values())
         manager.register_state_dict_fn("trainer", self._parts.load_state_dict, self._parts.state_dict)
         if trainer.state.global_step:
             self._failure.clear()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -23,6 +23,7 @@ from ftkit.algorithms.optimizer import Optimizer
 from ftkit.errors import JobMismatch
 from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager
+from ftkit.runtime.state.hidden import attributes_of, report, walk
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
 from ftkit.transformers import trainer_inside as inside
@@ -54,7 +55,11 @@ class TrainerParts:
     after a failed step.
     """
 
-    def __init__(self, trainer: Any, optimizer: Optimizer, limits: Limits) -> None:
+    def __init__(
+        self, trainer: Any, optimizer: Optimizer, limits: Limits, declared: Collection[object]
+    ) -> None:
+        """The objects in `declared` carry their own state, so nothing else of them is sent."""
+        self._declared = declared
         self._trainer, self._optimizer, self._limits = trainer, optimizer, limits
         self._initial = self._numbers()
         self.unfinished: dict[str, Any] = {}
@@ -68,7 +73,7 @@ class TrainerParts:
     def state_dict(self) -> dict[str, Any]:
         """Return the training state to send to a joining replica. The tensors are not copied."""
         trainer, scaler = self._trainer, self._trainer.accelerator.scaler
-        return {
+        state = {
             "model": trainer.model.state_dict(),
             "optimizer": self._optimizer.state_dict(),
             "scheduler": trainer.lr_scheduler.state_dict(),
@@ -77,13 +82,15 @@ class TrainerParts:
             "objects": self._object_states(),
             "tensors": {
                 name: {"value": value, "on_host": all(t.is_cpu for t in _leaves(value))}
-                for name, value in self._attributes()
+                for name, value in self._attributes(self._declared)
                 if _holds_only_tensors(value)
             },
             "adalora": self._scores(),
             **self.counters(),
             **self.unfinished,
         }
+        report("replicates the attributes", [*state["objects"], *state["tensors"], *state["numbers"]])
+        return state
 
     def counters(self) -> dict[str, Any]:
         """Return the small entries of `state_dict`, which an evaluation may change."""
@@ -91,7 +98,9 @@ class TrainerParts:
         return {
             "trainer": {name: value for name, value in fields.items() if name not in _LOCAL_FIELDS},
             "callbacks": {name: callback.state()["attributes"] for name, callback in self._exportable()},
-            "numbers": {name: n for name, n in self._numbers().items() if n != self._initial.get(name)},
+            "numbers": {
+                name: n for name, n in self._numbers(self._declared).items() if n != self._initial.get(name)
+            },
         }
 
     def load_state_dict(self, state: Any) -> None:
@@ -165,9 +174,9 @@ class TrainerParts:
             if not type(callback).__module__.startswith(("transformers.", "ftkit."))
         }
 
-    def _attributes(self) -> Iterator[tuple[str, Any]]:
-        for prefix, owner in self._owners().items():
-            for name, value in vars(owner).items():
+    def _attributes(self, declared: Collection[object]) -> Iterator[tuple[str, Any]]:
+        for prefix, owner in walk(self._owners(), declared=declared).items():
+            for name, value in attributes_of(owner).items():
                 is_local = owner is self._trainer and name in _LOCAL_ATTRIBUTES
                 if not is_local and not name.endswith("_dataset"):
                     yield f"{prefix}.{name}", value
@@ -183,16 +192,16 @@ class TrainerParts:
         elif own is not value:
             setattr(owner, name, value)
 
-    def _numbers(self) -> dict[str, float]:
-        return {name: value for name, value in self._attributes() if type(value) in (int, float)}
+    def _numbers(self, declared: Collection[object] = ()) -> dict[str, float]:
+        return {name: value for name, value in self._attributes(declared) if type(value) in (int, float)}
 
-    def _objects(self) -> dict[str, Any]:
+    def _objects(self, declared: Collection[object] = ()) -> dict[str, Any]:
         """Return the extra models and other stateful objects that the Trainer or a callback holds."""
         trainer = self._trainer
         main = (trainer.model_wrapped, trainer.optimizer, self._optimizer.optimizer, trainer.lr_scheduler)
         seen = {id(part) for part in (*main, *trainer.model.modules())}
-        named = [*self._owners().items()]
-        for name, value in self._attributes():
+        named = [*walk(self._owners(), declared=declared).items()]
+        for name, value in self._attributes(declared):
             named.append((name, value))
             if isinstance(value, list | tuple | dict):
                 items = value.items() if isinstance(value, dict) else enumerate(value)
@@ -205,7 +214,7 @@ class TrainerParts:
         return found
 
     def _object_states(self) -> dict[str, Any]:
-        states = {name: found.state_dict() for name, found in self._objects().items()}
+        states = {name: found.state_dict() for name, found in self._objects(self._declared).items()}
         for name in [name for name, state in states.items() if not can_be_sent(state)]:
             del states[name]
             warn_of_unsendable(name)
