@@ -52,5 +52,5 @@ for number in manager.steps(ROUNDS, count="iterations"):  # ftkit
     digits = torch.arange(DIGITS)
     with torch.no_grad():
         accuracy = (model(digits).argmax(1) == (digits + 1) % DIGITS).float().mean()
-    if manager.is_checkpoint_writer():  # ftkit
+    if manager.writer:  # ftkit
         print(f"round {number}: accuracy {accuracy:.2f}")

@@ -135,7 +135,7 @@ def main():
         @trainer.on(Events.EPOCH_COMPLETED)
         def validate():
             accuracy = evaluator.run(validation).metrics["accuracy"]
-            if manager.is_checkpoint_writer():
+            if manager.writer:
                 print(f"epoch {trainer.state.epoch}: accuracy {accuracy:.3f}")
 
         trainer.run(loader, max_epochs=6)

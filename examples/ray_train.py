@@ -37,9 +37,9 @@ def train(config):
                 optimizer.zero_grad()
                 functional.cross_entropy(model(x.to(device)), y.to(device)).backward()
                 optimizer.step()
-            if manager.is_checkpoint_writer():
+            if manager.writer:
                 print(f"epoch {epoch} has ended at step {manager.current_step()}")
-        if manager.is_checkpoint_writer():
+        if manager.writer:
             torch.save(model.module.state_dict(), f"{config['folder']}/model.pt")
 
 

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 import torch
 
@@ -22,6 +22,7 @@ from ftkit.compat.manager import DeprecatedManagerNames
 from ftkit.config import Settings
 from ftkit.core.goodput import Goodput
 from ftkit.core.model import Version
+from ftkit.core.script_states import State
 from ftkit.errors import (
     ConfigError,
     FtkitError,
@@ -34,6 +35,7 @@ from ftkit.keeper.messages import SetupStatus
 from ftkit.loop.driver import Loops
 from ftkit.loop.lone_exit import LoneExit
 from ftkit.runtime.activity.sections import section
+from ftkit.runtime.broadcast import broadcast
 from ftkit.runtime.drivers.hooks import Hook
 from ftkit.runtime.drivers.peers import Peers, refuse_shared
 from ftkit.runtime.engine import Engine
@@ -57,6 +59,8 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack  # It is in `typing` since Python 3.11.
 
     from ftkit.config.arguments import SettingArguments
+
+T = TypeVar("T")
 
 
 class Manager(DeprecatedManagerNames):
@@ -296,6 +300,48 @@ class Manager(DeprecatedManagerNames):
         else:
             self._meet(is_barrier=True)
 
+    def broadcast(self, value: T) -> T:
+        """Return the value that the first rank of the first replica has passed; it replaces `dist.broadcast`.
+
+        All ranks must call this method at the same place. Each passes a usable value and no placeholder,
+        because another replica's value is chosen if the first replica dies. A value consists of numbers,
+        strings, paths, tensors and containers of them, and has at most 256 KiB when compressed. A tensor is
+        returned on the argument's device, but tensors in containers are returned on the CPU.
+
+        Before the replica has joined, the call waits as `barrier` does. A replica that starts into a running
+        job gets the value of the same call at the job's start. After the loss of all replicas, a new value is
+        chosen. With LocalSGD and DiLoCo, the call works only before the join.
+
+        Each rank gets its own value back in a step that has failed, and while `iteration_counts()` is False.
+        It also does so, with a warning, if the peers are elsewhere, as when a joining replica repeats the
+        code before an epoch's data loop. Keep the result in a dict in `state`, which ftkit then corrects. If
+        a value decides about the collectives of a sharded group, also broadcast it within that group.
+
+        Raises:
+            ConfigError: the chosen value is too large, or would need pickle. All ranks raise this error.
+        """
+        return broadcast(
+            value,
+            self._first_message,
+            sends=self.settings.group_rank == 0,
+            counts=lambda: self.iteration_counts() and not self._engine.step.started,
+        )
+
+    def _first_message(self, own: bytes) -> bytes:
+        """Return the first rank's message of a broadcast, or an empty one if the peers do not answer."""
+        engine = self._engine
+        if self._driver.closed or self._loops.script.state is State.REPEATED_HEAD:
+            return b""
+        if self._driver.joined:
+            with self._driver.channel() as channel:
+                is_in_step = engine.step.started or engine.step.committing
+                messages = channel.exchange(own) if is_in_step else channel.all_gather(own)
+            return messages[0] if messages else b""
+        message = own and self._meet(value=own).value
+        engine.connections.connect_group(engine.bootstrap.group_store)
+        group = engine.connections.group_votes
+        return message if group is None else group.all_gather(message)[0]
+
     def _meet(self, *, is_barrier: bool = False, value: bytes | None = None) -> SetupStatus:
         engine = self._engine
         return engine.bootstrap.meet(lambda: bool(engine.step.signalled), is_barrier=is_barrier, value=value)
@@ -470,6 +516,15 @@ class Manager(DeprecatedManagerNames):
         """
         return self._engine.bootstrap.planned_replicas()
 
+    @property
+    def planned_world_size(self) -> int:
+        """The number of ranks in all planned replicas; it replaces `dist.get_world_size()`.
+
+        No fault changes it, so use it for learning rates and budgets. As under torchrun, it also counts ranks
+        that share a batch. It assumes that all groups are as large as this one.
+        """
+        return self.planned_replicas() * self.settings.group_world_size
+
     def participating_rank(self) -> int:
         """Return this replica group's rank among the groups in the current step."""
         return self._standing.participating_rank()
@@ -500,7 +555,9 @@ class Manager(DeprecatedManagerNames):
         `is_main and x` must not be stored. `manager.writer.only(create)` opens a logger on each writer.
         """
         duty = self._engine.writer
-        return StoredWriter(self.is_checkpoint_writer, has_successor=lambda: duty.committed)
+        writer = StoredWriter(self.is_checkpoint_writer, has_successor=lambda: duty.committed)
+        self.on_commit(lambda: writer.note_role(writes=duty.saves and self.settings.group_rank == 0))
+        return writer
 
     def is_checkpoint_writer(self) -> bool:
         """Return whether this rank should write checkpoints.

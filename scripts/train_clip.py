@@ -121,7 +121,7 @@ def main() -> None:
                     pictures, texts, _ = model(*torch.utils.data.default_collate(list(held_out)))
                 found = ((pictures @ texts.T).argmax(1) == torch.arange(len(texts))).sum()
                 print(f"step {manager.current_step()}: loss {loss:.3f}, finds {found} of {len(texts)} texts")
-        if args.save and manager.is_checkpoint_writer():
+        if args.save and manager.writer:
             torch.save(model.state_dict(), args.save)
         bits = b"".join(p.detach().numpy().tobytes() for p in model.parameters())
         print(f"{manager.current_step()} steps, sha256 {hashlib.sha256(bits).hexdigest()}")

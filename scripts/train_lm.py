@@ -336,7 +336,7 @@ def main(argv: list[str] | None = None) -> None:
         print(f"resumed at step {manager.current_step()} from {checkpoint}")
 
     def save() -> None:
-        if not checkpoint or not manager.is_checkpoint_writer():  # ftkit: only one rank of the job writes
+        if not checkpoint or not manager.writer:  # ftkit: only one rank of the job writes
             return
         checkpoint.parent.mkdir(parents=True, exist_ok=True)
         parts = {

@@ -1,30 +1,22 @@
-"""Serialize and broadcast small Python objects between replicas, without pickle."""
+"""Broadcast small Python objects between replicas, without pickle."""
 
 from __future__ import annotations
 
 import logging
-import os
-import zlib
-from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 from ftkit.frameworks.numbers import exchange
 from ftkit.frameworks.prepared import place_of
 from ftkit.manager import Manager, share_in_setup
+from ftkit.runtime.state.values import SETUP_BYTES, deserialize, serialize
 from transport.errors import UnsupportedState
-from transport.state.encoded import decode, encode
 
 logger = logging.getLogger(__name__)
 
-_PATH = b"\0ftkit path\0"
-"""The prefix of a byte string that stands for a `Path`, which a state cannot contain."""
-_SETUP_BYTES = 256 << 10
-"""The limit for a compressed value that passes through etcd."""
 _NOT_RECEIVED = (
     "broadcast() returns this replica's own value, because the writer's value needs pickle or more than "
-    f"{_SETUP_BYTES >> 10} KiB, or no running replica has made this call. Compute the value on each replica"
+    f"{SETUP_BYTES >> 10} KiB, or no running replica has made this call. Compute the value on each replica"
 )
 
 
@@ -51,32 +43,8 @@ def broadcast_in_setup(manager: Manager, value: Any, *, is_source: bool) -> Any:
     """
     data = serialize([]) if is_source else b""
     with suppress(UnsupportedState):
-        data = whole if is_source and len(whole := serialize([value])) <= _SETUP_BYTES else data
+        data = whole if is_source and len(whole := serialize([value])) <= SETUP_BYTES else data
     received = share_in_setup(manager, data)
     if not (found := received and deserialize(received)):
         logger.warning(_NOT_RECEIVED)
     return found[0] if found and received != data else value
-
-
-def serialize(value: Any) -> bytes:
-    """Encode a value that consists of paths and of anything that a state can contain."""
-    plain = _convert(value, lambda item: _PATH + bytes(item) if isinstance(item, Path) else item)
-    return zlib.compress(encode(plain).tobytes(), 1)  # the header alone is padded to 4 KiB
-
-
-def deserialize(data: bytes) -> Any:
-    """Return the value that `serialize` has encoded."""
-    return _convert(decode(zlib.decompress(data)), _restore_path)
-
-
-def _restore_path(item: Any) -> Any:
-    is_path = isinstance(item, bytes) and item.startswith(_PATH)
-    return Path(os.fsdecode(item.removeprefix(_PATH))) if is_path else item
-
-
-def _convert(value: Any, convert: Callable[[Any], Any]) -> Any:
-    if type(value) in (list, tuple, set):
-        return type(value)(_convert(item, convert) for item in value)
-    if type(value) is dict:
-        return {convert(key): _convert(item, convert) for key, item in value.items()}
-    return convert(value)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ftkit.errors import Overtaken
-from ftkit.lightning.objects import deserialize, serialize
+from ftkit.runtime.state.values import deserialize, serialize
 
 logger = logging.getLogger(__name__)
 

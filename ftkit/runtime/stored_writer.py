@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import functools
+import logging
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, ParamSpec, TypeVar, cast
@@ -24,6 +25,7 @@ class StoredWriter:
         self._is_writer = is_writer
         self._has_successor = has_successor
         self._loggers: list[_Logger] = []
+        self._was_writer = False
 
     def only(self, create: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return a stand-in for the logger `create(*args, **kwargs)`, which only the writer opens.
@@ -49,8 +51,36 @@ class StoredWriter:
             logger.open()
         return cast(T, _StandIn(self, logger, ()))
 
+    def handler(
+        self, create: Callable[P, logging.Handler], /, *args: P.args, **kwargs: P.kwargs
+    ) -> logging.Handler:
+        """Return a `logging` handler that passes only the writer's records to `create(*args, **kwargs)`.
+
+        Call this on all replicas::
+
+            logging.getLogger().addHandler(manager.writer.handler(logging.FileHandler, "train.log"))
+
+        Any thread may log. A new writer begins to pass records on when it commits a step or tests
+        `manager.writer`. It then calls `create`, which must continue an existing log. A formatter that you
+        set on the result replaces that of the real handler.
+        """
+        handler = _Handler(functools.partial(create, *args, **kwargs), lambda: self._was_writer)
+        if self:
+            handler.target.open()
+        return handler
+
+    def note_role(self, *, writes: bool) -> None:
+        """Record for the handlers whether this rank is the writer.
+
+        They must not ask themselves, because that question ends a step that waits for further optimizers, and
+        only the training thread may ask it.
+        """
+        self._was_writer = writes
+
     def __bool__(self) -> bool:
         is_writer = self._is_writer()
+        if is_writer or self._has_successor():
+            self.note_role(writes=is_writer)
         for logger in self._loggers:
             if is_writer:
                 logger.open()
@@ -102,6 +132,34 @@ class _Logger:
         """Close the logger for good with one of its methods, even if this rank has just lost the role."""
         self._is_ended = True
         return getattr(self.real, method)(*args, **kwargs) if self.is_open else None
+
+
+class _Handler(logging.Handler):
+    """Forwards records to a handler that is open while this rank writes."""
+
+    def __init__(self, create: Callable[[], logging.Handler], writes: Callable[[], bool]) -> None:
+        super().__init__()
+        self.target = _Logger(create)
+        self._writes = writes
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            if not self._writes():
+                self.target.hand_over()
+                return
+            self.target.open()
+            if self.target.is_open and record.levelno >= self.target.real.level:
+                self.target.real.setFormatter(self.formatter or self.target.real.formatter)
+                self.target.real.handle(record)
+        except Exception:  # As with any handler, a failure must not reach the code that logs.
+            self.handleError(record)
+
+    def flush(self) -> None:
+        self.target.flush()
+
+    def close(self) -> None:
+        self.target.hand_over()
+        super().close()
 
 
 class _StandIn:

@@ -59,6 +59,21 @@ def test_a_test_of_the_writer_opens_a_global_logger_once():
         assert calls == [True]
 
 
+def test_a_handler_logs_each_record_once_and_never_asks_for_the_writer(tmp_path):
+    """A record may come from any thread, or between two optimizers, where that question ends the step."""
+    job = Job()
+    handlers = [rank.handler(logging.FileHandler, tmp_path / "log") for rank in job.ranks]
+    for step, job.writer in enumerate((0, None, 2, 0)):
+        assert sum(map(bool, job.ranks)) == (job.writer is not None)
+        del job.writer
+        for number, handler in enumerate(handlers):
+            handler.setFormatter(logging.Formatter(f"%(message)s:{number}"))
+            handler.handle(logging.makeLogRecord({"msg": step, "levelno": logging.INFO}))
+    for handler in handlers:
+        handler.close()
+    assert (tmp_path / "log").read_text().split() == ["0:0", "1:0", "2:2", "3:0"]
+
+
 def test_attributes_and_items_reach_only_the_writers_logger():
     real = SimpleNamespace(summary={}, config={})
     for number, rank in enumerate(Job().ranks):
