@@ -15,6 +15,7 @@ from torch import nn
 from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.ddp import DistributedDataParallel
 from ftkit.algorithms.optimizer import Optimizer
+from ftkit.data.indexed import has_order
 from ftkit.data.loader import DataLoader
 from ftkit.data.positions import parts_of
 from ftkit.data.proxy import length_of
@@ -48,7 +49,9 @@ _PREPARED: weakref.WeakKeyDictionary[Manager, weakref.ref[Prepared]] = weakref.W
 """The objects of each manager. The manager's hooks keep them alive."""
 
 
-def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_options: Any) -> Any:
+def prepare(
+    manager: Manager, *objects: Any, tensor_parallel: int = 1, divided: bool | None = None, **ddp_options: Any
+) -> Any:
     """Make the objects of a training script fault tolerant, and return them in the same order.
 
     A joining replica receives the state of all objects. Call this before the first step::
@@ -67,6 +70,10 @@ def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_opt
     in turn, and each rank reads a stream in full. Under `torch.no_grad()`, every rank gets all batches. A
     loader may also be prepared in the body of `manager.epochs`, and then serves for that epoch.
 
+    If a group has several ranks, all must prepare the loader together, because they compare a few of its
+    batches. Where the script has given each rank its own share, that rank gets all batches of its loader, as
+    under DDP. Such a job must be one replica group.
+
     These rules apply to less common loaders and samplers:
 
     * Without a `DistributedSampler`, each epoch has the first rank's order, whatever the seeds. A joining
@@ -80,9 +87,13 @@ def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_opt
       rank.
     * An overridden `__iter__` of the loader must yield one batch for each batch of the sampler. Batches
       arrive in order even with `in_order=False`.
-    * A prefetching wrapper counts as a stream, and its `DistributedSampler` needs `num_replicas=1, rank=0`. A
-      script that discards its first batch looks like such a wrapper, so it needs `manager.epochs` and a
-      loader with a length. In such a loop, an unprepared wrapper only gets a warning until the data ends.
+    * A prefetching wrapper counts as a stream. With several replicas, its `DistributedSampler` needs
+      `num_replicas=1, rank=0`. A script that discards its first batch looks like such a wrapper, so it needs
+      `manager.epochs` and a loader with a length. In such a loop, an unprepared wrapper only gets a warning
+      until the data ends.
+    * A generator can be read only once, so all ranks read it with the first rank's global random states, and
+      it counts as a share if their first batches have no sample in common. With `divided=True`, each rank
+      keeps its own random states.
     * `next(iter(loader))` before the loop does not move the position, but joins the job. To look at a batch
       inside the loop, or before the model is prepared, make that call under `torch.no_grad()`.
     * The `state_dict()` of a prepared `StatefulDataLoader` is the job's committed position. Keep other
@@ -106,6 +117,8 @@ def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_opt
         objects: models, optimizers, schedulers, gradient scalers, and training loaders or other iterables of
             batches. A single object is returned without a tuple.
         tensor_parallel: the number of consecutive ranks of a group that read the same batches.
+        divided: whether the script has already divided these loaders among the ranks of the group. By
+            default, ftkit measures that, and asks for this argument if it cannot tell.
         ddp_options: the keyword arguments of `ftkit.DistributedDataParallel`.
 
     Raises:
@@ -115,20 +128,26 @@ def prepare(manager: Manager, *objects: Any, tensor_parallel: int = 1, **ddp_opt
         raise ConfigError(f"ftkit.prepare takes the manager first, but got {type(manager).__name__}")
     if ddp_options and not any(isinstance(item, nn.Module) for item in objects):
         raise ConfigError(f"the options {sorted(ddp_options)} are for a model, but no model was passed")
+    if not isinstance(divided, bool | None):
+        raise ConfigError(f"divided must be True, False or None, but is {divided!r}")
     prepared = _PREPARED[manager]() if manager in _PREPARED else None
     if prepared is None:
         prepared = _Plain(manager)
         _PREPARED[manager] = weakref.ref(prepared)
         adapter_interface(manager).on_quorum(lambda: _check_metrics(manager))
     prepared.tensor_parallel = tensor_parallel
-    found = [_prepare_one(prepared, item, ddp_options) for item in objects]
+    found = [_prepare_one(prepared, item, ddp_options, divided) for item in objects]
+    if divided is not None and not any(
+        isinstance(item, _Loader) and item is not given for item, given in zip(found, objects, strict=True)
+    ):
+        raise ConfigError("the option `divided` is for a loader, but no unprepared loader was passed")
     for before, loader in zip(objects, found, strict=True):
-        if isinstance(loader, _Loader):
+        if isinstance(loader, _Loader) and any(map(is_scheduler, objects)):
             _check_lengths(filter(is_scheduler, objects), length_of(before), length_of(loader))
     return found[0] if len(found) == 1 else tuple(found)
 
 
-def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any]) -> Any:
+def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any], divided: bool | None) -> Any:
     manager = prepared.manager
     if isinstance(item, GradScaler):
         prepared.parts.append(item)
@@ -155,8 +174,10 @@ def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any]) -> 
         size, ranks = getattr(sharder_of(item), "num_replicas", 0), manager.settings.group_world_size
         if dist.is_initialized() and size % (ranks // prepared.tensor_parallel):
             adapter_interface(manager).on_quorum(lambda: _check_sampler(manager, size))
-        _check_wrapped(item)
-        return prepared.loader(item, _Loader)
+        _check_wrapped(
+            item, ranks // prepared.tensor_parallel if divided is None else 1, is_whole=bool(divided)
+        )
+        return prepared.loader(item, _Loader, divided=divided)
     raise ConfigError(
         "ftkit.prepare takes models, optimizers, schedulers, gradient scalers and loaders, but got "
         f"{type(item).__name__}; pass other objects and plain dicts as Manager(state=...)"
@@ -180,12 +201,12 @@ def _check_metrics(manager: Manager) -> None:
             loops_of(manager).warn(_OWN_METRIC, type(item).__name__)
 
 
-def _check_wrapped(wrapper: Any) -> None:
-    """Refuse a wrapper whose loader is divided already, because the wrapper's batches are divided too."""
-    for inner in parts_of(wrapper)[1:]:
+def _check_wrapped(wrapper: Any, ranks: int, *, is_whole: bool) -> None:
+    """Refuse a wrapper whose loader is divided already, unless that gives each of `ranks` its share."""
+    for inner in parts_of(wrapper)[has_order(wrapper) :]:
         if isinstance(inner, _Loader):
             raise ConfigError(f"{type(wrapper).__name__} wraps a prepared loader; prepare only the wrapper")
-        if getattr(sharder_of(inner), "num_replicas", 1) > 1:
+        if getattr(sharder_of(inner), "num_replicas", 1) not in (1, ranks) and not is_whole:
             raise ConfigError(
                 f"ftkit divides the batches of {type(wrapper).__name__} among the ranks, so its loader must "
                 "read all data; pass num_replicas=1 and rank=0 to the DistributedSampler"

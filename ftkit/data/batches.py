@@ -29,6 +29,7 @@ from ftkit.data.ledger import Deal, Place
 from ftkit.data.loader import Iteration
 from ftkit.data.proxy import LoaderProxy, length_of
 from ftkit.data.sharding import has_indices
+from ftkit.data.shares import filler_at
 from ftkit.data.streamed import StreamedEpoch
 from ftkit.manager import Manager, loader_interface, passes_of
 from ftkit.runtime.activity.timer import Use
@@ -71,6 +72,8 @@ class Batches(LoaderProxy):
             planned ranks, and the batches of any other loader are dealt out in turn.
         sets_epoch: returns whether to call the samplers' `set_epoch`, which the script may do itself.
         is_rebuilt: whether `replace` may bring other data, so that an epoch cannot leave batches to the next.
+        divided: the script's declaration of whether each rank has its own share. None lets ftkit measure it.
+        is_split: whether a framework would divide the loader under DDP. The default is `not is_plain`.
         registers: whether to make the position a part of the state. Otherwise the caller replicates it.
     """
 
@@ -100,6 +103,8 @@ class Batches(LoaderProxy):
         is_plain: bool = False,
         sets_epoch: Callable[[], bool] = lambda: True,
         is_rebuilt: bool = False,
+        divided: bool | None = None,
+        is_split: bool | None = None,
         registers: bool = True,
     ) -> None:
         self._is_rebuilt = is_rebuilt
@@ -116,8 +121,19 @@ class Batches(LoaderProxy):
         self._feed = Dealer(manager, name, tensor_parallel, self._describe_left)
         self._ledger = self._feed.ledger
         self._epochs = Epochs(
-            manager, self._feed, loader, name=name, splits=splits, is_plain=is_plain, sets_epoch=sets_epoch
+            manager,
+            self._feed,
+            loader,
+            name=name,
+            splits=splits,
+            is_plain=is_plain,
+            sets_epoch=sets_epoch,
+            divided=divided,
+            is_split=not is_plain if is_split is None else is_split,
         )
+        self._division = self._epochs.division
+        self._accounted = Place()
+        """The place after the latest commit. It is equal on all ranks."""
         self._loader = self._epochs.loader
         if self._epochs.lanes and manager.settings.planned_epochs:
             logger.warning(_UNPLANNED, name)
@@ -150,7 +166,14 @@ class Batches(LoaderProxy):
 
     def __len__(self) -> int:
         """Return the number of steps of an epoch with the planned number of replicas."""
-        return self._epochs.num_steps()
+        length = self._epochs.num_steps()
+        self._division.note_length()
+        return length
+
+    @property
+    def has_shares(self) -> bool:
+        """Whether the script has divided the data, so that each rank trains on all batches of its loader."""
+        return self._division.has_shares
 
     def _describe_left(self) -> str:
         return self._epochs.describe_left(self._planned) if self._planned else ""
@@ -213,6 +236,10 @@ class Batches(LoaderProxy):
             self._feed.put_back()
             self._epochs.forget_peek()
 
+    def evaluate(self) -> Iterator[Any]:
+        """Yield the batches on which this rank evaluates."""
+        return self._epochs.evaluate()
+
     def look(self) -> Iterator[Any]:
         """Yield the wrapped loader's own batches, without beginning a step."""
         return self._epochs.look()
@@ -227,6 +254,7 @@ class Batches(LoaderProxy):
             self._stop_at_end()
             if self._epochs.lanes:
                 return self._draw_from(self._epochs.lanes)
+            self._epochs.divide()
             own = self._manager.replica_id, self._feed.rank
             owners = self._feed.owners() if self._epochs.source.is_shared else [own]
             epoch, total = self._epochs.read(len(owners))
@@ -260,6 +288,8 @@ class Batches(LoaderProxy):
         """Leave out the rest of the epoch, and begin the loop with this number."""
         self._epochs.settle(self._place.epoch, self._place.within.position)
         self._epochs.move_to(self._place.restarted(loop))
+        if self.has_shares:
+            self._epochs.advance(self._place)
 
     def _follow_framework(self) -> None:
         """Start a new pass over the data if the framework has started a new epoch.
@@ -290,7 +320,7 @@ class Batches(LoaderProxy):
 
         def label(share: int) -> str:
             position = positions[share if is_shared else 0]
-            if isinstance(epoch, IndexedEpoch) and (is_shared or takers[share] == me):
+            if isinstance(epoch, IndexedEpoch) and (is_shared or takers[share] == me) and not self.has_shares:
                 return f"dataset indices {epoch.order.indices(position)}"
             return f"batch {position} of epoch {start.epoch}" + ("" if is_shared else f" on {takers[share]}")
 
@@ -301,10 +331,11 @@ class Batches(LoaderProxy):
         self.index = start.index
         self.due = is_shared * within.position / (self._manager.planned_replicas() * self._feed.num_ranks)
         slot = owners.index((me, self._feed.rank))
-        self.stands_in = slot >= len(positions)
-        self._passes.begin_batch(is_last=True, stands_in=self.stands_in)
+        filler = filler_at(epoch, positions[0]) if self.has_shares else []
+        self.stands_in = slot >= len(positions) or bool(filler)
+        self._passes.begin_batch(is_last=True, stands_in=self.stands_in, mutes=bool(filler))
         with self._runtime.spend(Use.DATA):  # The loader need not be torch's.
-            batch = epoch.get(positions[slot % len(positions)], count)
+            batch = filler[0] if filler else epoch.get(positions[slot % len(positions)], count)
         self._epochs.note_draw(start.epoch, is_first=positions[0] == 0)
         is_stream = isinstance(epoch, StreamedEpoch)
         if positions[0] == 0 and self._epochs.source.is_shared and (is_stream or self._is_plain):
@@ -352,12 +383,18 @@ class Batches(LoaderProxy):
     def _commit(self) -> None:
         if self._epochs.lanes:
             self._epochs.lanes.settle(self._place, self._manager.members())
-        elif self._note and self._ledger.num_votes:
+        elif self._note and self._ledger.num_votes and not self.has_shares:
             is_shared = self._epochs.source.is_shared
             cost = "each rank reads all of it" if is_shared else "a dead replica's batches are lost"
             logger.warning(self._note, self._name, cost)
             self._note = ""
-        self._epochs.move_to(self._place)
+        if self._place == self._accounted:
+            self._epochs.move_to(self._place)
+            return
+        if self._accounted == Place():
+            self._division.announce(length_of(self), is_dealt=self._epochs.source.is_shared)
+        self._accounted = self._place
+        self._epochs.advance(self._place)
 
     def _abort(self) -> None:
         if self._epochs.lanes:

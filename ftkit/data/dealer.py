@@ -50,6 +50,10 @@ class Dealer(Feed):
         self._failed_deals: list[Deal] = []
         self.has_committed = False
 
+    def deal_to_groups(self) -> None:
+        """Give all ranks of a group the same positions, because each reads them in its own share."""
+        self.rank, self.num_ranks = 0, 1
+
     def owners(self, *, is_moved: bool = True) -> list[tuple[str, int]]:
         """Return the replica and the rank that take each batch of a draw, or that would without a repeat."""
         takers = self.takers() if is_moved else self._runtime.step_members()
@@ -130,7 +134,9 @@ class Dealer(Feed):
         with self._runtime.channel() as channel:
             found = channel.exchange(payload)
         if found is None and self._runtime.counts and not self._manager.errored():
-            self._manager.report_error(FtkitError("the ranks could not agree on their lanes"), at_once=False)
+            self._manager.report_error(
+                FtkitError("the ranks could not agree on their batches"), at_once=False
+            )
         return found
 
     def put_back(self) -> None:

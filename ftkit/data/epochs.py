@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 import sys
 from collections.abc import Callable, Iterator
@@ -15,6 +16,7 @@ import msgspec
 from ftkit.data import sharding
 from ftkit.data.counters import Counters
 from ftkit.data.dealer import Dealer
+from ftkit.data.division import Division
 from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of, has_order
 from ftkit.data.lanes.source import LanedSource, laned_loader
 from ftkit.data.ledger import Place
@@ -23,10 +25,12 @@ from ftkit.data.positions import OwnPositions, parts_of
 from ftkit.data.proxy import inner_loader, length_of, patched
 from ftkit.data.randomness import Randomness
 from ftkit.data.replay import Replay
+from ftkit.data.shares import Shares
 from ftkit.data.stream import StreamPosition, num_positions
 from ftkit.data.stream_check import StreamCheck
-from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate, iterate_whole
+from ftkit.data.streamed import StreamedEpoch, StreamedSource, iterate, iterate_whole, renew_iterators
 from ftkit.data.streaming_libraries import library_of, undivide
+from ftkit.data.torch_inside import own_iterators
 from ftkit.errors import ConfigError, JobMismatch
 from ftkit.manager import Manager, loader_interface, state_of
 from ftkit.runtime.features.library_check import check_split_by_node
@@ -49,6 +53,8 @@ class Epochs:
         splits: Any,
         is_plain: bool,
         sets_epoch: Callable[[], bool],
+        divided: bool | None,
+        is_split: bool,
     ) -> None:
         self._manager = manager
         self._runtime = loader_interface(manager)
@@ -63,6 +69,13 @@ class Epochs:
         self._check = StreamCheck(manager, name)
         self._order_check = OrderCheck(manager, dealer)
         self._counters = Counters()
+        self.division = Division(
+            manager, dealer, loader, is_plain=is_plain, is_split=is_split, declared=divided
+        )
+        self._shares = Shares(self.division, dealer, loader)
+        if self.division.has_shares:
+            self._splits = None
+            self._is_plain = True
         self._use(loader)
         self._first_epoch = 0
         self._framework_epoch: int | None = None
@@ -125,6 +138,12 @@ class Epochs:
         This replica may learn of a different planned world size when it joins the job. If this flag is True,
         the loader is then sharded for the new size.
         """
+        self._follow_verdict()
+
+    def _follow_verdict(self) -> None:
+        if self.division.has_shares:
+            self._dealer.deal_to_groups()
+            self.source.keep_whole()
 
     def _follow_parts(self, loader: Any) -> None:
         """Find the parts of the loader that determine its order."""
@@ -156,6 +175,8 @@ class Epochs:
 
     def num_steps(self) -> int:
         """Return the number of steps of an epoch with the planned number of replicas."""
+        if self.division.has_shares:
+            return self._shares.length or len(self.loader)
         if self._deals:
             return -(-len(self.loader) // self._world_size())
         size = self._world_size()
@@ -204,18 +225,48 @@ class Epochs:
             self._first_epoch = max(self._first_epoch, sharding.announced_epoch(self.loader))
             self.move_to(Place(self._first_epoch))
 
+    def divide(self) -> None:
+        """Before a draw, agree with the other ranks on the order of the data and on who divides it."""
+        start = self._ledger.head
+        if self.source.is_shared and not self._runtime.current_step():
+            self.division.check_split()
+        if self.source.follows_first and not start.within.position and self._dealer.is_new("order", start):
+            self._agree_on_order(start)
+        if self.division.verdict is None and self._dealer.is_new("division", Place()):
+            epoch, _ = self.read(self._dealer.num_ranks)
+            self.division.judge_first(epoch, self._ledger.head.within.position)
+            self._follow_verdict()
+        self.division.check()
+
     def read(self, count: int) -> tuple[Epoch, int | None]:
         """Make the next `count` batches available. Return their epoch, and its length if that is known."""
         start = self._ledger.head
-        if self.source.follows_first and not start.within.position and self._dealer.is_new("order", start):
-            self._agree_on_order(start)
         epoch = self._epoch(start)
         start = self._ledger.head
         with self._positions.watching(start.index) if isinstance(epoch, StreamedEpoch) else nullcontext():
             total = epoch.length(start.within.position + count + 1)
         if total is not None:
             self._counters.end(start.epoch)
-        return epoch, total
+        return epoch, self._shares.total(start, total) if self.division.has_shares else total
+
+    def advance(self, place: Place) -> None:
+        """Move to a place that the group's ranks reach together. Now and then, compare their loaders."""
+        number, epoch = min(self._open.items(), default=(0, None))
+        self.move_to(place)
+        if place.index.bit_count() > 1 and place.within.position:
+            return
+        if self.division.has_shares:
+            self._shares.collect(self.state_dict())
+        elif self.source.is_shared and not self.lanes:
+            total = epoch.length(0) if epoch and number < place.epoch else None
+            self.division.watch(epoch.fingerprint if epoch else {}, total)
+
+    def evaluate(self) -> Iterator[Any]:
+        """Iterate over the batches of all ranks, or over this rank's share."""
+        loader = inner_loader(self.loader)
+        if own_iterators(loader):  # Training must find them where it has left them.
+            renew_iterators(loader := copy.copy(loader))
+        yield from iterate(loader) if self.division.has_shares else iterate_whole(loader)
 
     def note_draw(self, number: int, *, is_first: bool) -> None:
         """Have the order of an open epoch checked before the running step is committed."""
@@ -384,7 +435,7 @@ class Epochs:
     def look(self) -> Iterator[Any]:
         """Yield the wrapped loader's own batches, without a step and without changing any random state."""
         loader = inner_loader(self.loader)
-        randomness, batches = Randomness([loader, *sharding.samplers_of(loader)]), iterate_whole(loader)
+        randomness, batches = Randomness([loader, *sharding.samplers_of(loader)]), self.evaluate()
         states = randomness.get()
         self._next_unseen = (self._next_unseen or self._first_epoch) + 1
         while True:
@@ -410,6 +461,7 @@ class Epochs:
             "framework_epoch": self._framework_epoch,
             "begun": dict(self._begun.get(self._ledger.place.epoch, {})),
             **self._positions.state_dict(),
+            **self._shares.save(),
             "order": {} if self.lanes else self.source.state_dict(),
             "lanes": self.lanes and self.lanes.save(),
             "counters": self._counters.start_of(number),
@@ -427,6 +479,8 @@ class Epochs:
         if "batches" not in state:
             self.move_to(self._released_place(state))
         else:
+            state = self._shares.load(state, self.state_dict)
+            self._follow_verdict()
             within = msgspec.convert(state["batches"], StreamPosition)
             index = state.get(
                 "index", -(-within.position // (state["begun"].get("world_size") or self._world_size()))

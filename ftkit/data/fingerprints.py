@@ -19,6 +19,8 @@ import torch
 
 BATCHES = 8
 """The number of batches in a fingerprint."""
+ALIKE = 0.6
+"""The agreement in one field from which two fingerprints count as the same order."""
 _FIELDS = 16
 _VALUES = 32
 _DEPTH = 4

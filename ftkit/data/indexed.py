@@ -109,6 +109,11 @@ class IndexedSource:
         self._released: dict[str, Any] | None = None
         """The sample order from a checkpoint written by an older ftkit release, or None."""
 
+    def keep_whole(self) -> None:
+        """Run the samplers as they are, because they yield this rank's own share."""
+        self._sharder = None
+        self.follows_first = False
+
     def num_steps(self, world_size: int) -> int:
         """Return the number of batches of one rank."""
         if self._sharder is None:

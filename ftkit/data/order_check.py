@@ -13,15 +13,12 @@ from collections import Counter
 import msgspec
 
 from ftkit.data.dealer import OTHER_ORDER, Dealer
-from ftkit.data.fingerprints import FLOATS, Fingerprint, agreement
+from ftkit.data.fingerprints import ALIKE, FLOATS, Fingerprint, agreement
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.feature import Feature
 
 logger = logging.getLogger(__name__)
-
-_ALIKE = 0.6
-"""The agreement in one field from which two fingerprints count as the same order."""
 
 _DIFFERS = (
     "the loader {name!r} of {replica} yields other batches in epoch {epoch} than {source} has read, in "
@@ -120,7 +117,7 @@ class OrderCheck(Feature):
     def _is_proof(self, scores: dict[str, float]) -> bool:
         """Return whether no field agrees, although one of integers or text always has so far."""
         is_known = any(self._is_stable.get(name) and not name.endswith(FLOATS) for name in scores)
-        return self._may_stop and is_known and max(scores.values()) < _ALIKE
+        return self._may_stop and is_known and max(scores.values()) < ALIKE
 
     def _judge(self, theirs: _Evidence, source: str) -> str:
         """Raise if this rank has another order. Return a warning if it may have one."""
@@ -134,7 +131,7 @@ class OrderCheck(Feature):
             self._has_told = True
             reason = "each replica reads its own data" if own is None else "no batches can be compared"
             logger.warning(_UNCHECKED, self._dealer.name, reason)
-        if not scores or max(scores.values()) >= _ALIKE:
+        if not scores or max(scores.values()) >= ALIKE:
             return ""
         text = _DIFFERS.format(
             name=self._dealer.name,

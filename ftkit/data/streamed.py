@@ -24,7 +24,7 @@ from ftkit.data.proxy import inner_loader, patched
 from ftkit.data.randomness import GLOBAL, Randomness, States, decode, encode, fill_seeds
 from ftkit.data.replay import Replay
 from ftkit.data.streaming_libraries import library_of
-from ftkit.data.torch_inside import KEPT_ITERATOR
+from ftkit.data.torch_inside import KEPT_ITERATOR, own_iterators
 
 Split = Callable[[int], Iterator[Any]]
 """A function that takes a world size and yields the batches of all ranks for one epoch.
@@ -41,6 +41,14 @@ def iterate(loader: Any) -> Iterator[Any]:
         batches: Iterator[Any] = iter(loader)
         # A subclass's generator starts the workers only with its first batch.
         return chain([*islice(batches, 1)], batches) if isinstance(batches, GeneratorType) else batches
+
+
+def renew_iterators(loader: Any) -> None:
+    """Make a loader that keeps one iterator for all epochs begin a new pass over its sampler."""
+    for name in own_iterators(loader):
+        init = WorkerInit(loader.worker_init_fn)
+        with Randomness([loader]).using({}), patched(loader, worker_init_fn=init, persistent_workers=False):
+            vars(loader)[name] = DataLoader.__iter__(loader)
 
 
 def iterate_whole(loader: Any) -> Iterator[Any]:
@@ -81,6 +89,8 @@ class StreamedEpoch:
         self._iterator: Iterator[Any] | None = None
         self._kept: dict[int, Any] = {}
         self._first_kept = self._num_read = 0
+        self.last: Any = None
+        """The latest batch that was read."""
         self.total: int | None = None
         self.declared = None  # The length that a stream declares is often wrong.
 
@@ -99,6 +109,7 @@ class StreamedEpoch:
                 except StopIteration:
                     self.total, self._iterator = self._num_read, None
                     break
+                self.last = dict(batch) if type(batch) is dict else batch  # A script may pop its keys.
                 if self._states is not None:
                     record(self.fingerprint, self._num_read, batch)
                 if self._num_read >= self._first_kept:
@@ -160,6 +171,10 @@ class StreamedSource:
         self._library = library_of(getattr(self._loader, "dataset", None))
         self._next_epoch = 0
 
+    def keep_whole(self) -> None:
+        """Let this rank use its own seeds, because the loader yields its own share."""
+        self.follows_first = False
+
     def num_steps(self, world_size: int) -> int:
         """Return the number of batches of one rank, or raise TypeError if it is unknown."""
         with sharding.unsharded(self._loader) if self.is_shared else nullcontext():
@@ -196,6 +211,10 @@ class StreamedSource:
         split, copies = self._split, may_reuse_buffers(self._loader)
         if self._library == "litdata" and epoch != self._next_epoch:
             setattr(self._loader, KEPT_ITERATOR, None)  # Persistent workers count the epochs themselves.
+        if epoch != self._next_epoch and sharding.has_indices(self._loader) and own_iterators(self._loader):
+            # Its workers ask for an epoch's first indices before the script has called `set_epoch`.
+            with sharding.lagging(self._loader, min(self._loader.num_workers, 1), epoch):
+                renew_iterators(self._loader)
         self._next_epoch = epoch + 1
         if split is None:
             return StreamedEpoch(lambda: iterate(self._loader), None, self._replay, copies=copies)

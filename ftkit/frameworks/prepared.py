@@ -29,7 +29,6 @@ from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.read_ahead import ReadAhead
 from ftkit.data.sharding import unsharded
 from ftkit.data.stateful import redirect_state
-from ftkit.data.streamed import iterate_whole
 from ftkit.errors import ConfigError, JobMismatch, Overtaken
 from ftkit.frameworks.torch_inside import device_of
 from ftkit.frameworks.unprepared import OptimizerCheck
@@ -364,8 +363,10 @@ class PreparedLoader(LoaderProxy):
 
     _is_plain = False
 
-    def __init__(self, prepared: Prepared, loader: Any, name: str, splits: Any = None) -> None:
-        """Wrap a loader. `splits` has the same meaning as in `Batches`."""
+    def __init__(
+        self, prepared: Prepared, loader: Any, name: str, splits: Any = None, divided: bool | None = None
+    ) -> None:
+        """Wrap a loader. `splits` and `divided` have the same meaning as in `Batches`."""
         self._prepared = prepared
         self._loops = loops = loops_of(prepared.manager)
         runtime = adapter_interface(prepared.manager)
@@ -376,6 +377,7 @@ class PreparedLoader(LoaderProxy):
                 lambda _: None,
                 name=name,
                 splits=splits,
+                divided=divided,
                 restarts=True,
                 tensor_parallel=prepared.tensor_parallel,
                 is_plain=self._is_plain,
@@ -437,7 +439,11 @@ class PreparedLoader(LoaderProxy):
         the number of all batches from such a pass to the end of the epoch, and for a validation loader.
         """
         is_for_validation = self._prepared.has_trained and not (self._has_trained or self._is_open)
-        if self._prepared.is_training() or not (self._has_evaluated or is_for_validation):
+        if (
+            self._batches.has_shares
+            or self._prepared.is_training()
+            or not (self._has_evaluated or is_for_validation)
+        ):
             return len(self._batches)
         with unsharded(inner_loader(self._loader)):
             self._whole_length = len(inner_loader(self._loader))
@@ -447,7 +453,7 @@ class PreparedLoader(LoaderProxy):
         self._prepared.is_dealing = False
         self._has_evaluated = True
         try:
-            for batch in iterate_whole(inner_loader(self._loader)):
+            for batch in self._batches.evaluate():
                 adapter_interface(self._prepared.manager).before_validation_batch()
                 yield batch
         except GeneratorExit:  # The script has only looked at some batches.

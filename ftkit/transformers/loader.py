@@ -14,6 +14,7 @@ from typing import Any
 import transformers
 from accelerate.utils import send_to_device
 from packaging.version import Version
+from torch.utils.data import DataLoader
 
 from ftkit.accelerate.processes import Processes
 from ftkit.data.batches import Batches, planned_world_size
@@ -46,7 +47,10 @@ class EpochLoader(LoaderProxy):
             # A subclass may return a loader that Accelerate has not prepared and that shards itself.
             is_sharded = inner_loader(loader) is loader and sharder_of(loader) is not None
             config = None if is_sharded else trainer.accelerator.dataloader_config
-            self.batches = Batches(manager, loader, self._follow, name="data", splits=config)
+            is_split = inner_loader(loader) is not loader or not isinstance(loader, DataLoader)
+            self.batches = Batches(
+                manager, loader, self._follow, name="data", splits=config, is_split=is_split
+            )
         self._num_batches = length_of(self.batches)  # the same on all replicas
         self._num_drawn = 0
         """How many batches the running step has drawn."""

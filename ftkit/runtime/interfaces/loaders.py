@@ -51,6 +51,12 @@ class LoaderInterface(StepInterface):
         """
         return bool(self._streams) and all(has_ended() for has_ended in self._streams)
 
+    def gather_in_group(self, payload: bytes) -> list[bytes]:
+        """All-gather bytes over the ranks of this group. That works at any time, and in a failed step too."""
+        if self.joined:
+            return self._step.in_group(lambda: self._copies.gather(payload))
+        return self._copies.gather(payload)
+
     def takers(self) -> tuple[str, ...]:
         """Return `step_members()` in the order in which they take the step's batches."""
         return self._step.takers

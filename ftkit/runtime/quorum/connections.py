@@ -91,6 +91,8 @@ class Connections:
         self._group_store = ""
         self._group_data: ProcessGroup | None = None
         """The process group of `sum_in_group`, which creates it."""
+        self._of_loaders: BallotBox | None = None
+        """The channel of `gather_aside`, which creates it."""
         self.pool = ThreadPool()
         """The threads for background work."""
         self._forming: Task | None = None
@@ -164,6 +166,21 @@ class Connections:
     def gather(self, number: int) -> list[int]:
         """All-gather a non-negative integer within this group. Raise GroupError if a rank has exited."""
         return [number] if self.group_votes is None else gather_integers(self.group_votes, number)
+
+    def gather_aside(self, payload: bytes) -> list[bytes]:
+        """All-gather bytes within this connected group, over a channel that the salvager does not use."""
+        settings = self._settings
+        if self.group_votes is None:
+            return [payload]
+        if self._of_loaders is None:
+            limit_s = settings.quorum_timeout
+            host = LOOPBACK if settings.is_on_one_host else self.host()
+            self._of_loaders = BallotBox(timeout_s=limit_s, hostname=host)
+            place = (settings.group_rank, settings.group_world_size)
+            self._of_loaders.configure(
+                self._group_store, f"{settings.job}/loaders", *place, timeout_s=limit_s
+            )
+        return self._of_loaders.all_gather(payload)
 
     def sum_in_group(self, tensors: Sequence[torch.Tensor]) -> None:
         """All-reduce tensors in place within this group. Raise GroupError if a rank has exited."""
@@ -531,7 +548,7 @@ class Connections:
         self.close_previous()
         self.votes.close()
         self.data.close()
-        for within in (self.group_votes, self._group_data):
+        for within in (self.group_votes, self._of_loaders, self._group_data):
             if within is not None:
                 within.close()
         self._wait_formed()

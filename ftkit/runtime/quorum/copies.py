@@ -90,6 +90,11 @@ class Copies:
             )
             logger.debug(text, self.number)
 
+    def gather(self, payload: bytes) -> list[bytes]:
+        """All-gather bytes over the ranks of this group, also before the group has joined the job."""
+        self._connect()
+        return self._connections.gather_aside(payload)
+
     def _compare(self) -> None:
         state = self._state
         models, weights = state.models(), _with_values(state.unsharded_weights())
