@@ -7,6 +7,7 @@ status` start several times more slowly.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import difflib
 import importlib
 import os
@@ -104,6 +105,19 @@ def _refuse(parser: argparse.ArgumentParser, unknown: Sequence[str]) -> None:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command line and return its exit code."""
     words = list(sys.argv[1:] if argv is None else argv)
+    with contextlib.ExitStack() as stack:
+        if _command_in(words) in _LAUNCHERS:
+            from ftkit.launcher.spool import spooled_streams
+
+            stack.enter_context(spooled_streams())
+        return _run_and_report(words)
+
+
+def _command_in(words: Sequence[str]) -> str | None:
+    return next((word for word in words if not word.startswith("-")), None)
+
+
+def _run_and_report(words: list[str]) -> int:
     debug = debugging() or words[:1] == ["--debug"]
     try:
         return _run(words, debug)
@@ -139,7 +153,7 @@ def _run(words: list[str], debug: bool) -> int:
     if "--" in words:
         at = words.index("--")
         own, rest = words[:at], words[at + 1 :]
-    parser, command = build_parser(next((word for word in own if not word.startswith("-")), None))
+    parser, command = build_parser(_command_in(own))
     args, unknown = parser.parse_known_args(own)
     if args.version:
         import importlib.metadata

@@ -10,6 +10,7 @@ variable.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import signal
@@ -54,7 +55,9 @@ class Guardian:
     def check(self) -> None:
         """Start a new guardian process if the current one was killed."""
         if self._process.poll() is not None:
-            self._process = self._start()
+            with contextlib.suppress(OSError):  # A deployment may be replacing Python or this file.
+                os.stat(__file__)
+                self._process = self._start()
 
     def end(self) -> int:
         """Wait for the guardian to clean up and exit. Return the number of processes that it had to kill."""

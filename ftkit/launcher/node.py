@@ -319,7 +319,7 @@ class NodeMachine:
         has_left = outcome.verdict()[0] == LEFT_EXIT
         if has_left and outcome.stopped and outcome.view.asked:
             self._log("verdict", "it was asked to leave", Failure(Kind.LEFT, outcome.stopped))
-        elif outcome.failed and not has_left:
+        elif outcome.failed and not (has_left or outcome.view.was_refused):
             failure = replace(blame.failure, step=outcome.view.position[1] if outcome.view.trained else None)
             error = "" if blame.symptom is None else blame.symptom.error
             self._log("verdict", blame.cause, failure, error, self.attempt.ending_at)

@@ -16,7 +16,7 @@ from ftkit.errors import FINAL_EXIT, LEFT_EXIT, SICK_EXIT
 
 NO_RESTART = {
     FINAL_EXIT: "an error that a restart cannot fix",
-    SICK_EXIT: "a replica that the job has excluded for its bad gradients; test its device",
+    SICK_EXIT: "a broken device, as after an exclusion for bad gradients; test that device",
 }
 """The exit codes after which a group is not restarted on the same hosts, with their meanings."""
 STOP_CODES = (128 + signal.SIGTERM, 128 + signal.SIGHUP)
@@ -50,6 +50,8 @@ class KeeperView(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the group's latest quorum has other members."""
     was_spare: bool = False
     """Whether the group has last waited because the quorum had `max_replicas` members."""
+    was_refused: bool = False
+    """Whether the job has not admitted the group, for example because its name is in use."""
     trained: bool = False
     """Whether the group has committed a step."""
     position: tuple[int, int] = (0, 0)

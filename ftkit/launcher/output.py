@@ -6,15 +6,17 @@ import contextlib
 import io
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import cache, partial
 from pathlib import Path
 from typing import IO
 
 from ftkit.launcher.json_lines import OWN_LABEL, as_json
+from ftkit.launcher.spool import Spool
 from ftkit.telemetry.logs import json_origin, plain
 
 _COLOURS = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
-_LONGEST_LINE = 64 * 1024
+LONGEST_LINE = 64 * 1024
 """The length at which a line is split, so that output without newlines cannot exhaust memory."""
 
 
@@ -47,6 +49,28 @@ class Console:
             self._out.flush()
 
 
+@contextlib.contextmanager
+def log_file(path: Path | None) -> Iterator[Callable[[str], object]]:
+    """Yield a function that appends text to a file, if there is one. It never waits for a stalled disk."""
+    if path is None:
+        yield lambda text: None
+        return
+
+    # The folder is created only once in each start, or it would be in the way of a deployment.
+    create_folder = cache(partial(path.parent.mkdir, parents=True, exist_ok=True))
+
+    def append(data: bytes) -> int:
+        create_folder()
+        with path.open("ab") as file:
+            return file.write(data)
+
+    spool = Spool(f"log file {path}", append)
+    try:
+        yield lambda text: spool.write(text.encode())
+    finally:
+        spool.finish()
+
+
 def forward_output(
     output: IO[str],
     console: Console,
@@ -60,26 +84,14 @@ def forward_output(
     Open `output` with universal newlines, because progress bars end their lines with a carriage return.
     `watch` receives each line too.
     """
-    reported = False
 
-    def keep(text: str) -> None:
-        nonlocal reported
-        if log is not None:
-            if (origin := json_origin()) is not None:
-                text = as_json(origin, label, text.removesuffix("\n")) + "\n"
-            try:
-                with log.open("a", encoding="utf-8") as file:
-                    file.write(text)
-            except OSError as error:  # A full disk loses log lines, but must not stop training.
-                if not reported:
-                    console.line(
-                        label, f"log file {log} is missing lines because a write failed: {error}", index
-                    )
-                reported = True
+    def for_file(text: str) -> str:
+        origin = json_origin()
+        return text if origin is None else as_json(origin, label, text.removesuffix("\n")) + "\n"
 
-    keep(f"--- {label} started {time.strftime('%Y-%m-%d %H:%M:%S')}\n")
-    with output:
-        while line := output.readline(_LONGEST_LINE):
+    with output, log_file(log) as keep:
+        keep(for_file(f"--- {label} started {time.strftime('%Y-%m-%d %H:%M:%S')}\n"))
+        while line := output.readline(LONGEST_LINE):
             watch(line)
-            keep(line)
+            keep(for_file(line))
             console.line(label, line.removesuffix("\n"), index)

@@ -89,7 +89,7 @@ class Places:
             self._wake.clear()
             try:
                 if time.monotonic() > self._followed_at + self._settings.timeout:
-                    pass  # The launcher is blocked, as by a full pipe, so its place must go to a spare.
+                    pass  # The launcher is blocked, as by a hung mount, so its place must go to a spare.
                 elif not (self._lease and self._etcd.keep_alive(self._lease)):
                     self._roster = Roster(
                         time.monotonic(), error="its lease has expired" if self._lease else ""

@@ -9,10 +9,12 @@ import contextlib
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Container, Iterator, Mapping, Sequence
 
 from ftkit.config import KEEPER_AHEAD
+from ftkit.launcher.spool import descriptor_for_ranks
 
 POLL_S = 0.05
 """The polling interval of a launcher's main loop, in seconds."""
@@ -34,12 +36,15 @@ def start_rank(
     argv: Sequence[str], env: Mapping[str, str], *, stdin: int = subprocess.DEVNULL, piped: bool = True
 ) -> subprocess.Popen[str]:
     """Start a process whose output and errors go to one pipe, or else where the launcher's go."""
+    # In the middle of a deployment the script may be missing, and Python's code for that is the final one.
+    if argv[0] == sys.executable and argv[1:] and argv[1].endswith(".py"):
+        os.stat(argv[1])
     return subprocess.Popen(
         argv,
         env=env,
         stdin=stdin,
-        stdout=subprocess.PIPE if piped else None,
-        stderr=subprocess.STDOUT if piped else None,
+        stdout=subprocess.PIPE if piped else descriptor_for_ranks(sys.stdout),
+        stderr=subprocess.STDOUT if piped else descriptor_for_ranks(sys.stderr),
         encoding="utf-8",
         errors="replace",
         start_new_session=True,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Mapping
 from typing import IO
 
@@ -11,6 +12,7 @@ from ftkit.launcher.output import Console, forward_output
 from ftkit.launcher.processes import NOT_STARTED, discard, start_rank, with_early_keeper
 from ftkit.launcher.rank_process import RankProcess
 from ftkit.launcher.spec import LaunchSpec, rank_environment
+from ftkit.launcher.spool import STALL_S
 from ftkit.launcher.standby import Standbys
 from ftkit.launcher.tracebacks import LastTraceback
 from transport.threads import start_daemon
@@ -106,5 +108,6 @@ class Ranks:
 
     def flush(self) -> None:
         """Wait briefly for the ranks' last output."""
+        deadline = time.monotonic() + STALL_S
         for thread, _ in self._outputs.values():
-            thread.join(1.0)
+            thread.join(deadline - time.monotonic())

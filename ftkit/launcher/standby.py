@@ -56,6 +56,7 @@ class Standbys:
         self._node = None if fit_any_node else environments[0].get("GROUP_RANK")
         self._num_ranks = len(environments)
         try:
+            self._directory = os.stat(".")
             for rank, env in enumerate(environments):
                 self._waiting[rank] = start_rank(argv, env, stdin=subprocess.PIPE)
         except OSError as error:
@@ -87,7 +88,10 @@ class Standbys:
         for rank in list(self._waiting) if fit else ():
             pipe = self._waiting[rank].stdin
             assert pipe is not None, "it reads from a pipe"
-            with contextlib.suppress(BrokenPipeError):
+            with contextlib.suppress(OSError):
+                here = os.stat(".")
+                if not (here.st_nlink and os.path.samestat(here, self._directory)):  # It has been replaced.
+                    continue
                 with pipe:
                     pipe.write(json.dumps({k: v for k, v in environments[rank].items() if k in _CHANGING}))
                 released[rank] = self._waiting.pop(rank)

@@ -273,7 +273,10 @@ def _updated(view: KeeperView, message: KeeperMessage) -> KeeperView:
             return view
         case Waiting():
             stage = Stage.IN_JOB if message.why or view.trained else Stage.SETUP
-            return replace(view, stage=stage, was_spare=message.why.startswith(SPARE))
+            was_refused = not (message.why or view.incarnation)
+            return replace(
+                view, stage=stage, was_spare=message.why.startswith(SPARE), was_refused=was_refused
+            )
         case QuorumFormed():
             stage = Stage.IN_JOB if view.trained else Stage.SETUP
             return replace(

@@ -33,12 +33,25 @@ class StatusReader(Closing):
 
     def __init__(self, folder: str) -> None:
         self.path = os.path.join(folder, "status")
-        os.mkfifo(self.path, 0o600)
-        # Open the pipe for writing too, because a pipe without a writer always returns end-of-file.
-        self._fd = os.open(self.path, os.O_RDWR | os.O_NONBLOCK)
+        self._fd = self._create()
         self._rest = b""
         self._ended = threading.Event()
         self._prober: threading.Thread | None = None
+
+    def _create(self) -> int:
+        os.mkfifo(self.path, 0o600)
+        # Open the pipe for writing too, because a pipe without a writer always returns end-of-file.
+        return os.open(self.path, os.O_RDWR | os.O_NONBLOCK)
+
+    def restore(self) -> None:
+        """Create the pipe again if a deployment or a cleaner of temporary files has deleted it."""
+        if not os.path.exists(self.path):
+            folder = os.path.dirname(self.path)
+            with contextlib.suppress(OSError):
+                os.makedirs(folder, 0o700, exist_ok=True)
+                if os.lstat(folder).st_uid == os.getuid():
+                    deleted, self._fd = self._fd, self._create()
+                    os.close(deleted)
 
     def close(self) -> None:
         """Stop probing etcd, and close the pipe."""

@@ -21,6 +21,7 @@ from ftkit.config import Settings
 from ftkit.config.deadline import Deadline, limit_deadline
 from ftkit.etcd.ports import free_port
 from ftkit.keeper.status_pipe import Raised, Trainer
+from ftkit.launcher.directory import WorkingDirectory
 from ftkit.launcher.guardian import Guardian
 from ftkit.launcher.health import HealthCheck
 from ftkit.launcher.leftovers import folder_prefix, warn_about_leftovers
@@ -82,6 +83,7 @@ class Launcher:
         self._context = context
         self._spec = spec
         self._env = env
+        self._directory = WorkingDirectory(env)
         self._rendezvous = rendezvous
         self._places = places
         self._groups = [Ranks(self._new_machine(name), spec, env, console) for name in spec.replica_ids()]
@@ -137,6 +139,7 @@ class Launcher:
         if (notice_s := self._notices.take()) is not None:
             self._say(f"{self._spec.notices} takes this machine away in {notice_s:.0f} s")
             self._stop_groups(notice_s)
+        self._context.pipe.restore()
         self._reap()
         self._read_status()
         now = time.monotonic()
@@ -234,6 +237,7 @@ class Launcher:
         if not self._checking():
             self._end_check()
         elif self._check is None and self._spec.health_check is not None:
+            self._directory.enter()
             self._check = HealthCheck(self._spec.health_check, self._env, self._context.folder)
 
     def _end_check(self) -> None:
@@ -264,6 +268,7 @@ class Launcher:
             case Send() if self._links is not None:
                 self._links.send(*effect)
             case Action.SPAWN:
+                self._directory.enter()
                 Deadline(usual_s=USUAL_S.get(self._spec.notices or "", 0.0)).write(self._context.pipe.path)
                 self._status.started(machine.name, now)
                 self._say(*(f"{machine.name}: {text}" for text in group.spawn(now)))

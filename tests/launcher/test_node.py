@@ -297,3 +297,14 @@ def test_a_host_that_reports_a_broken_device_and_dies_takes_no_other_host_with_i
         group.first.attempt.rank_exited(rank, 1, VICTIM, 0.0)
     group.first.tick(0.0)
     assert group.first.phase is Phase.WAITING
+
+
+@pytest.mark.parametrize(("why", "kinds"), [("", []), ("waiting for etcd", ["verdict"] * 2)])
+def test_a_group_that_the_job_has_refused_logs_no_crash(why, kinds):
+    """A duplicate's verdict would appear in the report of the healthy job."""
+    status = StatusTracker("job", ["a"], 0.0)
+    status.receive(Waiting("a", why), 0.0)
+    group = Group(2, **ONCE)
+    group.hear(status.view("a"))
+    group.run([(0, 2, ()), (1, 2, ())])
+    assert [event.kind for event in group.events] == kinds

@@ -8,7 +8,10 @@ import os
 import threading
 from pathlib import Path
 
-from ftkit.launcher.output import Console, forward_output
+import pytest
+
+from ftkit.launcher import spool
+from ftkit.launcher.output import Console, forward_output, log_file
 from tests.conftest import wait_until
 
 
@@ -77,21 +80,40 @@ def test_the_log_file_holds_the_raw_output_of_all_incarnations(tmp_path: Path) -
     assert sum(line.startswith("--- t0 started") for line in lines) == 2
 
 
-def test_the_log_file_recovers_after_a_write_error(tmp_path: Path) -> None:
-    """The error is reported once, not for each line."""
-    log, out = tmp_path / "folder" / "t0.log", io.StringIO()
-    read_end, write_end = os.pipe()
-    with open(read_end) as output:
-        words = (output, Console(out, colour=False, width=2), "t0", 0, log)
-        thread = threading.Thread(target=forward_output, args=words)
-        thread.start()
-        with open(write_end, "w", buffering=1) as rank:
-            rank.write("one\ntwo\n")
-            wait_until(lambda: "two" in out.getvalue())
-            log.parent.mkdir()
-            rank.write("three\n")
-        thread.join()
-    warning, *lines = out.getvalue().splitlines()
-    assert f"log file {log} is missing lines" in warning
-    assert lines == ["[t0] one", "[t0] two", "[t0] three"]
-    assert log.read_text() == "three\n"
+def test_the_log_file_recovers_after_a_write_error(tmp_path: Path, caplog) -> None:
+    log = tmp_path / "folder" / "t0.log"
+    log.parent.touch()
+    with log_file(log) as keep:
+        keep("one\n")
+        wait_until(lambda: f"log file {log} is missing lines" in caplog.text)
+        log.parent.unlink()
+        keep("two\n")
+    assert log.read_text() == "two\n"
+
+
+def test_a_write_error_is_reported_once(caplog) -> None:
+    assert written(b"one\ntwo\n", Path("/dev/full")) == ["[t0] one", "[t0] two"]
+    assert caplog.text.count("is missing lines") == 1
+
+
+@pytest.mark.parametrize("stalls", [False, True])
+def test_only_a_target_that_stalls_loses_output_and_the_loss_is_reported(stalls, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(spool, "MOST_BYTES", 10)
+    monkeypatch.setattr(spool, "STALL_S", 0.0 if stalls else 60.0)
+    taken, resumed = bytearray(), threading.Event()
+
+    def take(data: bytes) -> int:
+        resumed.wait(None if stalls else 0.001)
+        taken.append(data[0])
+        return 1
+
+    queue = spool.Spool("the reader", take)
+    rank = threading.Thread(target=lambda: [queue.write(b"ab") for _ in range(30)])
+    rank.start()
+    rank.join()
+    queue.write(b"!")
+    resumed.set()
+    wait_until(lambda: taken.endswith(b"!"))
+    queue.finish()
+    assert taken == b"ab" * (5 if stalls else 30) + b"!"
+    assert ("dropped 50 bytes" in caplog.text) == stalls
