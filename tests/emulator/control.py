@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -39,4 +40,16 @@ def host_syncs() -> int:
     The count includes the synchronization of a stream, an event or a device, `item()`, blocking copies
     between host and device, and operators such as `nonzero`. It does not include `query()`.
     """
-    return int(ctypes.CDLL(None).emulated_host_syncs())
+    return costs()["waits"]
+
+
+def costs() -> Counter[str]:
+    """Return this process's `host_syncs`, and the bytes that it has copied between host and device.
+
+    "to host" and "to device" count the copies on the default stream, and "beside" those on all others.
+    """
+    read = ctypes.CDLL(None).emulated_cost
+    read.restype = ctypes.c_long
+    return Counter(
+        {name: read(kind) for kind, name in enumerate(("waits", "to host", "to device", "beside"))}
+    )

@@ -7,12 +7,14 @@ blocks during that wait.
 from __future__ import annotations
 
 import ctypes
+import re
 import warnings
-from functools import partial
+from collections.abc import Callable, Iterable
+from ctypes import c_char_p, c_int, c_size_t, c_void_p
+from functools import cache, partial
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_leaves, tree_map
 
 NO_KERNELS = {
     "_efficientzerotensor", "_local_scalar_dense", "_reshape_alias", "as_strided", "empty", "empty_strided",
@@ -32,11 +34,30 @@ READ_ON_HOST = {
 }
 """The operators that synchronize the host on a GPU, because the host needs their result or its size."""
 
+CHECK_INDICES = re.compile(r"_?(index|nll_loss|embedding|gather|scatter|take|put)")
+"""The operators whose kernels assert that their indices are in range."""
+
 CPU = torch.device("cpu")
 _ORIGINAL = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
 _library = torch.library.Library("aten", "IMPL")
-_wait = ctypes.CDLL(None).emulated_wait
-_wait.argtypes = [ctypes.c_int, ctypes.c_void_p, ctypes.c_int]
+_cuda = ctypes.CDLL(None)
+_cuda.emulated_wait.argtypes = [c_int, c_void_p, c_int]
+_cuda.emulated_copy.argtypes = [c_void_p, c_int, c_size_t]
+_cuda.emulated_access.argtypes = [c_int, c_void_p, c_void_p, c_size_t, c_int, c_char_p]
+
+
+def leaves_of(values: Iterable[Any]) -> list[Any]:
+    """Flatten an operator's arguments, which hold no nested lists."""
+    return [leaf for value in values for leaf in (value if type(value) in (list, tuple) else (value,))]
+
+
+def mapped(function: Callable[[Any], Any], value: Any) -> Any:
+    """Do what torch's `tree_map` does, which takes longer than most kernels."""
+    if type(value) is dict:
+        return {name: mapped(function, part) for name, part in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)([mapped(function, part) for part in value])
+    return function(value)
 
 
 def on_host(value: Any) -> Any:
@@ -72,6 +93,8 @@ def operator(name: str, args: tuple[Any, ...]) -> Any:
 
 def synchronizes(name: str, args: tuple[Any, ...]) -> bool:
     """Return whether an operator makes the host wait for the stream on a real GPU."""
+    if name == "index.Tensor":  # A mask is first turned into indices.
+        return any(index is not None and index.is_cuda and index.dtype == torch.bool for index in args[1])
     if name != "copy_":
         return name.partition(".")[0] in READ_ON_HOST
     to, source, non_blocking = (*args, False)[:3]
@@ -89,18 +112,104 @@ def is_queued_copy(name: str, args: tuple[Any, ...]) -> bool:
     return is_alike and to.is_contiguous() and source.is_contiguous()
 
 
+@cache
+def traits(name: str) -> tuple[list[str], set[str], bool]:
+    """Return the names of an operator's arguments, those that it writes, and whether it is random."""
+    overload = operator(name, (None,))
+    arguments = overload._schema.arguments
+    written = {one.name for one in arguments if one.alias_info and one.alias_info.is_write}
+    if name == "native_batch_norm":  # Its schema omits these writes.
+        written |= {"running_mean", "running_var"}
+    return [one.name for one in arguments], written, torch.Tag.nondeterministic_seeded in overload.tags
+
+
+def is_dense(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor fills its range of memory. Two others may interleave without a race."""
+    if tensor.is_contiguous():
+        return True
+    return tensor.numel() == 1 + sum(
+        (n - 1) * step for n, step in zip(tensor.shape, tensor.stride(), strict=True)
+    )
+
+
+class Launch:
+    """One kernel on the current stream of a device."""
+
+    def __init__(self, name: str, device: torch.device) -> None:
+        self._name = name.encode()
+        self.index = torch.cuda.current_device() if device.index is None else device.index
+        self._stream = torch._C._cuda_getCurrentRawStream(self.index)
+
+    def wait(self, *, counts: bool) -> None:
+        if _cuda.emulated_wait(self.index, self._stream, counts):
+            torch.cuda.synchronize(self.index)  # torch raises its own exception for the same error.
+
+    def uses(self, value: Any, *, writes: bool) -> None:
+        for one in leaves_of([value]):
+            if isinstance(one, torch.Tensor) and (one.is_cuda or one.is_pinned()) and is_dense(one):
+                _cuda.emulated_access(
+                    self.index, self._stream, one.data_ptr(), one.nbytes, writes, self._name
+                )
+
+    def copies(self, targets: Any, sources: Any) -> None:
+        for to, source in zip(leaves_of([targets]), leaves_of([sources]), strict=True):
+            if isinstance(source, torch.Tensor) and to.is_cuda != source.is_cuda:
+                _cuda.emulated_copy(self._stream, source.is_cuda, to.nbytes)
+
+
+def draw(name: str, index: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Run a random operator so that it depends on the device's generator, and advances no other."""
+    given = [one for one in (*args, *kwargs.values()) if isinstance(one, torch.Generator)]
+    generator = given[0] if given else torch.cuda.default_generators[index]
+    if generator.device.type != "cuda":
+        raise RuntimeError("Expected a 'cuda' device type for generator but found 'cpu'")
+    generator.set_offset(generator.get_offset() + 4)
+    seed = hash((generator.initial_seed(), generator.get_offset()))
+    args, kwargs = mapped(lambda one: None if isinstance(one, torch.Generator) else one, (args, kwargs))
+    if "generator" in traits(name)[0][len(args) :]:
+        return operator(name, args)(*args, **kwargs | {"generator": torch.Generator().manual_seed(seed)})
+    with torch.random.fork_rng([]):
+        torch.default_generator.manual_seed(seed)
+        return operator(name, args)(*args, **kwargs)
+
+
+def compute(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Run a CPU kernel. Where a GPU's kernel would fail an assertion, return a meaningless result."""
+    try:
+        return operator(name, args)(*args, **kwargs)
+    except (IndexError, RuntimeError) as error:
+        if name.startswith("_assert_async"):
+            _cuda.emulated_assertion()
+            return None
+        if not (CHECK_INDICES.match(name) and re.search("out of bounds|index out of range", str(error))):
+            raise
+    _cuda.emulated_assertion()
+    args = mapped(
+        lambda one: one * 0 if getattr(one, "dtype", None) in (torch.int, torch.long) else one, args
+    )
+    return operator(name, args)(*args, **kwargs)
+
+
 def run(name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Emulate an operator's behavior on a GPU."""
     if is_queued_copy(name, args):  # torch's own code calls cudaMemcpyAsync, so the data arrives later.
         return torch.ops.aten.copy_.default.redispatch(_ORIGINAL, *args)
-    leaves = tree_leaves((args, kwargs))
+    leaves = leaves_of((*args, *kwargs.values()))
     device = device_of(name, leaves)
-    stream = torch.cuda.current_stream(device)
-    _wait(stream.device_index, stream.cuda_stream, synchronizes(name, args))
+    launch = Launch(name, device)
+    names, written, is_random = traits(name)
     with torch._C.DisableTorchFunction():
-        host_args, host_kwargs = tree_map(on_host, (args, kwargs))
-        result = operator(name, args)(*host_args, **host_kwargs)
-        given = dict(zip(map(id, tree_leaves((host_args, host_kwargs))), leaves, strict=True))
+        for argument, value in (*zip(names, args, strict=False), *kwargs.items()):
+            launch.uses(value, writes=argument in written)
+        if name in ("copy_", "_foreach_copy_"):
+            launch.copies(*args[:2])
+        launch.wait(counts=synchronizes(name, args))
+        host_args, host_kwargs = mapped(on_host, (args, kwargs))
+        if is_random:
+            result = draw(name, launch.index, host_args, host_kwargs)
+        else:
+            result = compute(name, host_args, host_kwargs)
+        given = dict(zip(map(id, leaves_of((*host_args, *host_kwargs.values()))), leaves, strict=True))
 
         def on_device(value: Any) -> Any:
             if not isinstance(value, torch.Tensor):
@@ -109,10 +218,11 @@ def run(name: str, /, *args: Any, **kwargs: Any) -> Any:
             if out is not None and out.shape == value.shape:
                 return out
             out = torch.empty_like(value, device=device) if out is None else out.resize_(value.shape)
+            launch.uses(out, writes=True)
             on_host(out).copy_(value)
             return out
 
-        return tree_map(on_device, result)
+        return mapped(on_device, result)
 
 
 def install() -> None:

@@ -4,6 +4,7 @@
 #include <list>
 #include <utility>
 
+#include "order.h"
 #include "rules.h"
 
 namespace {
@@ -83,6 +84,9 @@ void enqueue(Comm& comm, const std::vector<Operation>& operations) {
     run_kernel(comm, operations);
   });
   for (Stream* other : others) other->add([done = comm.last] { done.wait(); });
+  for (Stream* other : others) stream_waits(*first, progress_of(*other));
+  for (auto& op : operations) record_access(*first, op.bytes, op.num, op.kind != Operation::SEND, "NCCL");
+  for (Stream* other : others) stream_waits(*other, progress_of(*first));
   if (comm.size > 1 && !comm.aborted) record_launch(comm, names);
 }
 

@@ -8,6 +8,8 @@
 #include <fcntl.h>
 #include <pthread.h>
 
+#include "order.h"
+
 namespace {
 
 struct Launched { std::vector<string> operations; Done done; };
@@ -18,6 +20,8 @@ auto& activities = *new std::set<Activity*>;
 auto& latest_launches = *new std::map<Comm*, Launched>;
 auto& reported = *new std::set<string>;
 thread_local bool is_autograd_thread = false;
+// A forked child must be able to report, even if another thread held the lock during the fork.
+int renews_lock = pthread_atfork(nullptr, nullptr, [] { new (&rules_lock) std::recursive_mutex; });
 
 bool is_allowed(const string& rule) {
   const char* allowed = getenv("EMULATED_NCCL_ALLOW");
@@ -143,6 +147,7 @@ void record_end(Comm& comm) {
 void synchronize_device(Comm& comm, const string& during) {
   int patience_ms = setting("EMULATED_NCCL_STUCK_MS", 10000);
   auto deadline = Clock::now() + Milliseconds(patience_ms);
+  Progress progress = progress_on(comm.device);
   for (Done& done : work_on(comm.device)) {
     if (done.valid() && done.wait_until(deadline) == std::future_status::timeout) {
       std::lock_guard held(rules_lock);
@@ -153,6 +158,7 @@ void synchronize_device(Comm& comm, const string& during) {
     }
     wait_for(done);
   }
+  host_sees(progress);
 }
 
 // torch names autograd's threads. The name itself is no proof, because a new thread inherits its creator's name.

@@ -31,7 +31,7 @@ Faults (create the file $EMULATED_NETWORK/FAULT.PID, or call `inject` in control
   die-while-initializing  the process exits in an initialization, after it has met the other ranks
   die-while-connecting    the process exits when it connects an algorithm or a pair of ranks
 
-Rules (rules.cpp and cuda.cpp cite the sources). The run fails if any process breaks one, even a process that
+Rules (the C++ files cite the sources). The run fails if any process breaks one, even a process that
 is killed later. Under pytest, the test during which that happened reports an error too.
 
   order         all devices launch their operations in one global order
@@ -44,8 +44,25 @@ is killed later. Under pytest, the test during which that happened reports an er
   stuck         an initialization, abort or destruction does not wait indefinitely for another communicator
   context       a process with LOCAL_RANK creates a CUDA context only on that GPU
   capture       no thread allocates, queries or synchronizes while the capture of a graph forbids it
+  fork          a process that was forked after CUDA's initialization does not call CUDA; the call fails too
+  race          two streams use the same memory only in an order that an event or a wait of the host
+                guarantees, unless both only read
 
-The checker sees only the overlaps and orders that occur in a run, so a run that passes is no proof.
+The emulated device also behaves like a GPU in these ways:
+
+* An index out of range, or a failed `_assert_async`, raises nothing at first. The next wait or query fails
+  with a device-side assertion, and so does all later work of that process.
+* A contiguous copy to pinned memory arrives only when the host has waited for it, so an early read is stale.
+* Random operators use the device's generator, though with other numbers than CUDA's.
+
+The checker sees only the overlaps and orders that occur in a run, so a run that passes is no proof. It cannot
+detect these mistakes:
+
+  fork          a child's use of pinned memory that it has inherited
+  context       a context of a process without LOCAL_RANK, or one that a library creates through the driver
+  assertions    illegal addresses; other assertions, as in `multinomial`, raise the CPU's error instead
+  race          a race on a tensor with gaps, or on the separate input of a collective; a host that overwrites
+                pinned memory during a copy to the device; a race that any thread's wait or query hides
 """
 
 from __future__ import annotations

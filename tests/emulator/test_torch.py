@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import copy
+import multiprocessing
 import os
 import traceback
 from collections.abc import Callable
+from contextlib import nullcontext
+from itertools import product
 from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
 
-from tests.emulator.control import busy, emulated, host_syncs
+from tests.emulator.control import busy, costs, emulated, host_syncs
 from tests.emulator.driver import LARGE, broken_rules, communicator, on_a_thread
+from tests.emulator.violations import Violations
 
 pytestmark = [pytest.mark.gpu, emulated]
 
@@ -125,6 +129,112 @@ def threads_use_cuda(wrongly: bool) -> None:
 @pytest.mark.parametrize("wrongly", [True, False], ids=["misuse", "correct"])
 def test_the_rules_for_contexts_and_captures_fire_only_on_misuse(wrongly: bool) -> None:
     assert broken_rules(threads_use_cuda, wrongly) == ({"context", "capture"} if wrongly else set())
+
+
+def a_worker_asks_cuda(wrongly: bool) -> None:
+    torch.ones(1, device="cuda")
+    ask = torch.Tensor.is_pinned if wrongly else torch.Tensor.is_complex
+    loader = torch.utils.data.DataLoader(torch.ones(1, 1), None, num_workers=1, collate_fn=ask)
+    with pytest.raises(RuntimeError, match="initialization error") if wrongly else nullcontext():
+        assert [*loader] == [False]
+
+
+def a_checkpoint_names_another_device(wrongly: bool) -> None:
+    torch.cuda.set_device(1)
+    os.environ["LOCAL_RANK"] = "1"
+    location = "cuda:0" if wrongly else "cuda:1"
+    torch.serialization.default_restore_location(torch.ones(1).untyped_storage(), location)
+
+
+def a_kernel_reads_a_copy(wrongly: bool) -> None:
+    with torch.cuda.stream(side := torch.cuda.Stream()):
+        batch = torch.ones(4, pin_memory=True).cuda(non_blocking=True)
+    if not wrongly:
+        torch.cuda.current_stream().wait_stream(side)
+    batch.sum()
+
+
+def a_copys_source_is_reused(wrongly: bool) -> None:
+    weights, side = torch.ones(4, device="cuda"), torch.cuda.Stream()
+    side.wait_stream(torch.cuda.current_stream())
+    with torch.cuda.stream(side):
+        weights.to("cpu", non_blocking=True)
+    if not wrongly:
+        weights.record_stream(side)
+    del weights
+    torch.zeros(4, device="cuda")
+
+
+def a_kernel_reads_an_all_reduce(wrongly: bool) -> None:
+    dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1)
+    work = dist.all_reduce(gradient := torch.ones(4, device="cuda"), async_op=True)
+    if not wrongly:
+        work.wait()
+    gradient.sum()
+
+
+def a_label_is_out_of_range(wrongly: bool) -> None:
+    logits, labels = torch.ones(1, 3, device="cuda"), torch.tensor([2 + wrongly]).cuda()
+    loss = torch.nn.functional.cross_entropy(logits, labels)
+    for use in (loss.item, logits.sum, logits.cpu, torch.cuda.synchronize, torch.cuda.Event().record):
+        with pytest.raises(RuntimeError, match="device-side assert") if wrongly else nullcontext():
+            use()
+
+
+PLANTED = {
+    a_worker_asks_cuda: {"fork"},
+    a_checkpoint_names_another_device: {"context"},
+    a_kernel_reads_a_copy: {"race"},
+    a_copys_source_is_reused: {"race"},
+    a_kernel_reads_an_all_reduce: {"race"},
+    a_label_is_out_of_range: set(),
+}
+
+
+def planted_bugs() -> None:
+    """Run each case with and without its bug, in a process of its own."""
+    violations = Violations(Path(os.environ["EMULATED_NETWORK"]))
+    for case, wrongly in product(PLANTED, (False, True)):
+        child = multiprocessing.get_context("fork").Process(target=case, args=(wrongly,))
+        child.start()
+        child.join()
+        found = {text.split("'")[1] for text in violations.new()}
+        assert (child.exitcode, found) == (0, PLANTED[case] if wrongly else set()), (case, wrongly, found)
+
+
+def test_the_device_refuses_each_planted_bug_and_accepts_its_repair() -> None:
+    assert broken_rules(planted_bugs) == {"fork", "context", "race"}
+
+
+def test_the_host_reads_stale_bytes_until_it_has_waited_for_a_copy() -> None:
+    one, pinned = torch.ones(1, device="cuda"), torch.zeros(1, pin_memory=True)
+    pinned.copy_(one, non_blocking=True)
+    one.add_(1)  # The emulated stream has finished the copy by now.
+    assert pinned.item() == 0
+    torch.cuda.current_stream().synchronize()
+    assert pinned.item() == 1
+
+
+@pytest.mark.parametrize("draw", [torch.rand_like, torch.nn.functional.dropout])
+def test_random_operators_use_only_the_generator_of_the_device(draw) -> None:
+    ones = torch.ones(64, device="cuda")
+    host, device = torch.get_rng_state(), torch.cuda.get_rng_state()
+    first = draw(ones)
+    assert not first.equal(draw(ones))
+    torch.cuda.set_rng_state(device)
+    assert first.equal(draw(ones))
+    assert host.equal(torch.get_rng_state())
+
+
+def test_the_bytes_between_host_and_device_are_counted() -> None:
+    before = costs()
+    numbers = torch.ones(10).cuda().clone()
+    numbers[:3].cpu()
+    numbers[0].item()
+    with torch.cuda.stream(torch.cuda.Stream()):
+        numbers[:5].to("cpu", non_blocking=True)
+    torch.cuda.synchronize()
+    assert costs() - before == {"waits": 4, "to device": 40, "to host": 16, "beside": 20}
 
 
 def test_a_copy_to_pinned_memory_arrives_after_the_earlier_kernels() -> None:
