@@ -25,8 +25,7 @@ def copy_of(value: Any, parents: tuple[int, ...] = ()) -> Any:
     `copy.deepcopy` would copy the whole corpus behind a slice, and fails on objects such as open files.
     """
     if isinstance(value, torch.Tensor):
-        is_pinned = value.layout is torch.strided and not value.is_nested and value.is_pinned()
-        return torch.empty_like(value, pin_memory=True).copy_(value) if is_pinned else value.clone()
+        return torch.empty_like(value, pin_memory=True).copy_(value) if _is_pinned(value) else value.clone()
     if isinstance(value, np.ndarray | bytearray):
         return copy.copy(value)
     if id(value) in parents or isinstance(value, str | bytes | int | float | type):
@@ -51,3 +50,9 @@ def copy_of(value: Any, parents: tuple[int, ...] = ()) -> Any:
     for name in names:
         object.__setattr__(other, name, copy_of(getattr(value, name), parents))
     return other
+
+
+def _is_pinned(tensor: torch.Tensor) -> bool:
+    # `is_pinned` calls CUDA, which fails in a forked worker. `is_initialized` is false in such a process.
+    may_ask = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+    return may_ask and tensor.layout is torch.strided and not tensor.is_nested and tensor.is_pinned()

@@ -34,6 +34,16 @@ def test_each_batch_keeps_its_values_although_ftkit_reads_ahead(has_lanes, reuse
     assert Script(loader, fails=[2]).run(1) == [*range(6)]
 
 
+@pytest.mark.gpu
+@pytest.mark.parametrize("pins", [False, True])
+def test_the_workers_of_lanes_do_not_call_cuda(pins):
+    """They are forked after the model has moved to its GPU."""
+    torch.ones(1, device="cuda")
+    loader = DataLoader(Lanes(lambda *_: iter(torch.arange(6)), 1), 2, num_workers=2, pin_memory=pins)
+    assert Script(loader).run(1) == [*range(6)]
+    assert copy_of(torch.ones(1, pin_memory=pins)).is_pinned() == pins
+
+
 def test_a_lane_may_be_its_own_iterator():
     class Restarting:
         def __iter__(self):
