@@ -12,9 +12,7 @@ which of them a new release has changed.
 
 from __future__ import annotations
 
-import base64
 import copy
-import json
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any
@@ -24,15 +22,12 @@ from transformers import set_seed
 
 from ftkit.accelerate.processes import Processes
 from ftkit.errors import ConfigError
-from ftkit.frameworks import numbers
 from ftkit.frameworks.prepared import place_of
 from ftkit.manager import Manager, loader_interface
+from ftkit.transformers.completions import NOTHING, decode, encode
 
 LOCAL_TO_TRL = frozenset({"_buffered_inputs", "_current_train_step_time", "_entropy_window_stats", "_step"})
 """The attributes of TRL's trainers that differ between replicas. A replica that joins keeps its own."""
-
-_NOTHING = b"null"
-"""The bytes that a replica sends in place of generated completions that cannot be encoded."""
 
 
 def generates(trainer: Any) -> bool:
@@ -165,7 +160,7 @@ class PromptBatches:
         The completions then survive a failure of this replica.
         """
         if self._has_generated and self._position["count"] % self._repeats:
-            self._new_completions = self._processes.exchange(_encode(self._trainer._buffered_inputs))
+            self._new_completions = self._processes.exchange(encode(self._trainer._buffered_inputs))
 
     def _restore_completions(self) -> None:
         """Put the stored completions of this rank back into the trainer's buffer.
@@ -174,9 +169,9 @@ class PromptBatches:
         completions.
         """
         rank, size = place_of(self._manager)
-        usable = len(self._completions) == size and _NOTHING not in self._completions
+        usable = len(self._completions) == size and NOTHING not in self._completions
         own = self._completions[rank] if usable else None
-        self._trainer._buffered_inputs = own and _decode(own, self._trainer.args.device)
+        self._trainer._buffered_inputs = own and decode(own, self._trainer.args.device)
         self._must_restore, self._has_generated = False, not usable
 
     def _commit(self) -> None:
@@ -209,28 +204,3 @@ class PromptBatches:
             state = {"epoch": 0, "first": state.get("read", 0) // self._repeats, "count": count}
         self._committed = {name: int(state[name]) for name in self._committed}
         self._rewind()
-
-
-def _encode(buffered: Any) -> bytes:
-    """Serialize a trainer's buffered inputs as JSON."""
-
-    def encode_tensor(value: object) -> dict[str, str]:
-        if not isinstance(value, torch.Tensor):
-            raise TypeError(type(value).__name__)
-        return {"__tensor__": base64.b64encode(numbers.encode(value)).decode()}
-
-    try:
-        return json.dumps(buffered, default=encode_tensor).encode()
-    except TypeError:
-        return _NOTHING
-
-
-def _decode(payload: bytes, device: torch.device) -> Any:
-    """Return the buffered inputs that `_encode` has serialized."""
-
-    def decode_tensor(found: dict[str, Any]) -> Any:
-        return (
-            numbers.decode(base64.b64decode(found["__tensor__"]), device) if "__tensor__" in found else found
-        )
-
-    return json.loads(payload, object_hook=decode_tensor)
