@@ -117,12 +117,12 @@ class Share:
         end = 0
         for entry, chunks, nbytes in chain(_divide(whole, 0, 1), _divide(divided, writer, writers)):
             tensor = leaves[entry.block].tensor
-            self.parts.append(Part(entry, chunks, tensor, _version(tensor), nbytes, end))
+            self.parts.append(Part(entry, chunks, tensor, version_of(tensor), nbytes, end))
             end += nbytes + -nbytes % 16  # This aligns every dtype.
         if own is not None:
             entry = own_entry(OWN + own[0], len(own[1]))
             tensor = torch.frombuffer(bytearray(own[1]), dtype=torch.uint8)
-            self.parts.append(Part(entry, [whole_box(entry)], tensor, _version(tensor), tensor.nbytes, end))
+            self.parts.append(Part(entry, [whole_box(entry)], tensor, version_of(tensor), tensor.nbytes, end))
             end += tensor.nbytes
         self.nbytes = end
         memory = storages(learned)
@@ -154,7 +154,7 @@ class Share:
                         if source.device == device:
                             self._copy(part, source)
             for part, source in todo:
-                if _version(source) != part.version:
+                if version_of(source) != part.version:
                     self.changed.append(part.entry.name)
                 part.source = None
 
@@ -356,5 +356,6 @@ def _divide(
             yield entry, tuple(mine), nbytes
 
 
-def _version(tensor: torch.Tensor) -> int:
+def version_of(tensor: torch.Tensor) -> int:
+    """Return torch's count of the writes to a tensor. It misses those through `.data`."""
     return 0 if tensor.is_inference() else tensor._version

@@ -10,11 +10,17 @@ from torch import nn
 import ftkit
 from ftkit.loop import host_savepoint
 from ftkit.loop.host_savepoint import FrozenWeights, HostSavepoint
-from tests.emulator.control import busy, emulated
+from tests.emulator.control import busy, costs, emulated
 from tests.frameworks.test_loops import fail, once
+from transport.state.staging import _copy_stream
 
 WIDTH = 128
 DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
+
+
+@pytest.fixture(autouse=True)
+def _no_room_on_the_device(monkeypatch):
+    monkeypatch.setattr(host_savepoint, "DEVICE_BYTES", 0)
 
 
 def build():
@@ -22,7 +28,7 @@ def build():
     torch.manual_seed(0)
     net = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(4)))
     net[:3].requires_grad_(False)
-    return net, torch.optim.SGD(net.parameters(), lr=0.01, momentum=0.5)
+    return net, torch.optim.SGD(net.parameters(), lr=0.001, momentum=0.5)
 
 
 def train(habit, device, hook=None):
@@ -32,9 +38,14 @@ def train(habit, device, hook=None):
     with ftkit.Manager(alone=True, state={"target": target}) if hook else nullcontext() as manager:
         if manager:
             model, optimizer = ftkit.prepare(manager, net, optimizer)
-        for number in manager.steps(3, count="iterations") if manager else range(3):
+        for number in manager.steps(4, count="iterations") if manager else range(4):
             if habit == "unfreeze" and number == 1:
                 net[0].requires_grad_(True)
+            elif habit == "shrink first":
+                net[3].weight.data.mul_(0.9)
+            elif habit == "perturb first":
+                with torch.no_grad():
+                    net[3].weight.mul_(2).div_(2)
             for update in range(2):
                 optimizer.zero_grad()
                 (model(x) - target(x)).square().sum().backward()
@@ -53,10 +64,18 @@ def train(habit, device, hook=None):
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize(
     ("habit", "point"),
-    [("none", "1.1"), ("average", "0.1"), ("unfreeze", "1.1"), ("decay", "1.1"), ("replace", "0.1")],
+    [
+        ("none", "1.1"),
+        ("average", "0.1"),
+        ("unfreeze", "1.1"),
+        ("decay", "1.1"),
+        ("replace", "0.1"),
+        ("shrink first", "1.1"),
+        ("perturb first", "1.1"),
+    ],
 )
 def test_a_change_of_frozen_weights_is_undone_with_its_iteration(habit, point, device, caplog):
-    found = train(habit, device, once(point, "2.1", do=fail))
+    found = train(habit, device, once(point, "2.1", "3.1", do=fail))
     torch.testing.assert_close(found, train(habit, device), rtol=0, atol=0)
     assert "that write stays" not in caplog.text
 
@@ -80,6 +99,7 @@ def test_only_the_trained_weights_are_copied_and_only_once_even_after_a_heal():
 @pytest.mark.parametrize("device", DEVICES)
 def test_tensors_of_any_layout_are_restored_from_their_slices(device, monkeypatch):
     monkeypatch.setattr(host_savepoint, "CHUNK_BYTES", 64)
+    monkeypatch.setattr(host_savepoint, "_LARGE", 0)
     bases = [torch.rand(3, 5, 7).to(device) for _ in range(5)]
     state = [
         bases[0],
@@ -89,7 +109,7 @@ def test_tensors_of_any_layout_are_restored_from_their_slices(device, monkeypatc
         bases[4][0, 0, 0],
     ]
     expected = [tensor.to("cpu", copy=True) for tensor in state]
-    saved = HostSavepoint({}, pins=True).add(state)
+    saved = HostSavepoint(FrozenWeights().constant([]), pins=True).add(state)
     for base in bases:
         base.add_(1)
     state[0].data = torch.zeros(2, device=device)
@@ -97,13 +117,58 @@ def test_tensors_of_any_layout_are_restored_from_their_slices(device, monkeypatc
     torch.testing.assert_close([tensor.cpu() for tensor in state], expected, rtol=0, atol=0)
 
 
+def take_savepoint(history, weights):
+    return HostSavepoint(history.constant([]), pins=True).add(weights)
+
+
+@pytest.fixture
+def steady():
+    """A history that has seen one iteration with two updates, and the weights."""
+    history, weights = FrozenWeights(), torch.ones(WIDTH, WIDTH, device="cuda")
+    saved = take_savepoint(history, weights)
+    saved.add_unfrozen()
+    saved.add_unfrozen()
+    return history, weights
+
+
 @pytest.mark.gpu
 @emulated
-def test_the_cpu_does_not_wait_for_a_pinned_copy():
-    """A GAN makes this copy in every iteration."""
-    weights = torch.ones(WIDTH, WIDTH, device="cuda")
-    with busy(torch.cuda.current_stream()):
-        saved = HostSavepoint({}, pins=True).add(weights)
+def test_only_the_update_waits_for_a_recurring_copy(steady):
+    """A GAN makes this copy in every iteration. It cannot end while the other stream is busy."""
+    history, weights = steady
+    with busy(_copy_stream(weights.device)):
+        before = costs()
+        saved = take_savepoint(history, weights)
+        spent = costs() - before
+        assert spent["waits"] == 0
+        assert spent["to host"] < weights.nbytes == spent["beside"]
+        assert weights.sum().item() == weights.numel()
+        saved.add_unfrozen()
+        assert not torch.cuda.current_stream().query()
     weights.zero_()
     saved.restore()
     assert weights.cpu().eq(1).all()
+
+
+@pytest.mark.gpu
+@emulated
+def test_a_first_write_during_the_copy_is_reported_and_the_next_is_undone(steady, caplog, monkeypatch):
+    history, weights = steady
+    monkeypatch.setenv("EMULATED_NCCL_ALLOW", "race")
+    for _ in range(2):
+        with busy(_copy_stream(weights.device)):
+            saved = take_savepoint(history, weights)
+            weights.data.add_(1)
+        saved.restore()
+        assert weights.cpu().eq(2).all()
+        assert caplog.text.count("that write stays") == 1
+
+
+@pytest.mark.gpu
+@emulated
+def test_a_small_state_stays_on_the_device_and_frozen_weights_cause_no_wait(monkeypatch):
+    net, optimizer = build()
+    monkeypatch.setattr(host_savepoint, "DEVICE_BYTES", net.cuda()[3].weight.nbytes)
+    before = costs()
+    HostSavepoint(FrozenWeights().constant([net, optimizer]), pins=True).add(net.state_dict())
+    assert costs() - before == {"to host": 3 * 8}  # These are the checksums.

@@ -21,6 +21,7 @@ from torch.distributed.fsdp import fully_shard
 import ftkit
 from ftkit.checkpoint import buffer
 from ftkit.frameworks.torch_inside import host_copy
+from ftkit.loop import host_savepoint
 from ftkit.runtime.state.optimizer_state import load_optimizer_state
 from tests.algorithms.hsdp_world import World, manager
 
@@ -140,6 +141,7 @@ def peak(place, settings, feature, device, with_ftkit):
     torch.manual_seed(place.group if feature == "heal" else 0)
     settings["init_sync"] = feature == "heal"
     buffer._spare.clear()
+    host_savepoint.DEVICE_BYTES = 0  # The table leaves out buffers of a fixed size.
     gc.collect()
     if device == "cuda":
         torch.cuda.synchronize()

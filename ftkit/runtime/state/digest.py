@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from ftkit.core.drift import digest_of
+from ftkit.runtime.state.host_copy import HostCopy
 from ftkit.runtime.state.stacks import Stacks
 from ftkit.runtime.state.tree import tensors_in
 from transport.state.tensors import is_ordinary
@@ -121,6 +122,27 @@ def sums_of(stacks: Stacks) -> dict[int, tuple[int, ...]]:
         for key, number in zip(ids[device], torch.cat(parts).tolist(), strict=True):
             found[key] += (number,)
     return found
+
+
+class QueuedSums:
+    """The sums of some large tensors' memory as it is now. The CPU waits for them only in `get`."""
+
+    def __init__(self, tensors: Iterable[torch.Tensor]) -> None:
+        self._owners: dict[torch.device, list[torch.Tensor]] = defaultdict(list)
+        sums: dict[torch.device, list[torch.Tensor]] = defaultdict(list)
+        for whole in tensors:
+            for part in plain_tensors([whole]):
+                self._owners[part.device].append(whole)
+                sums[part.device].append(_sum(part))
+        self._copies = {device: HostCopy(torch.stack(parts)) for device, parts in sums.items()}
+
+    def get(self) -> dict[torch.Tensor, tuple[int, ...]]:
+        """Return the sums of each tensor's parts."""
+        found: dict[torch.Tensor, tuple[int, ...]] = defaultdict(tuple)
+        for device, copy in self._copies.items():
+            for whole, number in zip(self._owners[device], copy.get().tolist(), strict=True):
+                found[whole] += (number,)
+        return found
 
 
 def sketch(tensor: torch.Tensor) -> torch.Tensor:
