@@ -36,6 +36,13 @@ class Times(msgspec.Struct, frozen=True, kw_only=True):
     """The time since the last committed step."""
     tried_s: float = 0.0
     """How long the first checkpoint has taken so far, times the number of its writers."""
+    handover_s: float = 0.0
+    """How long a leaving replica may train on while its peers create their next NCCL group."""
+
+    @property
+    def saving_s(self) -> float:
+        """The time to keep for the last checkpoint."""
+        return MARGIN * (self.tried_s if self.save_s is None else self.save_s)
 
 
 def decide(left_s: float, times: Times, *, is_last: bool | None) -> Act:
@@ -47,9 +54,14 @@ def decide(left_s: float, times: Times, *, is_last: bool | None) -> Act:
         return Act.LEAVE
     leaving_s = MARGIN * 2 * times.step_s + EXIT_S  # The running step may end before the peers are ready.
     is_stalled = times.idle_s > leaving_s  # In a validation, no vote and no early checkpoint is near.
-    saving_s = MARGIN * (times.tried_s if times.save_s is None else times.save_s)
     if is_last is False or (is_last is None and not is_stalled):
-        return Act.TRAIN if left_s > leaving_s else Act.LEAVE
-    if left_s <= leaving_s + saving_s or (is_stalled and times.save_s is None):
+        return Act.TRAIN if left_s > leaving_s + times.handover_s else Act.LEAVE
+    if left_s <= leaving_s + times.saving_s or (is_stalled and times.save_s is None):
         return Act.LEAVE
-    return Act.SAVE if left_s > leaving_s + 2 * saving_s else Act.FINISH
+    return Act.SAVE if left_s > leaving_s + 2 * times.saving_s else Act.FINISH
+
+
+def handover_left_s(left_s: float, times: Times, *, is_last: bool | None) -> float:
+    """Return for how long a leaving replica may still begin steps, so that its peers need not pause."""
+    step_s = MARGIN * (times.step_s or 0.0)
+    return left_s - step_s - EXIT_S - (0.0 if is_last is False else times.saving_s)

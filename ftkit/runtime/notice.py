@@ -9,14 +9,16 @@ from collections import deque
 
 from ftkit.config.deadline import read_deadline
 from ftkit.config.settings import launch_pipe
-from ftkit.core.notice import Act, Times, decide
+from ftkit.core.notice import Act, Times, decide, handover_left_s
 from ftkit.runtime.checkpoints.checkpointer import Checkpointer
 from ftkit.runtime.feature import Feature
+from ftkit.runtime.quorum.quorums import PREPARE_S
 from ftkit.runtime.sigterm import discard_unread_output
 from ftkit.runtime.step.training_step import TrainingStep
 
 logger = logging.getLogger(__name__)
 
+_LOOK_S = 1.0
 _TOO_SHORT = (
     "a step and a checkpoint take %.1f s, which does not fit into a preemption notice of %g s. If all "
     "replicas are preempted, the job loses the steps since its last checkpoint. Use faster storage, a longer "
@@ -31,7 +33,11 @@ class Notice(Feature):
         self._step, self._checkpoints = step, checkpoints
         self._pipe = launch_pipe()[0]
         self._length_s = step.quorums.settings.sigterm_notice
-        known = filter(None, [self._length_s, read_deadline(self._pipe).usual_s])
+        told = read_deadline(self._pipe)
+        self._saves_at = told.saves_at
+        self._requested_at = time.monotonic()
+        self._looks_at = 0.0 if told.usual_s else math.inf
+        known = filter(None, [self._length_s, told.usual_s])
         self._warns_above_s = min(known, default=math.inf)
         self._signal = ""
         self._heard_at = self._saves_since = math.inf
@@ -44,18 +50,15 @@ class Notice(Feature):
         discard_unread_output()
         self._heard_at = min(self._heard_at, time.monotonic())
         self._signal = self._signal or name
-        if self._left_s() <= 0:
+        told = read_deadline(self._pipe)
+        if told.at <= self._heard_at or not (self._length_s or told.is_promised or told.answer_s):
             self.leave()
 
     def leave(self) -> None:
         """Leave the job at the next step boundary."""
+        self._heard_at = min(self._heard_at, time.monotonic())
         self._step.signalled = self._signal = self._signal or "SIGTERM"
         self._step.quorums.mailbox.wake()
-
-    def _left_s(self) -> float:
-        told = read_deadline(self._pipe)  # A later signal to the launcher may bring the deadline forward.
-        own = math.inf if told.is_promised else self._heard_at + self._length_s
-        return min(told.at, own) - time.monotonic()
 
     def on_tick(self) -> None:
         """Measure the steps, warn once if a notice would be too short, and act on a notice."""
@@ -69,22 +72,39 @@ class Notice(Feature):
         if step_s and took_s and step_s + took_s > self._warns_above_s:
             logger.warning(_TOO_SHORT, step_s + took_s, self._warns_above_s)
             self._warns_above_s = math.inf
+        self._save_on_request(now)
         if self._signal:
             discard_unread_output()
-            if not self._step.signalled:
-                self._act(now, step_s)
+            self._act(now, step_s)
+
+    def _save_on_request(self, now: float) -> None:
+        """Request the checkpoint that the launcher wants before an end whose time is uncertain."""
+        if now >= self._looks_at:
+            self._saves_at = read_deadline(self._pipe).saves_at
+            self._looks_at = now + _LOOK_S
+        if self._checkpoints is not None and self._requested_at < self._saves_at <= now:
+            self._checkpoints.schedule.requested = True
+            self._requested_at = now
 
     def _act(self, now: float, step_s: float | None) -> None:
         schedule = None if self._checkpoints is None else self._checkpoints.schedule
-        num_members = len(self._step.quorums.members())
+        quorums = self._step.quorums
+        num_members = len(quorums.members())
         times = Times(
             step_s=step_s,
             save_s=schedule.alone_s if schedule else 0.0,
             idle_s=now - self._stepped_at,
             tried_s=max(0.0, now - self._saves_since) * num_members,
+            handover_s=PREPARE_S if quorums.connections.prepares and num_members > 1 else 0.0,
         )
         is_last = schedule is not None and (num_members == 1 or schedule.all_have_notice)
-        act = decide(self._left_s(), times, is_last=is_last)
+        told = read_deadline(self._pipe)  # A later signal to the launcher may bring the deadline forward.
+        own = math.inf if told.is_promised or not self._length_s else self._heard_at + self._length_s
+        left_s = min(told.at, own) - now
+        quorums.limit_handover(handover_left_s(left_s, times, is_last=is_last))
+        if self._step.signalled or now < self._heard_at + told.answer_s:
+            return
+        act = decide(left_s if told.is_promised or self._length_s else 0.0, times, is_last=is_last)
         if schedule is not None:
             schedule.hear_notice(holds_back=bool(is_last) and act is not Act.SAVE)
             if act is Act.SAVE and self._saves_since == math.inf:

@@ -113,3 +113,11 @@ def test_most_of_a_notice_becomes_training(whole_s: float, peer: float, num_save
 )
 def test_a_replica_that_cannot_know_that_it_has_time_leaves(times: Times, is_last: bool | None) -> None:
     assert decide(100, times, is_last=is_last) is Act.LEAVE
+
+
+def test_the_wait_for_the_peers_nccl_group_begins_early_and_ends_before_the_deadline() -> None:
+    times = Times(step_s=1, save_s=20, handover_s=10)
+    assert [decide(left_s, times, is_last=False) for left_s in (19, 18)] == [Act.TRAIN, Act.LEAVE]
+    assert notice.handover_left_s(18, times, is_last=False) >= 10
+    assert notice.handover_left_s(12, times, is_last=False) + 1 + notice.EXIT_S < 12
+    assert notice.handover_left_s(30, times, is_last=True) < 0, "the last checkpoint matters more"

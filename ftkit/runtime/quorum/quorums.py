@@ -120,6 +120,7 @@ class Quorums:
         self.progress = ProgressReporter()
         self.timer = StepTimer()
         self._salvage_wait_s = 0.0
+        self._handover_ends_at = math.inf
         self._timeline = timeline
         self.digest = healer.digest
         self.driving = threading.RLock()
@@ -359,7 +360,11 @@ class Quorums:
         """Whether this replica is leaving while the others may still be creating their next NCCL group."""
         following = self.rank.following
         is_excluded = following is not None and following.entry(self.rank.replica_id) is None
-        return is_excluded and self.connections.prepares
+        return is_excluded and self.connections.prepares and time.monotonic() < self._handover_ends_at
+
+    def limit_handover(self, left_s: float) -> None:
+        """Wait for the peers' next NCCL group for at most `left_s` from now, because a deadline follows."""
+        self._handover_ends_at = time.monotonic() + left_s
 
     def end_with_group(self, error: GroupError) -> None:
         """Stop this rank because another rank of its group has exited.

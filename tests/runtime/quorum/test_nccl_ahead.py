@@ -58,3 +58,15 @@ def test_a_joiner_that_dies_during_the_initialization_does_not_disturb_the_membe
     job.start("trainer-2")
     check_no_wait_for_init(job, members, doomed.started, 3)
     job.check_versions()
+
+
+def test_a_replica_with_a_deadline_does_not_wait_for_its_peers_nccl(cluster, etcd_url: str) -> None:
+    """Its machine would vanish first, and the peers would suffer an unannounced death."""
+    job = cluster(etcd_url, expected_replicas=3, sigterm_notice=8)
+    job.trainer = Path(__file__).parents[1] / "gpu_trainer.py"
+    job.env["EMULATED_NCCL_INIT_MS"] = "9000"
+    leaver, *others = job.start_all(3)
+    noticed_at = leaver.signal(signal.SIGTERM)
+    assert leaver.process.wait(60) == 0
+    assert leaver.commits()[-1]["t"] < noticed_at + 8
+    job.wait_together(others, since=noticed_at)
