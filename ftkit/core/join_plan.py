@@ -49,6 +49,8 @@ class Conditions(NamedTuple):
     """How long the members wait for a replica within a step."""
     compiles: bool = False
     """Whether a member has compiled. Its host's cache may have made that much faster than on a new host."""
+    follows_hang: bool = False
+    """Whether a replica was lately killed as hung. It may only have had a slow first step."""
 
 
 def loss_s(stages: Stages, found: Conditions) -> float:
@@ -66,7 +68,7 @@ def loss_s(stages: Stages, found: Conditions) -> float:
 
 def choose_stages(found: Conditions, copy_ahead: bool | None = None, rehearse: bool | None = None) -> Stages:
     """Return the cheapest stages that agree with the settings. None leaves a stage to the estimate."""
-    may_be_slow = found.compiles or found.warm_up_s > found.timeout_s / 2
+    may_be_slow = found.compiles or found.follows_hang or found.warm_up_s > found.timeout_s / 2
     if rehearse is None and copy_ahead is not False and may_be_slow:
         rehearse = True  # The members might otherwise exclude the joiner in its first step.
     forced = (copy_ahead, rehearse)

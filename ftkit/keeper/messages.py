@@ -301,6 +301,8 @@ class Sources(msgspec.Struct, frozen=True, tag="sources"):
 
     quorum_id: int
     sources: tuple[Source, ...]
+    follows_hang: bool = False
+    """Whether the last exit of any replica was a hang. etcd keeps an exit for one to two hours."""
 
 
 class AskRenewal(msgspec.Struct, frozen=True, tag="ask_renewal"):

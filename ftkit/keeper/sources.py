@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import heapq
 
+from ftkit.core.exits import Kind
 from ftkit.core.model import QuorumMember, Record
 from ftkit.core.quorum import View, is_live
 from ftkit.keeper.messages import Source, Sources
@@ -42,4 +43,6 @@ def choose_sources(view: View, own: Record, rank: int) -> Sources:
         Source(r.replica_id, r.transports[rank % len(r.transports)], r.sharding == own.sharding)
         for r in records
     )
-    return Sources(view.quorum.id, tuple(sources))
+    # A replacement may have another name than the replica that has hung.
+    follows_hang = any(gone.cause.kind is Kind.HANG for gone in view.departed.values())
+    return Sources(view.quorum.id, tuple(sources), follows_hang)

@@ -196,8 +196,9 @@ class CopyAhead(Feature):
         # The host counts much of a GPU's computation as waiting.
         work_s = pace.work_s if self._state.gpu() is None else pace.step_s
         times = (pace.step_s, work_s, pace.warm_up_s, live.nbytes * s_per_byte, trained_bytes * s_per_byte)
-        any_failed, num_members, compiles, *micros = self._agree(
-            [failed, pace.num_members, pace.compiles, *(int(s * 1e6) for s in times)]
+        has_hung = self._mailbox.sources is not None and self._mailbox.sources.follows_hang
+        any_failed, num_members, compiles, follows_hang, *micros = self._agree(
+            [failed, pace.num_members, pace.compiles, has_hung, *(int(s * 1e6) for s in times)]
         )
         if any_failed:
             return None
@@ -207,6 +208,7 @@ class CopyAhead(Feature):
             is_spare=0 < self._settings.max_replicas <= num_members,
             timeout_s=self._settings.timeout,
             compiles=bool(compiles),
+            follows_hang=bool(follows_hang),
         )
 
     def _choose_stages(self, found: Conditions | None, may_rehearse: bool) -> Stages:

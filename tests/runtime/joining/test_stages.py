@@ -61,6 +61,45 @@ def test_a_joiner_rehearses_if_a_member_has_compiled_however_quickly(cluster, et
     assert new.events("rehearsed")
 
 
+COLD_CACHE = """
+import os, sys, time, torch, ftkit
+from ftkit.core import join_plan
+
+join_plan.NOTICEABLE_S = 1e6
+model = torch.nn.Linear(2, 2)
+with ftkit.Manager() as manager:
+    wrapped, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters()))
+    for step in manager.steps(10**6):
+        loss = wrapped(torch.rand(2)).sum()
+        print(f"counts={manager.iteration_counts()}", file=sys.stderr)
+        while "--cold" in sys.argv and not os.path.exists(sys.argv[2]):
+            time.sleep(0.1)
+        loss.backward()
+        optimizer.step()
+        print(f"committed={optimizer.committed} members={manager.num_participants()}", file=sys.stderr)
+        time.sleep(0.1)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", ["trainer-1", "another"])
+def test_a_replica_that_has_hung_in_its_first_step_rehearses_at_its_next_start(cluster, etcd_url, name):
+    """No member shows that a new host is slow, so each start would stall the job and be killed."""
+    c = cluster(etcd_url, lease_ttl=10, expected_replicas=1, timeout=4, hang_grace=1, rehearse="")
+    c.train_with(COLD_CACHE)
+    old = c.start("trainer-0")
+    c.wait(lambda: old.stderr().count("committed=True") > 5, "the job to train", [old])
+    first = c.start("trainer-1", "--cold")
+    c.wait(lambda: not first.alive, "the kill", [old])
+    assert "counts=True" in first.stderr()
+    second = c.start(name, "--cold")
+    c.wait(lambda: "counts=False" in second.stderr(), "the rehearsal", [old, second])
+    enough = old.stderr().count("committed=True") + 60  # These steps outlast `timeout` and `hang_grace`.
+    c.wait(lambda: old.stderr().count("committed=True") > enough, "further steps", [old, second])
+    c.until.touch()
+    c.wait(lambda: "committed=True members=2" in second.stderr(), "the join", [old, second])
+
+
 UNFREEZING = """
 import sys, time, torch, ftkit
 model = torch.nn.Linear(2, 2)
