@@ -267,7 +267,10 @@ class _Story:
         if (
             self.faults
             and self.faults[-1].kind == "failed step"
-            and event.time < self.faults[-1].time + _TOGETHER_S
+            and (
+                event.time < self.faults[-1].time + _TOGETHER_S
+                or (kind == "hang" and event.step == self.faults[-1].step)
+            )
         ):
             symptom = self.faults.pop()  # The peers have noticed this fault first.
             fault.cost_s, self.costs.new = symptom.cost_s, [f for f in self.costs.new if f is not symptom]

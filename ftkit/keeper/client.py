@@ -122,6 +122,7 @@ class KeeperClient:
         """Whether the replica group has ended, so that its keeper will exit and must not be replaced."""
         self._reader: threading.Thread | None = None
         self._stacks: StackResponder | None = None
+        self._may_wait: Callable[[str], bool | None] = lambda _: None
 
     # -- used by the trainer -----------------------------------------------------------------------
 
@@ -341,6 +342,10 @@ class KeeperClient:
             self._connection = connection
         self._offer_stacks()
 
+    def judge_hangs(self, may_wait: Callable[[str], bool]) -> None:
+        """Set the function that tells from this rank's stacks whether it may be waiting for another rank."""
+        self._may_wait = may_wait
+
     def _offer_stacks(self) -> None:
         """Open a second connection to the keeper process, over which it can request this rank's stack traces.
 
@@ -354,6 +359,7 @@ class KeeperClient:
                 lambda hello: connect(
                     at.host, at.port, at.secret.encode(), deadline=time.monotonic() + _SILENCE_S, hello=hello
                 ),
+                self._may_wait,
             )
         except (OSError, AttributeError) as error:  # Only Linux has the signal.
             logger.info("the keeper will not be able to report the stack traces of this rank: %s", error)

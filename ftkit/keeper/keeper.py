@@ -611,28 +611,33 @@ class Keeper:
             return
         verdict = self._hangs.check(ranks, passed_s)
         if verdict is Verdict.HANGS:
-            self._recorder.trouble("hang", f"hangs: {self._hangs.describe()}", failure=self._locate_hang())
             self._liveness.print_stacks()
+            self._recorder.trouble("hang", f"hangs: {self._hangs.describe()}", failure=self._locate_hang())
             self._publish()
         elif verdict is Verdict.STAYS_HUNG:
             self._on_hang(f"hung: {self._hangs.describe()}")
             self._liveness.kill()
 
     def _on_hang(self, how: str) -> None:
-        self._die(how, self._locate_hang())
+        if not self._is_ending:
+            self._die(how, self._locate_hang())
 
     def _locate_hang(self) -> Failure:
         """Blame a suspended rank, or else the ranks that are not known to wait for others.
 
-        A rank may also wait unseen, in the script's own collectives. If all ranks on this host wait, the
-        cause may be another host, the network or a local GPU, so nobody is blamed.
+        The stacks that were logged for this hang also show other hosts, and the script's own collectives. If
+        all ranks wait, the cause may be the network or any GPU, so nobody is blamed.
         """
         ranks = {rank: self._read_progress(rank) for rank in range(self._group.size)}
         suspects = [
             r for r, p in ranks.items() if p is None or not (p.blocked or p.phase is StepPhase.WAITING)
         ]
-        is_visible = any(map(self._liveness.reports, suspects))
-        return self._group.locate(Kind.HANG, self._stopped or (suspects if is_visible else ()))
+        waits = self._stacks.waiting_ranks()
+        if outside := [rank for rank in waits if waits[rank] is False]:
+            suspects = [*outside, *(rank for rank in suspects if waits[rank] is None)]
+        elif not any(map(self._liveness.reports, suspects)):
+            suspects = []
+        return self._group.locate(Kind.HANG, self._stopped or suspects)
 
     def _awaits_own_rank(self, progress: RankProgress) -> bool:
         """Return whether a rank's wait can only be for a rank of this group on another host.

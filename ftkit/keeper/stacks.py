@@ -47,6 +47,11 @@ This is needed because `faulthandler` does not mark the end of its output.
 """
 _MOST_BYTES = 1 << 20
 _ASK, _END = b"?", b"\0"
+_JUDGE = b"!"
+"""A request for the stacks, followed by one of the next two lines."""
+_WAITS = "The training thread may be waiting for another rank."
+_WORKS = "The training thread is not waiting for another rank."
+_HOLDS_GIL = "A thread is holding the GIL."
 _STDERR = 2
 _F_SETOWN_EX, _F_OWNER_TID = 15, 0
 
@@ -73,6 +78,13 @@ def own_stacks() -> str:
         return found[0] if name is None else f"Thread {name!r}"
 
     return _tidy(re.sub(r"^Thread (0x[0-9a-f]+)", named, text, flags=re.M))
+
+
+def waits_for_ranks(text: str) -> bool | None:
+    """Return whether a rank's answer shows that it may wait for another rank, or None if it does not say."""
+    if text.endswith(_WAITS):
+        return True
+    return False if text.endswith(_WORKS) or text.startswith(_HOLDS_GIL) else None
 
 
 def _tidy(dump: str) -> str:
@@ -113,11 +125,15 @@ class StackResponder:
     _threads: ClassVar[set[int]] = set()
     """The threads to which a keeper may send a signal. The handlers are removed after the last one."""
 
-    def __init__(self, rank: int, connect: Callable[[bytes], Connection]) -> None:
+    def __init__(
+        self, rank: int, connect: Callable[[bytes], Connection], may_wait: Callable[[str], bool | None]
+    ) -> None:
         """Start the thread, install the signal handlers and connect to the keeper process.
 
         `connect` opens the connection. Its argument is the first message to send. It may raise OSError.
+        `may_wait` tells from the stacks whether this rank may be waiting for another one.
         """
+        self._may_wait = may_wait
         self._sock: socket.socket | None = None
         self._connected = threading.Event()
         self._thread = start_daemon("ftkit-stacks", self._run)
@@ -166,8 +182,12 @@ class StackResponder:
     def _run(self) -> None:
         self._connected.wait()
         with contextlib.suppress(OSError):
-            while self._sock is not None and self._sock.recv(4096):
-                self._sock.sendall(own_stacks().encode(errors="replace") + _END)
+            while self._sock is not None and (request := self._sock.recv(4096)):
+                stacks = own_stacks()
+                self._sock.sendall(stacks.encode(errors="replace"))  # A broken GPU may block the next call.
+                if _JUDGE in request and (waits := self._may_wait(stacks)) is not None:
+                    self._sock.sendall(f"\n\n{_WAITS if waits else _WORKS}".encode())
+                self._sock.sendall(_END)
         with self._lock:
             signal.pthread_sigmask(signal.SIG_BLOCK, self._signals)  # A late signal must not end the process.
             self._threads.discard(threading.get_native_id())
@@ -191,13 +211,13 @@ class _Answer:
         self.is_over = False
         self._note = ""
 
-    def ask(self) -> None:
+    def ask(self, request: bytes) -> None:
         """Ask the rank for its stack traces, after discarding any late answer to an earlier request."""
         try:
             with contextlib.suppress(BlockingIOError):
                 while self.sock.recv(1 << 16):
                     pass
-            self.sock.send(_ASK)
+            self.sock.send(request)
         except OSError:
             self._lose()
 
@@ -211,7 +231,7 @@ class _Answer:
         if is_local and is_suspended(self._rank.pid):
             self._note, self.is_over = "The process is suspended (SIGSTOP or a debugger).", True
             return
-        self._note = "A thread is holding the GIL."
+        self._note = _HOLDS_GIL
         with contextlib.suppress(OSError):
             if is_local:
                 signal_thread(self._rank.pid, self._rank.thread, _stack_signal())
@@ -237,7 +257,7 @@ class _Answer:
     def text(self) -> str:
         """Return the stacks, or the reason why there are none."""
         stacks, end, _ = self.data.decode(errors="replace").partition(_END.decode())
-        if end:
+        if end or (stacks and not self._note):
             return stacks
         if stacks or self.is_over:
             return f"{self._note}\n\n{_tidy(stacks)}".strip()
@@ -264,31 +284,34 @@ class StackCollector:
         rank = msgspec.json.decode(greeting, type=_Greeting)
         self._ranks[rank.rank] = sock, rank
 
-    def start(self, deliver: Callable[[list[str]], None]) -> threading.Thread:
-        """Collect the stacks on a new thread, which passes one text per rank to `deliver`."""
-        return start_daemon("keeper stacks", lambda: deliver(self._collect()))
+    def start(self, deliver: Callable[[list[str]], None], *, judges: bool = False) -> threading.Thread:
+        """Collect the stacks on a new thread, which passes one text per rank to `deliver`.
 
-    def _collect(self) -> list[str]:
+        With `judges`, each rank adds what `waits_for_ranks` reads.
+        """
+        return start_daemon("keeper stacks", lambda: deliver(self._collect(_JUDGE if judges else _ASK)))
+
+    def _collect(self, request: bytes) -> list[str]:
         with self._lock:
             answers = {rank: _Answer(*found) for rank, found in self._ranks.copy().items()}
             for answer in answers.values():
-                answer.ask()
-            _receive(list(answers.values()))
+                answer.ask(request)
+            _receive(list(answers.values()), PATIENCE_S)
             silent = [answer for answer in answers.values() if not (answer.is_over or answer.data)]
             for answer in silent:
                 answer.insist()
-            _receive(silent)
+            _receive(silent, _QUIET_S)
         missing = "The process has not connected to its keeper."
         return [answers[rank].text() if rank in answers else missing for rank in range(self._num_ranks)]
 
 
-def _receive(answers: list[_Answer]) -> None:
+def _receive(answers: list[_Answer], quiet_s: float) -> None:
     """Read until all answers are complete, or until nothing has arrived for a while."""
     while waiting := {answer.sock.fileno(): answer for answer in answers if not answer.is_over}:
         poll = select.poll()
         for descriptor in waiting:
             poll.register(descriptor, select.POLLIN)
-        ready = poll.poll(1000 * (_QUIET_S if all(a.data for a in waiting.values()) else PATIENCE_S))
+        ready = poll.poll(1000 * (quiet_s if all(a.data for a in waiting.values()) else PATIENCE_S))
         if not ready:
             return
         for descriptor, _ in ready:

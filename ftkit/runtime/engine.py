@@ -33,6 +33,7 @@ from ftkit.errors import (
 from ftkit.groups.base import ProcessGroup
 from ftkit.groups.gloo import ProcessGroupGloo
 from ftkit.runtime.activity.compilation import Compilations
+from ftkit.runtime.activity.stuck import may_wait
 from ftkit.runtime.address_monitor import AddressMonitor
 from ftkit.runtime.bootstrap import Bootstrap
 from ftkit.runtime.checkpoints.checkpointer import create_checkpointer
@@ -131,6 +132,7 @@ class Engine:
 
         They last as long as the training, so keeping them holds no memory that the script has released.
         """
+        self._gpu: torch.device | None = None
         self._pid = os.getpid()
         self.opened = ExitStack()
         with ExitStack() as failure:  # If creating a component fails, this closes the others.
@@ -173,6 +175,7 @@ class Engine:
             settings, self.mailbox, self.state, transport_address=transport.address, user_data=user_data
         )
         opened.callback(self.bootstrap.close)
+        self.bootstrap.keeper.judge_hangs(lambda stacks: may_wait(stacks, self.trainer, self._gpu))
         self.bootstrap.start()
         self.connections = Connections(settings, pg or self.default_group(), lambda: self.state.boxes)
         opened.callback(self.connections.close)
@@ -377,6 +380,8 @@ class Engine:
         self.opened.callback(self.callers.clear)
         self.state.declare_objects()
         self._copies.settle()
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            self._gpu = self.state.gpu() or torch.device("cuda", torch.cuda.current_device())
         if not self.driver.is_local:
             self.trainer = threading.current_thread()
             self._choose_group()
