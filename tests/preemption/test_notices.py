@@ -14,6 +14,7 @@ import pytest
 import ftkit
 from ftkit.checkpoint.store import CheckpointStore
 from tests.conftest import wait_until
+from tests.preemption.isolation import isolated
 from tests.preemption.test_generated import Case, Hosts
 from tests.runtime.checkpoints.test_checkpoints import last_step
 from tests.runtime.checkpoints.test_resume import train
@@ -35,17 +36,13 @@ with ftkit.Manager(state={"counters": {}}, replicated_ranks=False) as manager:
     for _ in manager.steps(1):
         raise AssertionError("the rank has joined")
 """
-ISOLATED = ("unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
 
 
 @pytest.mark.parametrize("marker", ["not extended", pytest.param("extended", marks=pytest.mark.extended)])
 def test_the_launcher_follows_each_provider(tmp_path: Path, marker: str) -> None:
-    """The cases run in a network that has only loopback, so that no mistake can reach a real service."""
-    if subprocess.run(["env", *ISOLATED, "true"], check=False).returncode:
-        pytest.skip("needs iproute2, and the right to create a network namespace")
     words = ["-m", "pytest", "-qs", "--tb=short", "-m", marker, f"--basetemp={tmp_path}/cases"]
     cases = Path(__file__).with_name("provider_cases.py")
-    subprocess.run([*ISOLATED, sys.executable, *words, "-p", "no:cacheprovider", cases], check=True)
+    subprocess.run(isolated(sys.executable, *words, "-p", "no:cacheprovider", cases), check=True)
 
 
 @pytest.mark.parametrize("layout", ["single", pytest.param("sharded", marks=pytest.mark.extended)])
