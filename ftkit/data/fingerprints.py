@@ -9,7 +9,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from itertools import islice, permutations
+from itertools import chain, islice, permutations
 from operator import eq
 from statistics import fmean
 from typing import Any
@@ -24,6 +24,8 @@ ALIKE = 0.6
 _FIELDS = 16
 _VALUES = 32
 _DEPTH = 4
+DATASET = "dataset"
+"""The beginning of the name of a field that comes from the dataset's tables."""
 FLOATS = " (floats)"
 """The end of the name of a field of floating-point numbers."""
 
@@ -31,13 +33,19 @@ Fingerprint = dict[int, dict[str, bytes]]
 """For some positions of an epoch, each field of that batch, with a hash of one byte for some values."""
 
 
-def record(fingerprint: Fingerprint, position: int, batch: object) -> None:
-    """Add each of an epoch's first batches, and then four batches whenever the position doubles."""
+def record(fingerprint: Fingerprint, position: int, batch: object, samples: object = ()) -> None:
+    """Add each of an epoch's first batches, and then four batches whenever the position doubles.
+
+    For a batch of indices, `samples` is what the dataset holds at some of them.
+    """
     if position % (1 << max(0, position.bit_length() - 3)):
         return
     fields = fingerprint[position] = {}
     with suppress(RuntimeError, TypeError):  # Sparse and nested tensors cannot be flattened.
-        for name, values in islice(_fields(batch, "batch", _DEPTH), _FIELDS):
+        for name, values in chain(
+            islice(_fields(batch, "batch", _DEPTH), _FIELDS),
+            islice(_fields(samples, DATASET, _DEPTH), _FIELDS),
+        ):
             key = name + FLOATS * any(isinstance(value, float | complex) for value in values)
             fields[key] = bytes(zlib.crc32(ascii(value).encode()) % 256 for value in values)
     if len(fingerprint) > BATCHES:
@@ -56,6 +64,25 @@ def _fields(value: Any, name: str, depth: int) -> Iterator[tuple[str, list[objec
         parts = parts if isinstance(parts, Mapping) else getattr(value, "__dict__", {})
         for key in sorted(parts, key=str):
             yield from _fields(parts[key], f"{name}[{key!r}]", depth - 1)
+
+
+def differing_parts(scores: Mapping[str, float]) -> list[str]:
+    """Return the parts of a batch in which no field agrees, given the result of `agreement`.
+
+    A part is the dataset, or a container in the batch, such as the batch of one of two zipped streams. A
+    container of floats may hold only the views of an augmentation, so it does not count.
+    """
+    parts: dict[str, list[str]] = {}
+    for name in scores:
+        parts.setdefault(DATASET if name.startswith(DATASET) else name.rpartition("[")[0] or name, []).append(
+            name
+        )
+    return [
+        part
+        for part, names in parts.items()
+        if all(scores[name] < ALIKE for name in names)
+        and (part == DATASET or not all(name.endswith(FLOATS) for name in names))
+    ]
 
 
 def agreement(one: Fingerprint, other: Fingerprint) -> dict[str, float]:

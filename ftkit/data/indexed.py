@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from ftkit.data import ranks, sharding
+from ftkit.data.columns import samples_at
 from ftkit.data.fingerprints import BATCHES, Fingerprint, record
 from ftkit.data.order import CHUNK, LazyOrder, Order, limit_of
 from ftkit.data.prefetch import Plan, Prefetcher
@@ -37,7 +38,8 @@ class IndexedEpoch:
         self.length, self.seek = order.length, order.seek
         self.fingerprint: Fingerprint = {}
         for position in range(BATCHES)[: order.length(BATCHES)]:
-            record(self.fingerprint, position, order.indices(position))
+            indices = order.indices(position)
+            record(self.fingerprint, position, indices, samples_at(source.dataset, indices))
 
     def plan(self, position: int, stride: int) -> Plan:
         """Yield the batches that a rank needs from `position` on, if no replica joins or fails."""
@@ -108,6 +110,11 @@ class IndexedSource:
         """Whether any replica has generated the sample order of an epoch yet."""
         self._released: dict[str, Any] | None = None
         """The sample order from a checkpoint written by an older ftkit release, or None."""
+
+    @property
+    def dataset(self) -> Any:
+        """The loader's dataset."""
+        return self._loader.dataset
 
     def keep_whole(self) -> None:
         """Run the samplers as they are, because they yield this rank's own share."""

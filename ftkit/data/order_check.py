@@ -13,7 +13,7 @@ from collections import Counter
 import msgspec
 
 from ftkit.data.dealer import OTHER_ORDER, Dealer
-from ftkit.data.fingerprints import ALIKE, FLOATS, Fingerprint, agreement
+from ftkit.data.fingerprints import ALIKE, DATASET, FLOATS, Fingerprint, agreement, differing_parts
 from ftkit.errors import JobMismatch
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.feature import Feature
@@ -27,6 +27,11 @@ _DIFFERS = (
     "augmentation in an attribute. To resume with a changed stream, pass it to ftkit.Lanes with "
     "`revision=1` (docs/data.md#checking-the-order)"
 )
+_PARTLY = (
+    "the loader %r of %s has the order of %s in epoch %d, but other values in: %s. Unless that difference is "
+    "random, some samples are repeated and others lost. Build the same data on all replicas, from a seed and "
+    "the epoch. A part that the script chooses by rank is divided twice (docs/data.md#checking-the-order)"
+)
 _STOPS = "This replica stops, because it would repeat some samples and lose others"
 _CONTINUES = "Unless the difference is random, some samples are now repeated and others lost"
 _UNCHECKED = "could not check that the loader %r continues in the job's order, because %s"
@@ -37,6 +42,11 @@ class _Evidence(msgspec.Struct, frozen=True):
     fingerprint: Fingerprint = {}
     is_stable: dict[str, bool] = {}
     """For each field, whether it has been equal on all replicas in every comparison so far."""
+
+
+def _of_batch(scores: dict[str, float]) -> dict[str, float]:
+    """Return the scores that show the order. A script may change its dataset on purpose."""
+    return {name: score for name, score in scores.items() if not name.startswith(DATASET)}
 
 
 class OrderCheck(Feature):
@@ -53,6 +63,8 @@ class OrderCheck(Feature):
         self._drawn: dict[int, Fingerprint | None] = {}
         """The fingerprint of each epoch that the running step draws from, or None for undivided data."""
         self._new_epoch: int | None = None
+        self._reported: set[str] = set()
+        """The parts of a batch that a warning has named."""
         self._runtime.add_feature(self)
 
     def save(self, epoch: int, fingerprint: Fingerprint | None) -> str:
@@ -116,6 +128,7 @@ class OrderCheck(Feature):
 
     def _is_proof(self, scores: dict[str, float]) -> bool:
         """Return whether no field agrees, although one of integers or text always has so far."""
+        scores = _of_batch(scores)
         is_known = any(self._is_stable.get(name) and not name.endswith(FLOATS) for name in scores)
         return self._may_stop and is_known and max(scores.values()) < ALIKE
 
@@ -131,20 +144,38 @@ class OrderCheck(Feature):
             self._has_told = True
             reason = "each replica reads its own data" if own is None else "no batches can be compared"
             logger.warning(_UNCHECKED, self._dealer.name, reason)
-        if not scores or max(scores.values()) >= ALIKE:
+        if not scores or max(_of_batch(scores).values(), default=1) >= ALIKE:
+            self._compare_parts(scores, theirs.epoch, source)
             return ""
         text = _DIFFERS.format(
             name=self._dealer.name,
             replica=self._manager.replica_id,
             epoch=theirs.epoch,
             source=source,
-            fields=", ".join(sorted(scores)),
+            fields=", ".join(sorted(_of_batch(scores))),
             effect=_STOPS if self._is_proof(scores) else _CONTINUES,
         )
         self._runtime.log_event("changed data", text)
         if self._is_proof(scores):
             raise JobMismatch(text)
         return text
+
+    def _compare_parts(self, scores: dict[str, float], epoch: int, source: str) -> None:
+        """Warn of a part of the batches that differs, and of a field that has always been equal until now."""
+        changed = [
+            name for name, score in _of_batch(scores).items() if score < ALIKE and self._is_stable.get(name)
+        ]
+        if found := set(differing_parts(scores) or (changed if self._may_stop else ())) - self._reported:
+            self._reported |= found
+            text = _PARTLY % (
+                self._dealer.name,
+                self._manager.replica_id,
+                source,
+                epoch,
+                ", ".join(sorted(found)),
+            )
+            logger.warning("%s", text)
+            self._runtime.log_event("changed data", text)
 
     def on_commit(self) -> None:
         """Forget the draws of the step."""

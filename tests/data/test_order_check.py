@@ -8,7 +8,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset
 
 import ftkit
 from ftkit.data.fingerprints import agreement, record
@@ -243,3 +243,37 @@ def test_batches_that_cannot_be_compared_are_reported_once(tmp_path, caplog):
         script = Script(loader, stop=stop, checkpoint_dir=tmp_path)
         script.run(wrap=lambda batches: (torch.tensor([*ids]) for ids in batches))
     assert caplog.text.count("could not check") == 1
+
+
+class Files:
+    def __init__(self, folder, first):
+        self.paths = [f"{folder}/{number}.jpg" for number in range(first, first + SIZE)]
+
+    def __len__(self):
+        return SIZE
+
+    def __getitem__(self, index):
+        return index
+
+
+DATASETS = {
+    "subset": lambda folder, first: Subset(range(1000), range(first, first + SIZE)),
+    "files": Files,
+    "joined": lambda folder, first: ConcatDataset([torch.arange(2), Files(folder, first)]),
+}
+
+
+@pytest.mark.parametrize("first", [0, 100])
+@pytest.mark.parametrize("kind", DATASETS)
+def test_equal_indices_do_not_hide_another_dataset(kind, first, tmp_path, caplog):
+    for stop, dataset in (3, DATASETS[kind]("/one", 0)), (None, DATASETS[kind]("/other", first)):
+        Script(DataLoader(dataset, 4, collate_fn=torch.tensor), stop=stop, checkpoint_dir=tmp_path).run(1)
+    assert ("other values in: dataset" in caplog.text) == bool(first)
+
+
+def test_one_matching_part_of_a_batch_does_not_hide_the_other(tmp_path, caplog):
+    for seed, stop in enumerate((5, None)):
+        streams = (DataLoader(Hidden([own]), 4) for own in (7, seed))
+        batches = [({"ids": one}, {"ids": other}) for one, other in zip(*streams, strict=True)]
+        Script(batches, stop=stop, checkpoint_dir=tmp_path).run(1, wrap=lambda it: (a["ids"] for a, _ in it))
+    assert "other values in: batch[1]." in caplog.text
