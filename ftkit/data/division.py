@@ -17,7 +17,7 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler, Sequential
 
 from ftkit.data import probe, ranks, sharding
 from ftkit.data.dealer import Dealer
-from ftkit.data.fingerprints import ALIKE, Fingerprint, agreement
+from ftkit.data.fingerprints import ALIKE, DATASET, Fingerprint, agreement, differing_parts
 from ftkit.data.indexed import IndexedEpoch, batch_size_of, has_order
 from ftkit.data.lanes.source import laned_loader
 from ftkit.data.positions import parts_of
@@ -27,6 +27,7 @@ from ftkit.data.streaming_libraries import library_of
 from ftkit.data.verdict import Kind, Reading, Verdict, judge, judge_once
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface
+from ftkit.runtime.reporting import remark
 
 logger = logging.getLogger(__name__)
 
@@ -46,6 +47,11 @@ _NEEDS_ONE_GROUP = (
 _WRONG_LENGTH = (
     "the script has already divided {loader} among the ranks ({evidence}), but that was unknown when "
     f"len(loader) was read, which was therefore too small. Pass divided=True to ftkit.prepare ({_PAGE})"
+)
+_NEEDS_ALL = (
+    "the script has already divided its {dataset} among the ranks ({evidence}), and ftkit.DataLoader would "
+    "divide it again. Give each rank all data, or pass torch's DataLoader to ftkit.prepare. If the ranks "
+    f"differ only by chance, pass group_rank and group_world_size to ftkit.DataLoader ({_PAGE})"
 )
 _TWICE = (
     "%s seems to be divided twice, because %s. Each rank trains only on a part of its own batches. Give each "
@@ -85,6 +91,8 @@ class Division:
         self._loader = loader = inner_loader(loader)
         self._is_plain = is_plain
         self._is_split = is_split
+        self._is_first = not (self._runtime.joined and self._runtime.current_step())
+        """False for a loader of a later epoch, which gets no line of its own."""
         self._label = f"the loader {dealer.name!r} ({_parts_named(loader)})"
         self.num_ranks = dealer.num_ranks
         self._has_told_length = self._has_checked_split = False
@@ -184,10 +192,6 @@ class Division:
 
     # -- the account -----------------------------------------------------------------------------------
 
-    @property
-    def _speaks(self) -> bool:
-        return not self._manager.settings.group_rank
-
     def announce(self, num_steps: int | None, *, is_dealt: bool) -> None:
         """Say who divides the data, after this process's first step on it."""
         if self.verdict and self.has_shares:
@@ -198,8 +202,8 @@ class Division:
         else:
             who = f"ftkit does not divide {self._label}, so the script must do that"
         length = "ends with the data" if num_steps is None else f"has {num_steps} steps of one batch per rank"
-        if self._speaks:
-            logger.info("%s; an epoch %s", who, length)
+        if self._is_first:
+            tell(self._manager, f"{who}; an epoch {length}")
 
     def check_split(self) -> None:
         """Warn if a framework divides shares again, as it does under DDP. The job is about to begin."""
@@ -215,7 +219,7 @@ class Division:
         self._warn(_TWICE % (self._label, evidence))
 
     def _warn(self, text: str) -> None:
-        if self._speaks:
+        if not self._manager.settings.group_rank:
             logger.warning("%s", text)
             self._runtime.log_event("changed data", text)
 
@@ -223,7 +227,8 @@ class Division:
         """Compare later batches of common data. `total` is the number of batches if the pass has ended."""
         if self._compares:
             first, *others = self.gather(fingerprint, Fingerprint)
-            if any(max(agreement(first, other).values(), default=1) < ALIKE for other in others):
+            scores = [agreement(first, other) for other in others]
+            if any(max(one.values(), default=1) < ALIKE or DATASET in differing_parts(one) for one in scores):
                 self._suspect("the ranks read different batches")
         if total and self._doubt:
             size = batch_size_of(self._loader)
@@ -232,6 +237,29 @@ class Division:
                 _SHORT % (self._label, covered, unit, self.num_ranks, covered * self.num_ranks, self._doubt)
             )
             self._doubt = ""
+
+
+def tell(manager: Manager, line: str) -> None:
+    """Show a line about the division of the data, once per group."""
+    if not manager.settings.group_rank:
+        logger.info("%s", line)
+        remark(line)
+
+
+def refuse_shares(manager: Manager, dataset: Any, **options: Any) -> None:
+    """Raise `ConfigError` if the ranks have given different datasets to `ftkit.DataLoader`.
+
+    All ranks of the group must call this together. `options` are those of torch's loader.
+    """
+    loader = DataLoader(dataset, 4, sampler=range(0, len(dataset), len(dataset) // 12 + 1), **options)
+
+    def read(is_seeded: bool) -> list[Reading]:
+        own = msgspec.structs.replace(probe.read(loader, is_seeded=is_seeded), length=len(dataset))
+        parts = loader_interface(manager).gather_in_group(msgspec.msgpack.encode(own))
+        return [msgspec.msgpack.decode(part, type=Reading) for part in parts]
+
+    if (verdict := judge(read)) and verdict.kind is Kind.SHARES:
+        raise ConfigError(_NEEDS_ALL.format(dataset=type(dataset).__name__, evidence=verdict.evidence))
 
 
 def _parts_named(loader: Any) -> str:

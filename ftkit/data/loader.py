@@ -21,6 +21,7 @@ from torch.utils.data import IterableDataset, default_collate
 from ftkit.data.allocator import SampleAllocator
 from ftkit.data.counting import announce
 from ftkit.data.cursor import Cursor
+from ftkit.data.division import refuse_shares, tell
 from ftkit.data.prefetch import MapDataset, Plan, Prefetcher
 from ftkit.data.stream import Draw, Part, Stream, mixed
 from ftkit.errors import ConfigError, FtkitError
@@ -250,6 +251,7 @@ class DataLoader:
                 "an IterableDataset has no indices, so ftkit cannot divide its samples among the replicas; "
                 "pass a dataset with __len__ and __getitem__"
             )
+        self._has_declared_ranks = group_world_size is not None
         if mesh is not None:
             group_rank, group_world_size = mesh.get_local_rank(), mesh.size()
         self._manager = manager
@@ -309,6 +311,10 @@ class DataLoader:
             **(of_workers if num_workers else {}),
         )
         self._prefetcher = Prefetcher(loader)
+        options = {"collate_fn": collate_fn, **(of_workers if num_workers else {})}
+        self._refuse_shares = partial(refuse_shares, manager, dataset, **options)
+        self._label = f"the loader {name!r} ({type(dataset).__name__})"
+        self._has_begun = False
         self._runtime.declare_data(lambda: cursor.finished, self._prefetcher.close)
 
     def __iter__(self) -> Iterator[Any]:
@@ -342,6 +348,8 @@ class DataLoader:
             if not loops.script.is_in_epoch or cursor.finished:
                 self.close()
             raise StopIteration
+        if not self._has_begun:
+            self._begin()
         if isinstance(cursor, Cursor):
             if self._sized_for not in (0, cursor.takers_per_group):
                 raise ConfigError(_SIZED_EARLY)
@@ -349,6 +357,21 @@ class DataLoader:
             if cursor.whole:
                 return MicroBatches(draw, self._load, lambda: cursor.lost)
         return self._load(Part(draw, 0))
+
+    def _begin(self) -> None:
+        """Check that the group's ranks have common data, and say how it is divided."""
+        self._has_begun = True
+        manager, cursor = self._manager, self._cursor
+        ranks = cursor.takers_per_group if isinstance(cursor, Cursor) else self._runtime.copies
+        if 1 < ranks == manager.settings.group_world_size and not self._has_declared_ranks:
+            self._refuse_shares()
+        takes = cursor.takes * ranks if isinstance(cursor, Cursor) else self._group_takes
+        replicas = manager.planned_replicas()
+        steps = -(-self._stream.length // (self._global_batch_size or takes * replicas))
+        tell(
+            manager,
+            f"ftkit divides {self._label} among {replicas * ranks} rank(s); an epoch has {steps} steps",
+        )
 
     def _load(self, part: Part) -> Any:
         self._part = part

@@ -32,6 +32,7 @@ from ftkit.data.stateful import redirect_state
 from ftkit.errors import ConfigError, JobMismatch, Overtaken
 from ftkit.frameworks.torch_inside import device_of
 from ftkit.frameworks.unprepared import OptimizerCheck
+from ftkit.frameworks.unread import UnreadLoaders
 from ftkit.loop.batch_backup import BatchBackup, part_of
 from ftkit.loop.pace import Batch
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, state_of
@@ -174,6 +175,8 @@ class Prepared:
         self.manager.register_state_dict_fn("epoch", self._load_epoch, self._save_epoch)
         self.read_ahead = ReadAhead(passes_of(self.manager))
         runtime.add_feature(self.read_ahead)
+        self.unread = UnreadLoaders()
+        runtime.add_feature(self.unread)
 
     def _undone_parts(self) -> list[Any]:
         """Return `parts` and the other objects in `state`, such as an EMA. The loaders rewind any stream."""
@@ -394,7 +397,7 @@ class PreparedLoader(LoaderProxy):
         """The attempt at a step in which an iteration outside of ftkit's loops has drawn its first batch."""
         self._is_open = self._was_left = False
         """Whether a training loop over this loader is running, and whether the script has left it early."""
-        self._has_trained = False
+        self._has_trained = self._has_ever_evaluated = False
         self._has_evaluated = False
         """Whether the latest pass yielded all batches, or is doing so."""
         self._whole_length = 0
@@ -403,6 +406,13 @@ class PreparedLoader(LoaderProxy):
         if not runtime.joined:
             loops.on_epoch.append(self._end_epoch)
             runtime.declare_position(name)
+            prepared.unread.add(name, self._is_used, is_for_training=self._is_plain)
+
+    def _is_used(self) -> bool:
+        """Return whether the script has done more with this loader than to look at one batch."""
+        if not self._num_iterations:  # The job may have trained on it before this process started.
+            return self._has_ever_evaluated or self._batches.data_epoch > 0
+        return self._has_ever_evaluated or self._batches.index > 0 or self._num_iterations > 1
 
     @property
     def batches(self) -> Batches:
@@ -456,6 +466,7 @@ class PreparedLoader(LoaderProxy):
             for batch in self._batches.evaluate():
                 adapter_interface(self._prepared.manager).before_validation_batch()
                 yield batch
+                self._has_ever_evaluated = True
         except GeneratorExit:  # The script has only looked at some batches.
             self._has_evaluated = False
             raise

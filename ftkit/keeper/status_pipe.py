@@ -99,6 +99,12 @@ class Trainer(msgspec.Struct, frozen=True, tag="trainer"):
     pid: int
 
 
+class Remark(msgspec.Struct, frozen=True, tag="remark"):
+    """A rank's own line about the job. The launcher prints it once, however many ranks send it."""
+
+    text: str
+
+
 class Raised(msgspec.Struct, frozen=True, tag="raised"):
     """A rank's own message that an exception has ended its script, so that it should exit with `code`."""
 
@@ -126,7 +132,7 @@ class EtcdProbe(msgspec.Struct, frozen=True, tag="etcd"):
 
 
 KeeperMessage: TypeAlias = Waiting | QuorumFormed | Training | Position | Exiting | Saved | Alone
-StatusMessage: TypeAlias = KeeperMessage | EtcdProbe | Trainer | Raised
+StatusMessage: TypeAlias = KeeperMessage | EtcdProbe | Remark | Trainer | Raised
 
 
 class StatusWriter:
@@ -145,6 +151,10 @@ class StatusWriter:
     def waiting(self, why: str) -> None:
         """Report what the group is waiting for."""
         self.send(Waiting(self._group, why[:_LONGEST]))
+
+    def remark(self, text: str) -> None:
+        """Send a line for the user."""
+        self.send(Remark(text[:_LONGEST]))
 
     def quorum_formed(self, quorum_id: int, members: tuple[str, ...], incarnation: str) -> None:
         """Report a new quorum and its members."""

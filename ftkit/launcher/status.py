@@ -23,6 +23,7 @@ from ftkit.keeper.status_pipe import (
     KeeperMessage,
     Position,
     QuorumFormed,
+    Remark,
     Saved,
     Training,
     Waiting,
@@ -101,6 +102,7 @@ class StatusTracker:
         self.groups = {name: GroupStatus(now) for name in names}
         """The status of each group by name. Callers must not modify it."""
         self._first_quorum = 0
+        self._remarks: set[str] = set()
         self._totals: Totals | None = None
         """The job's productive and lost time, as most recently reported by an exiting replica group."""
         self._saving = Saving()
@@ -129,8 +131,12 @@ class StatusTracker:
         """Return what the group's keeper has said since the group's last start."""
         return replace(self.groups[name].view, unsaved=self.has_failed_to_save(name))
 
-    def receive(self, message: KeeperMessage | EtcdProbe, now: float) -> list[str]:
+    def receive(self, message: KeeperMessage | EtcdProbe | Remark, now: float) -> list[str]:
         """Process one status message, and return the lines to print immediately."""
+        if isinstance(message, Remark):
+            is_new = message.text not in self._remarks
+            self._remarks.add(message.text)
+            return [message.text] if is_new else []
         if isinstance(message, EtcdProbe):
             before, self._etcd = self._etcd, message.error
             if message.error == before:

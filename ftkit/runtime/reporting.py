@@ -8,6 +8,7 @@ from contextlib import ExitStack
 
 from ftkit.config import Settings, launch_pipe
 from ftkit.config.settings import given
+from ftkit.keeper.status_pipe import StatusWriter
 from ftkit.runtime.telemetry import Timeline
 from ftkit.telemetry.logs import Origin, use_json
 from ftkit.telemetry.otel import EventExporter
@@ -39,6 +40,11 @@ def start_reporting(
         exporter = EventExporter(settings)
         opened.callback(exporter.close)
         timeline.subscribers.append(lambda e: exporter.export(e.kind, e.epoch, e.step, e.detail))
+
+
+def remark(text: str) -> None:
+    """Have the launcher print a line, if there is one. A script's log shows only warnings by default."""
+    StatusWriter(*launch_pipe()).remark(text)
 
 
 def _use_json(origin: Origin) -> None:

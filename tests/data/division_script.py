@@ -212,6 +212,10 @@ def main():
             row = {"error": str(error)}
         print(json.dumps({"name": name, "plain": plain(name), "log": "\n".join(lines), **row}), flush=True)
         lines.clear()
+    try:
+        Script(lambda manager: ftkit.DataLoader(manager, mine(DATA), BATCH)).run()
+    except ConfigError as error:
+        print(json.dumps({"name": "ftkit's loader", "refusal": str(error)}))
     print(json.dumps({"done": True}))
     dist.destroy_process_group()
 

@@ -41,6 +41,7 @@ def test_one_group_trains_each_sample_once_with_any_loader_through_failures_and_
             assert words not in first["log"] + second["log"], name
         if name in script.COMMON:
             assert sorted(trained) == sorted([*range(script.SIZE)] * script.EPOCHS), name
+    assert "already divided its Tensor" in found["ftkit's loader"][0]["refusal"]
     assert "an epoch has 6 steps" in found["sampler"][0]["log"]
     assert (
         "covered 36 batches, but the script's own 2 loaders would yield 72" in found["late shares"][0]["log"]

@@ -1,0 +1,119 @@
+"""Readings of real loaders give the right verdict where the wrong one is tempting, and leave no trace."""
+
+import random
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler, WeightedRandomSampler
+
+from ftkit.data import probe
+from ftkit.data.verdict import Kind, Reading, judge, judge_once
+
+SIZE = 64
+COMMON, SHARES, UNKNOWN = Kind
+
+
+class Computed:
+    def __init__(self, sample):
+        self.sample = sample
+
+    def __len__(self):
+        return SIZE
+
+    def __getitem__(self, index):
+        return self.sample(index)
+
+
+def computed(sample):
+    return lambda rank: DataLoader(Computed(lambda index: sample(rank, index)), 4)
+
+
+def sampled(sampler):
+    return lambda rank: DataLoader(range(SIZE), 4, sampler=sampler(rank))
+
+
+def with_own_generator(rank):
+    generator = np.random.default_rng(rank)
+    return DataLoader(Computed(lambda index: index + generator.random()), 4)
+
+
+noise = random.SystemRandom().random
+LOADERS = {
+    "an augmentation with the rank's seed": (COMMON, computed(lambda _, i: i + torch.rand(3))),
+    "an augmentation with its own generator": (COMMON, with_own_generator),
+    "an unseeded augmentation with labels": (COMMON, computed(lambda _, i: (noise(), i))),
+    "files in other folders": (COMMON, computed(lambda rank, i: f"/disk{rank}/{i}.jpg")),
+    "a damaged first sample": (COMMON, computed(lambda _, i: 1 / i)),
+    "a training split of one half": (COMMON, sampled(lambda _: SubsetRandomSampler(range(SIZE // 2)))),
+    "shares with a constant mask": (SHARES, computed(lambda rank, i: (2 * i + rank, torch.ones(3)))),
+    "shares with an unseeded augmentation": (SHARES, computed(lambda rank, i: (noise(), 2 * i + rank))),
+    "shares that begin alike": (SHARES, computed(lambda rank, i: i + 100 * rank * (i > 20))),
+    "overlapping shares": (SHARES, sampled(lambda rank: [i // 3 for i in range(rank, SIZE, 2)])),
+    "shares with equal labels": (UNKNOWN, computed(lambda rank, i: (2 * i + rank, i // 8))),
+    "noise with a constant label": (UNKNOWN, computed(lambda *_: (noise(), 0))),
+    "samples that cannot be loaded": (UNKNOWN, computed(lambda *_: 1 / 0)),
+    "all data in the rank's order": (UNKNOWN, sampled(lambda r: random.Random(r).sample(range(SIZE), SIZE))),
+    "a random half": (UNKNOWN, sampled(lambda _: WeightedRandomSampler([1] * SIZE, SIZE // 2))),
+}
+
+
+def verdict_on(create):
+    loaders = [create(rank) for rank in range(2)]
+
+    def read(rank, is_seeded):
+        torch.manual_seed(rank)
+        return probe.read(loaders[rank], is_seeded=is_seeded)
+
+    return judge(lambda is_seeded: [read(rank, is_seeded) for rank in range(2)])
+
+
+@pytest.mark.parametrize("name", LOADERS)
+def test_the_verdict_follows_the_samples_and_not_their_noise(name):
+    kind, create = LOADERS[name]
+    verdict = verdict_on(create)
+    assert (verdict.kind, verdict.may_differ) == (kind, False), verdict
+
+
+def test_draws_with_replacement_are_common_but_cover_less_than_the_scripts_own():
+    verdict = verdict_on(sampled(lambda _: WeightedRandomSampler([1] * SIZE, SIZE)))
+    assert (verdict.kind, verdict.may_differ) == (COMMON, True)
+
+
+@pytest.mark.parametrize(("other", "kind"), [([1, 2, 3], COMMON), ([4, 5, 6], SHARES), ([3, 5, 1], UNKNOWN)])
+def test_an_iterator_is_a_share_only_if_no_sample_is_on_two_ranks(other, kind):
+    assert judge_once([Reading(probe.fields_of([batch])) for batch in ([1, 2, 3], other)]).kind is kind
+
+
+class Changing(IterableDataset):
+    passes = 0
+
+    def __init__(self):
+        self.items = [*range(SIZE)]
+        self.offsets = np.arange(SIZE)
+        self.generator = random.Random(5)
+        self.seed = 9
+
+    def __iter__(self):
+        self.passes += 1
+        self.generator.shuffle(self.items)
+        np.random.default_rng(self.seed + self.passes).shuffle(self.offsets)
+        return iter(self.offsets * 100 + self.items + torch.rand(()).item())
+
+
+def test_a_reading_changes_no_later_batch():
+    found = []
+    for readings in ([], [False, True]):
+        torch.manual_seed(3)
+        loader = DataLoader(Changing(), 4)
+        assert all(probe.read(loader, is_seeded=is_seeded).fields for is_seeded in readings)
+        found.append(torch.cat([*loader]).tolist())
+    assert found[0] == found[1]
+
+
+def test_a_stream_that_a_reading_would_use_up_is_recognized():
+    stream = Changing()
+    assert probe.can_repeat(DataLoader(stream))
+    stream.items = iter(stream.items)
+    assert not probe.can_repeat(DataLoader(stream))
+    assert not probe.can_repeat(DataLoader(range(SIZE), sampler=stream.items))
