@@ -40,6 +40,7 @@ docs/nvidia-resiliency
 :caption: Running jobs
 :hidden:
 docs/operations
+docs/torchrun
 docs/schedulers
 docs/one-group
 docs/preemptible

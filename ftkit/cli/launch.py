@@ -32,7 +32,7 @@ from ftkit.config import add_arguments as add_settings
 from ftkit.config.run import LAUNCH_TIME
 from ftkit.config.values import EMBEDDED, USUAL_PLACE, read_name, seconds, whole, without_secrets
 from ftkit.errors import ConfigError
-from ftkit.launcher.embedded import embedded_etcd
+from ftkit.launcher.embedded import embedded_etcd, with_etcd
 from ftkit.launcher.gpus import need_gpus
 from ftkit.launcher.output import Console
 from ftkit.launcher.restarts import EARLY_RESTARTS
@@ -191,14 +191,12 @@ def run(args: argparse.Namespace) -> int:
             why = " (neither --etcd nor FTKIT_ETCD nor ETCDCTL_ENDPOINTS names one)" if default_etcd else ""
             say(f"starting an etcd for this run{why}")
             url = stack.enter_context(embedded_etcd(context.folder, say))
-            # These variables configure a different etcd, whose certificates do not apply to the embedded one.
-            environ = {k: v for k, v in environ.items() if not k.startswith(("ETCDCTL_", "FTKIT_ETCD_"))}
-            environ |= {"FTKIT_ETCD": url, "FTKIT_JOB": settings.job}
+            environ = with_etcd(environ, url) | {"FTKIT_JOB": settings.job}
         else:
             url = ",".join(settings.etcd)
             environ |= as_variables({name: getattr(settings, name) for name in CONNECTION})
             context.pipe.probe_etcd(settings)
-        say(f"job {settings.job} on {url}; check its status with: {_status_command(settings, url)}")
+        say(f"job {settings.job} on {url}; check its status with: {status_command(settings, url)}")
         groups = f"{spec.num_groups} replica groups" if spec.num_groups > 1 else "1 replica group"
         say(f"starting {groups} of {spec.num_ranks} rank(s): {without_secrets(spec.argv)}")
         own = {LAUNCH_TIME: str(time.time()), STATUS_PIPE: context.pipe.path}
@@ -240,7 +238,7 @@ def _spec(args: argparse.Namespace, settings: Settings) -> LaunchSpec:
     return spec
 
 
-def _status_command(settings: Settings, url: str) -> str:
+def status_command(settings: Settings, url: str) -> str:
     """Return the `ftkit status` command line for this job. It never includes the password."""
     words = ["ftkit", "status"]
     if url != USUAL_PLACE or is_set("etcd"):  # A flag of the launch may have overridden the variable.

@@ -114,7 +114,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _command_in(words: Sequence[str]) -> str | None:
-    return next((word for word in words if not word.startswith("-")), None)
+    return next((word for word in words if word == "--" or not word.startswith("-")), None)
 
 
 def _run_and_report(words: list[str]) -> int:
@@ -148,13 +148,17 @@ def _report(error: str) -> None:
 
 
 def _run(words: list[str], debug: bool) -> int:
+    parser, command = build_parser(_command_in(words))
+    args = argparse.Namespace()
+    if command is not None and _command_in(words) == "run":
+        at = words.index("run") + 1
+        words[at:], args.form = command.respell(words[at:])
     # Arguments after -- belong to the launched program, even if they look like ftkit's flags.
     own, rest = words, None
     if "--" in words:
         at = words.index("--")
         own, rest = words[:at], words[at + 1 :]
-    parser, command = build_parser(_command_in(own))
-    args, unknown = parser.parse_known_args(own)
+    args, unknown = parser.parse_known_args(own, args)
     if args.version:
         import importlib.metadata
 

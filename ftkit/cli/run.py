@@ -4,6 +4,8 @@ Use this command in place of python or torchrun under Slurm, Kubernetes or syste
 ranks on this node, and stops all ranks on all nodes of the group if one of them fails. After SIGTERM, the
 group leaves the job at its next step boundary, and the command waits for that until the scheduler kills it.
 
+The command takes torchrun's flags. If no etcd is set, such a command line runs one job with an embedded etcd.
+
 By default, restarts are left to the scheduler. With --replicas-per-node, --max-restarts or --standby, the
 command itself restarts a failed group while the node's other groups train, and exits when all have ended. A
 group on several nodes restarts on all of them, and waits for a host to take the place of a node that is lost.
@@ -16,22 +18,46 @@ trainer-1, ...), the node's rank and the first node's address. Elsewhere, set FT
 from __future__ import annotations
 
 import argparse
+import contextlib
 import math
+import signal
 import sys
 import time
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from ftkit.cli.launch import COMMON, STANDBY_DELAY_S, add_program, add_standby, add_time_limits, program
+from ftkit.cli import torchrun
+from ftkit.cli.connect import CONNECTION
+from ftkit.cli.launch import (
+    COMMON,
+    STANDBY_DELAY_S,
+    add_program,
+    add_standby,
+    add_time_limits,
+    status_command,
+)
+from ftkit.cli.torchrun import Form
 from ftkit.cloud_notices import USUAL_S
-from ftkit.config import FIELDS, STATUS_PIPE, Settings, argument, as_variables, child_environment, is_set
+from ftkit.config import (
+    FIELDS,
+    REPLICA_INDEX,
+    STATUS_PIPE,
+    Settings,
+    argument,
+    as_variables,
+    child_environment,
+    is_set,
+)
 from ftkit.config import add_arguments as add_settings
 from ftkit.config.environment import cleaned
 from ftkit.config.run import LAUNCH_TIME, RUN_TIME, run_of
-from ftkit.config.values import whole, without_secrets
+from ftkit.config.settings import given
+from ftkit.config.values import DEFAULT_PORT, EMBEDDED, read_bool, whole, without_secrets
 from ftkit.errors import ConfigError
-from ftkit.launcher.links import Rendezvous
+from ftkit.etcd.ports import is_free
+from ftkit.launcher.embedded import embedded_etcd, has_local_etcd, with_etcd
+from ftkit.launcher.links import Rendezvous, first_place
 from ftkit.launcher.messages import VERSION
 from ftkit.launcher.output import Console
 from ftkit.launcher.placement import Placement, find_placement
@@ -41,6 +67,8 @@ from ftkit.launcher.supervision import Launcher, launch_context
 
 EXAMPLES = """\
 examples:
+  in place of torchrun, on one machine:
+    ftkit run --standalone --nproc-per-node gpu --max-restarts 10 --checkpoint-dir saved train.py
   one node with 8 GPUs, in a task of a Slurm array or a pod of an indexed Job:
     ftkit run --nproc-per-node 8 -- train.py --lr 0.1
   the same node with one replica group per GPU, each of which restarts on its own:
@@ -79,12 +107,12 @@ The range lies below the kernel's ephemeral ports and Kubernetes' node ports, to
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the flags of `ftkit run`."""
-    parser.usage = "ftkit run [options] -- train.py [arguments]"
+    parser.usage = "ftkit run [options] [--] train.py [arguments]"
     add = parser.add_argument
-    text = "ranks on each node, which receive torchrun's variables (default: one process without them)"
-    add("--nproc-per-node", type=argument(whole(1)), metavar="M", help=text)
+    text = "ranks on each node, or gpu, cpu or auto; they receive torchrun's variables (default: one process)"
+    add("--nproc-per-node", type=argument(torchrun.read_ranks_per_node), metavar="M", help=text)
     text = "nodes per replica group; every N consecutive tasks of the scheduler form a group (default: 1)"
-    add("--nnodes", type=argument(whole(1)), metavar="N", help=text)
+    add("--nnodes", type=argument(torchrun.read_nodes), metavar="N", help=text)
     text = "rank of this node in its group (default: from the scheduler)"
     add("--node-rank", type=argument(whole(0)), metavar="R", help=text)
     text = (
@@ -108,6 +136,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_standby(restarts)
     add_time_limits(parser.add_argument_group("time limits"))
     add_program(parser)
+    torchrun.add_flags(parser)
     about = (
         "The defaults come from the scheduler. --master-addr is the address of the group's first node. The\n"
         "default --master-port is derived from the names of the job, the run and the group."
@@ -117,22 +146,42 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_settings(parser, [n for n in _PASSED_ON if n not in COMMON], title="other settings", about=about)
 
 
+def respell(words: Sequence[str]) -> tuple[list[str], Form]:
+    """Return the command's arguments as its parser takes them, and the form that they had."""
+    parser = argparse.ArgumentParser()
+    add_arguments(parser)
+    return torchrun.respell(parser, words, child_environment())
+
+
 def run(args: argparse.Namespace) -> int:
     """Run this node's ranks, and return the exit code for the scheduler."""
+    say = partial(Console(sys.stderr, colour=False, width=0).line, "ftkit")
+    for remark in torchrun.translate(args):
+        say(remark)
+    with contextlib.ExitStack() as stack:
+        if args.is_dynamic and args.is_host is None:
+            args.is_host = stack.enter_context(first_place(args.master_addr, args.master_port))
+        return _run_node(args, say)
+
+
+def _run_node(args: argparse.Namespace, say: Callable[[str], None]) -> int:
     # The variables of an enclosing `ftkit launch` would give every restart a run of its own.
     environ = {k: v for k, v in child_environment().items() if k not in (STATUS_PIPE, LAUNCH_TIME)}
     environ |= as_variables({name: getattr(args, name) for name in _PASSED_ON})
     in_place = any(flag is not None for flag in (args.replicas_per_node, args.max_restarts, args.standby))
-    place = find_placement(cleaned(environ), args.nnodes or (1 if in_place else None), restarts=in_place)
+    if args.rdzv_id:
+        environ["TORCHELASTIC_RUN_ID"] = args.rdzv_id
+    place = _placement(args, environ, in_place)
     has_spares = _has_spares(args, place, in_place)
     node = _own_node(args, place, has_spares)
-    settings = _settings(args, place)
+    settings = _settings(args, place, has_spares)
     name, run_id = settings.replica_id, run_of(cleaned(environ), settings.run_id).id
     spec = _spec(args, settings, place, environ, node=node, in_place=in_place, has_spares=has_spares)
-    rendezvous = _rendezvous(settings, run_id, spec) if spec.nodes > 1 else None
+    rendezvous = _rendezvous(settings, run_id, spec, args.is_dynamic) if spec.nodes > 1 else None
     nproc = spec.num_groups * spec.num_ranks
-    say = partial(Console(sys.stderr, colour=False, width=0).line, "ftkit")
-    where = f" on node {node} of {spec.nodes}" if spec.nodes > 1 and not has_spares else ""
+    where = (
+        f" on node {node} of {spec.nodes}" if spec.nodes > 1 and not (has_spares or args.is_dynamic) else ""
+    )
     names = ", ".join(spec.replica_ids())
     say(f"job {settings.job}: starting {nproc} rank(s) of {names}{where}: {without_secrets(spec.argv)}")
     if (gpus := len(environ.get("CUDA_VISIBLE_DEVICES", "").split(","))) > nproc and place.shares_host:
@@ -141,20 +190,30 @@ def run(args: argparse.Namespace) -> int:
             "use the same GPU; give each task its own with srun --gpus-per-task=1 "
             "--gres-flags=allow-task-sharing, or start one task per node with --replicas-per-node"
         )
-    if not run_id and "KUBERNETES_SERVICE_HOST" in environ:
+    if spec.logs is not None and spec.logs.folder is not None:
+        say(f"the ranks' log files are in {spec.logs.folder}")
+    if not (run_id or settings.embedded) and "KUBERNETES_SERVICE_HOST" in environ:
         say(
             "FTKIT_RUN_ID is empty, so this job will not train if a job of the same name has already "
             "finished; set FTKIT_RUN_ID to a new value for each run"
         )
-    with launch_context(settings, environ, say) as context:
+    with launch_context(settings, environ, say) as context, contextlib.ExitStack() as stack:
+        if settings.embedded and node == 0:  # Only the keeper needs etcd, and it runs on this node.
+            url = stack.enter_context(embedded_etcd(context.folder, say))
+            environ = with_etcd(environ, url)
+            say(f"this job has an etcd of its own; check its status with: {status_command(settings, url)}")
+        elif (node == 0 or has_spares) and not settings.alone:
+            context.pipe.probe_etcd(settings)
+            if args.standalone:
+                say("--standalone starts no etcd, because one is set")
+            elif not _sets_etcd(args) and is_free(DEFAULT_PORT):
+                say("no etcd is set; pass --etcd, or --standalone if this command is the whole job")
         shared = group_environment(environ, name, place.index, settings.expected_replicas)
         shared |= as_variables({"expected_replicas": settings.expected_replicas})
         shared[STATUS_PIPE] = context.pipe.path
         shared[RUN_TIME] = str(time.time())
         if nproc > 1:  # Otherwise each rank starts one thread per core.
             shared.setdefault("OMP_NUM_THREADS", "1")
-        if (node == 0 or has_spares) and not settings.alone:
-            context.pipe.probe_etcd(settings)
         is_lone = spec.restarts_across_nodes and (settings.expected_replicas or 1) == 1
         if is_lone and settings.progress_timeout is None:
             say("a job with one replica group has no peer that notices a hang; set --progress-timeout")
@@ -169,9 +228,44 @@ def _command(text: str) -> str:
     return text
 
 
+def _is_given(args: argparse.Namespace, name: str) -> bool:
+    return getattr(args, name) is not None or is_set(name)
+
+
+def _sets_etcd(args: argparse.Namespace) -> bool:
+    return any(_is_given(args, name) for name in CONNECTION if name != "job")
+
+
+def _placement(args: argparse.Namespace, environ: Mapping[str, str], in_place: bool) -> Placement:
+    if args.standalone and not _sets_etcd(args):  # The tasks of a scheduler are then separate jobs.
+        return Placement()
+    nodes = args.nnodes or (1 if in_place else None)
+    has_rank = args.is_dynamic or args.node_rank is not None
+    return find_placement(cleaned(environ), nodes, restarts=in_place, has_rank=has_rank)
+
+
+def _is_whole_job(args: argparse.Namespace, place: Placement) -> bool:
+    """Return whether this is torchrun's kind of job. With an etcd of its own, a replica would train apart."""
+    counts = (int(given(name, vars(args)) or 1) for name in ("min_replicas", "expected_replicas"))
+    expects_peers = max(counts) > (args.replicas_per_node or 1)
+    if args.standalone and expects_peers and not _sets_etcd(args):
+        raise ConfigError(
+            "--standalone starts an etcd that no other host reaches, but the job expects further replicas; "
+            "pass --etcd"
+        )
+    is_named = _is_given(args, "replica_id") or REPLICA_INDEX in child_environment()
+    # The pods of an indexed Job are numbered even if they form one group.
+    is_numbered = (place.num_groups or 1) > 1 or (
+        place.index is not None and (place.index > 0 or not args.master_addr)
+    )
+    return args.standalone or not (args.form is Form.FTKIT or expects_peers or is_named or is_numbered)
+
+
 def _has_spares(args: argparse.Namespace, place: Placement, in_place: bool) -> bool:
     """Return whether the hosts of the group take their node ranks from etcd, or raise ConfigError."""
     is_unnumbered = in_place and (args.nnodes or 1) > 1 and place.node is None and args.node_rank is None
+    if args.is_dynamic and not place.has_spares:
+        return False
     if (place.has_spares or is_unnumbered) and (args.node_rank is not None or args.master_addr):
         raise ConfigError(
             "give both --node-rank and --master-addr to a group without spare hosts, and neither to a group "
@@ -186,6 +280,8 @@ def _own_node(args: argparse.Namespace, place: Placement, has_spares: bool) -> i
         return place.node
     nodes = args.nnodes or 1
     node = place.node if args.node_rank is None else args.node_rank
+    if args.is_dynamic:
+        node = 0 if args.is_host else node or 1
     if node is None and nodes > 1:
         raise ConfigError(f"--nnodes {nodes} needs --node-rank outside of Slurm and indexed Kubernetes Jobs")
     if node is not None and node >= nodes:
@@ -193,23 +289,28 @@ def _own_node(args: argparse.Namespace, place: Placement, has_spares: bool) -> i
     return node or 0
 
 
-def _settings(args: argparse.Namespace, place: Placement) -> Settings:
+def _settings(args: argparse.Namespace, place: Placement, has_spares: bool) -> Settings:
     """Return the validated settings. The scheduler's values apply only where the user has given none."""
     per_node = args.replicas_per_node
+    is_whole_job = _is_whole_job(args, place)
+    may_embed = is_whole_job and not (
+        has_spares or _sets_etcd(args) or read_bool(given("alone", vars(args)) or 0)
+    )
     found = {
-        "replica_id": place.replica_id,
+        "etcd": EMBEDDED if may_embed and (args.standalone or not has_local_etcd()) else None,
+        "replica_id": place.replica_id or ("trainer-0" if is_whole_job and (args.nnodes or 1) > 1 else None),
         "master_addr": place.first_host,
         "expected_replicas": place.num_groups * (per_node or 1) if place.num_groups else per_node,
     }
-    unset = [name for name in found if getattr(args, name) is None and not is_set(name)]
+    unset = [name for name in found if not _is_given(args, name)]
     # RANK and WORLD_SIZE in this command's own environment do not apply to its ranks.
     settings = Settings.from_arguments(args, group_rank=0, group_world_size=1, **{n: found[n] for n in unset})
-    if settings.embedded:
+    if settings.embedded and not (may_embed or args.standalone):
         raise ConfigError(
             "the etcd address `embedded` is only valid for `ftkit launch`; set FTKIT_ETCD to the URL of an "
-            "etcd that all replica groups can reach"
+            "etcd that all replica groups can reach, or pass --standalone"
         )
-    if (args.nnodes or 1) > 1 and place.replica_id is None and "replica_id" in unset:
+    if (args.nnodes or 1) > 1 and found["replica_id"] is None and "replica_id" in unset:
         raise ConfigError(
             f"--nnodes {args.nnodes} needs --replica-id, with the same name on all nodes of the group"
         )
@@ -233,14 +334,13 @@ def _spec(
     most = LaunchSpec.max_restarts if args.max_restarts is None else args.max_restarts
     if nodes > 1 and args.replicas_per_node:
         raise ConfigError(f"--nnodes {nodes} cannot be combined with --replicas-per-node")
-    for is_given, what in (
-        (args.master_port and nodes == 1, "--master-port"),
-        (settings.alone, "standalone mode"),
-    ):
-        if is_given and in_place:
-            raise ConfigError(
-                f"{what} cannot be combined with --replicas-per-node, --max-restarts or --standby"
-            )
+    if args.master_port and count > 1:
+        raise ConfigError("--master-port cannot be combined with --replicas-per-node")
+    if settings.alone and in_place:
+        raise ConfigError(
+            "standalone mode cannot be combined with --replicas-per-node, --max-restarts or --standby; "
+            "replace --alone with --standalone"
+        )
     if nproc % count:
         raise ConfigError(f"--nproc-per-node {nproc} is not a multiple of --replicas-per-node {count}")
     # The groups are trainer-0, trainer-1, ... across all nodes, if the nodes are numbered and not named.
@@ -248,10 +348,14 @@ def _spec(
     names = (name,) if count == 1 else tuple(f"{name}-{i}" for i in range(count))
     # An empty CUDA_VISIBLE_DEVICES hides all GPUs, so there are none to divide.
     divides_gpus = count > 1 and environ.get("CUDA_VISIBLE_DEVICES") != ""
+    is_torchrun = args.form is Form.TORCHRUN or settings.embedded
+    has_ranks = is_torchrun or args.nproc_per_node or args.replicas_per_node or nodes > 1
+    has_network = _is_given(args, "bind") or settings.address_rule.gloo
+    usual_signals = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
     return LaunchSpec(
-        argv=program(args),
+        argv=torchrun.program(args, environ),
         num_groups=count,
-        nproc=nproc // count if args.nproc_per_node or args.replicas_per_node or nodes > 1 else None,
+        nproc=nproc // count if has_ranks else None,
         names=() if is_numbered else names,
         first_index=place.index and place.index * count,
         is_scheduled=True,
@@ -268,12 +372,18 @@ def _spec(
         restarts_healthy_at_once=True,
         setup_timeout_s=args.setup_timeout,
         exit_timeout_s=args.exit_timeout,
-        grace_s=args.exit_timeout,  # A scheduler enforces its own, shorter deadline.
+        # A scheduler enforces its own, shorter deadline.
+        grace_s=args.exit_timeout if args.shutdown_timeout is None else args.shutdown_timeout,
         standby=args.standby,
+        signals=tuple(number for number in args.signals_to_handle or () if number not in usual_signals),
+        port=args.master_port if in_place else settings.master_port,
+        binds_to_links=is_torchrun and not (has_network or _sets_etcd(args)),
+        role=(args.role or "default") if is_torchrun else None,
+        logs=torchrun.rank_logs(args, environ),
     )
 
 
-def _rendezvous(settings: Settings, run_id: str, spec: LaunchSpec) -> Rendezvous:
+def _rendezvous(settings: Settings, run_id: str, spec: LaunchSpec, is_dynamic: bool) -> Rendezvous:
     """Return the port and key with which the group's nodes connect to node 0, or raise ConfigError."""
     if settings.master_addr is None and not spec.has_spares:
         raise ConfigError(
@@ -284,4 +394,9 @@ def _rendezvous(settings: Settings, run_id: str, spec: LaunchSpec) -> Rendezvous
     group = f"{settings.job}\n{run_id}\n{settings.replica_id}\n".encode()
     port = settings.master_port or _PORTS[zlib.crc32(group) % len(_PORTS)]
     key = group + f"{VERSION}\n{settings.token or ''}".encode()
-    return Rendezvous(port, key, settings.lease_ttl if spec.in_place else math.inf)
+    return Rendezvous(
+        port,
+        key,
+        settings.lease_ttl if spec.in_place else math.inf,
+        range(1, spec.nodes if is_dynamic else 0),
+    )

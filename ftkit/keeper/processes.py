@@ -50,9 +50,9 @@ def is_suspended(pid: int) -> bool:
     return process_state(pid) in ("T", "t")
 
 
-def handles_signal(number: int) -> bool:
-    """Return True if this process has a handler for a signal, even one that a C library has installed."""
-    fields = _stat("/proc/self")
+def handles_signal(number: int, pid: int | str = "self") -> bool:
+    """Return True if a process has a handler for a signal, even one that a C library has installed."""
+    fields = _stat(f"/proc/{pid}")
     return bool(fields) and bool(int(fields[31]) >> (number - 1) & 1)
 
 

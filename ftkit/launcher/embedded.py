@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,6 +20,22 @@ if TYPE_CHECKING:
 _POLL_S = 0.5
 _LONGEST_S = 60.0
 """The maximum number of seconds between two attempts to restart etcd."""
+_CLAIM = "\0ftkit-default-port"
+"""The abstract socket that a launcher holds while its etcd has the default port. All users can see it."""
+
+
+def has_local_etcd() -> bool:
+    """Return whether a server has etcd's default port on this host, other than some launcher's own."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+        return not is_free(DEFAULT_PORT) and probe.connect_ex(_CLAIM) != 0
+
+
+def with_etcd(environ: Mapping[str, str], url: str) -> dict[str, str]:
+    """Return the variables for ranks that use an embedded etcd, without another etcd's credentials."""
+    kept = {
+        name: value for name, value in environ.items() if not name.startswith(("ETCDCTL_", "FTKIT_ETCD_"))
+    }
+    return kept | {"FTKIT_ETCD": url}
 
 
 @contextlib.contextmanager
@@ -36,15 +53,18 @@ def embedded_etcd(folder: str, say: Callable[[str], None]) -> Iterator[str]:
     from ftkit.etcd.embedded import EtcdServer  # This import is slow, so it is deferred.
 
     server = EtcdServer(data_dir=Path(folder, "usual"), client_port=DEFAULT_PORT, is_private=True)
+    claim = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
         if not is_free(DEFAULT_PORT):
             raise EtcdUnavailable("etcd's default port is in use")
+        claim.bind(_CLAIM)
         server.start(wait=False)
-        server.wait_ready()  # Two concurrent launches may both try this port, and one of them fails.
-    except EtcdUnavailable:
+        server.wait_ready()  # Another server may have taken the port meanwhile.
+    except (EtcdUnavailable, OSError):
+        claim.close()
         server = EtcdServer(data_dir=Path(folder, "data"), is_private=True)
     over = threading.Event()
-    with server:
+    with claim, server:
         thread = start_daemon("ftkit-etcd", _restart_on_exit, server, over, say)
         try:
             yield server.url

@@ -142,7 +142,8 @@ class GroupStart:
         `raised` is the code of the trainer's exception. Only rank 0 waits for the keeper's last report.
         """
         is_unreported = rank == 0 and bool(view.incarnation) and view.stage is not Stage.AFTER
-        if status or not (raised or view.failure or is_unreported):
+        has_died = view.failure is not None and not view.failure.error  # A script may catch an exception.
+        if status or not (raised or has_died or is_unreported):
             return status
         self._emit(f"the wrapper of rank {rank} has exited with 0, although its trainer has failed")
         return raised or 1
@@ -207,7 +208,8 @@ class GroupStart:
         self._kill_at = min(self._kill_at, now + min(self._spec.grace_s, self._grace_s(lets_ranks_fail)))
         if self._kill_at <= now < self._killed_at:
             if self.alive:
-                setting = " (--exit-timeout)" if self._spec.is_scheduled else " (--grace)"
+                flag = "exit" if self._spec.grace_s == self._spec.exit_timeout_s else "shutdown"
+                setting = f" (--{flag}-timeout)" if self._spec.is_scheduled else " (--grace)"
                 ranks = ", ".join(map(str, sorted(self.alive)))
                 self._emit(f"grace period over{'' if outcome.failed else setting}, killing rank {ranks}")
             self.kill(now)

@@ -15,13 +15,15 @@ import contextlib
 import math
 import socket
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 
 import msgspec
 
+from ftkit.config.addresses import LOOPBACK, AddressRule
 from ftkit.config.values import is_loopback
-from ftkit.errors import FtkitError
+from ftkit.errors import ConfigError, FtkitError
 from ftkit.launcher.messages import Hello, Lost, Message, Start
 from transport import net
 
@@ -45,10 +47,30 @@ class Rendezvous:
     key: bytes
     silence_s: float = math.inf
     """The seconds after which a node that has sent nothing counts as lost."""
+    assignable: range = range(0)
+    """The node ranks from which node 0 chooses, if the one that a node asks for is taken."""
 
     def open(self, node: int, first_host: str, hello: Hello) -> FirstNode | OtherNode:
         """Return a node's connections for one start of the group."""
         return OtherNode(self, first_host, node, hello) if node else FirstNode(self, first_host)
+
+
+@contextlib.contextmanager
+def first_place(host: str, port: int | None) -> Iterator[bool]:
+    """Yield whether this command is node 0 of a group that meets at `host`. Only one per host can be."""
+    with socket.socket(socket.AF_UNIX) as lock:
+        try:
+            if host.partition(".")[0] != socket.gethostname().partition(".")[0].lower():
+                AddressRule(bind=host).find()
+            lock.bind(f"\0ftkit-first-node-{port}")
+            is_first = True
+        except (ConfigError, OSError):
+            is_first = False
+        yield is_first
+
+
+def _own_address(sock: socket.socket) -> str:
+    return str(sock.getsockname()[0]).removeprefix("::ffff:")
 
 
 class _Silence:
@@ -73,6 +95,9 @@ class FirstNode:
         self._nodes: dict[net.Peer, int] = {}
         self._silences: dict[net.Peer, _Silence] = {}
         self._silence_s = rendezvous.silence_s
+        self._assignable = rendezvous.assignable
+        self.address = LOOPBACK
+        """The address at which the other nodes have reached this host."""
         self._received: list[tuple[int, Message]] = []
         # A host's own name often resolves to a loopback address there, so listen on all addresses.
         everywhere = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
@@ -111,9 +136,12 @@ class FirstNode:
         self._server.close()
 
     def _joined(self, peer: net.Peer, body: bytes) -> None:
-        node = msgspec.json.decode(body, type=int)
-        if node in self._nodes.values():  # The other host keeps trying.
-            raise net.Refused(f"the group already has a node {node}")
+        asked = msgspec.json.decode(body, type=int)
+        node = next((one for one in (asked, *self._assignable) if one not in self._nodes.values()), None)
+        if node is None:  # The other host keeps trying.
+            raise net.Refused(f"the group already has a node {asked}")
+        if is_loopback(self.address):
+            self.address = _own_address(peer.sock)
         self._nodes[peer], self._silences[peer] = node, _Silence(self._silence_s)
 
     def _heard(self, peer: net.Peer, body: bytes) -> None:
@@ -132,6 +160,8 @@ class OtherNode:
         at = rendezvous
         self._dial = partial(net.connect, first_host, at.port, at.key, hello=b"%d" % node, lost_s=_LOST_S)
         self._hello = hello
+        self.address = LOOPBACK
+        """The address from which this host has reached node 0."""
         self._silence_s = rendezvous.silence_s
         self._connection: net.Connection | None = None
         self._dial_at = 0.0
@@ -149,6 +179,7 @@ class OtherNode:
                     deadline=time.monotonic() + min(_CONNECT_S, self._silence_s / 2)
                 )
                 self._silence = _Silence(self._silence_s)
+                self.address = _own_address(self._connection.sock)
                 self.send(self._hello, 0)
             if self._silence.is_too_long():
                 raise ConnectionError(self._silence.why)
@@ -161,7 +192,10 @@ class OtherNode:
                 return []  # No message has arrived. A timeout of the connection itself has an errno.
             self.close()
             self._dial_at = max(self._dial_at, time.monotonic() + _RETRY_S)
-            refusal = "it has a different job name, run id, replica id, token or release of ftkit"
+            refusal = (
+                "it has a different job name, run id, replica id, token or release of ftkit, or it already "
+                "has a node with this rank"
+            )
             return [(0, Lost(refusal if isinstance(error, net.Refused) else str(error)))]
 
     def send(self, message: Message, node: int | None) -> None:

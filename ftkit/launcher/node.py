@@ -255,6 +255,8 @@ class NodeMachine:
 
     def _begin(self, start: Start) -> None:
         self.start = start
+        # Node 0 may have given this host another rank than the one that it has asked for.
+        self.node = next((n for n, host in enumerate(start.hosts) if host.id == self._host.id), self.node)
         self.history = start.history
         self.attempt = GroupStart(
             self._spec,

@@ -38,15 +38,20 @@ class Placement:
     """Whether the group has more tasks than nodes. `node` is then the number of the task."""
 
 
-def find_placement(environ: Mapping[str, str], nodes: int | None, *, restarts: bool = False) -> Placement:
+def find_placement(
+    environ: Mapping[str, str], nodes: int | None, *, restarts: bool = False, has_rank: bool = False
+) -> Placement:
     """Return this process's replica group and node rank, based on the Slurm or Kubernetes variables.
 
     `nodes` is the number of nodes per replica group. It is None if the user has not passed `--nnodes`.
-    Only a group that `restarts` in place can use spare tasks.
+    Only a group that `restarts` in place can use spare tasks. A node that `has_rank` from its flags may be
+    the only task of its `srun`.
     """
     # A Slurm cluster may itself run in Kubernetes, so Slurm comes first.
     if environ.get("SLURM_JOB_ID"):
-        found = _in_slurm(environ, nodes, restarts)
+        is_apart = has_rank and (_number(environ, "SLURM_STEP_NUM_TASKS") or 1) == 1
+        found = _in_slurm(environ, 1 if is_apart else nodes, restarts)
+        found = replace(found, first_host=None) if is_apart else found
     elif (task := _number(environ, "JOB_COMPLETION_INDEX")) is not None:
         found = _in_indexed_job(task, nodes or 1)
     else:

@@ -33,9 +33,14 @@ def with_early_keeper(env: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def start_rank(
-    argv: Sequence[str], env: Mapping[str, str], *, stdin: int = subprocess.DEVNULL, piped: bool = True
+    argv: Sequence[str],
+    env: Mapping[str, str],
+    *,
+    stdin: int = subprocess.DEVNULL,
+    piped: bool = True,
+    merged: bool = True,
 ) -> subprocess.Popen[str]:
-    """Start a process whose output and errors go to one pipe, or else where the launcher's go."""
+    """Start a process whose output and errors go to pipes, or else where the launcher's go."""
     # In the middle of a deployment the script may be missing, and Python's code for that is the final one.
     if argv[0] == sys.executable and argv[1:] and argv[1].endswith(".py"):
         os.stat(argv[1])
@@ -44,7 +49,9 @@ def start_rank(
         env=env,
         stdin=stdin,
         stdout=subprocess.PIPE if piped else descriptor_for_ranks(sys.stdout),
-        stderr=subprocess.STDOUT if piped else descriptor_for_ranks(sys.stderr),
+        stderr=(subprocess.STDOUT if merged else subprocess.PIPE)
+        if piped
+        else descriptor_for_ranks(sys.stderr),
         encoding="utf-8",
         errors="replace",
         start_new_session=True,
@@ -86,7 +93,7 @@ def exited(ranks: Container[int | None]) -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def stop_signals(received: list[signal.Signals]) -> Iterator[None]:
+def stop_signals(received: list[signal.Signals], further: Sequence[signal.Signals] = ()) -> Iterator[None]:
     """Catch the signals that ask for a stop within the `with` block, and append them to `received`.
 
     Call this function on the main thread, because Python installs signal handlers only there.
@@ -103,7 +110,7 @@ def stop_signals(received: list[signal.Signals]) -> Iterator[None]:
     stops = [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # Under nohup, SIGHUP must not stop the ranks.
         stops.append(signal.SIGHUP)
-    before = {number: signal.signal(number, note) for number in stops}
+    before = {number: signal.signal(number, note) for number in {*stops, *further}}
     try:
         yield
     finally:

@@ -11,7 +11,7 @@ import os
 import signal
 import subprocess
 
-from ftkit.keeper.processes import is_suspended, parent_of, process_state
+from ftkit.keeper.processes import handles_signal, is_suspended, parent_of, process_state
 from ftkit.launcher.outcome import STOP_CODES, shell_code
 from ftkit.launcher.processes import kill
 
@@ -64,12 +64,18 @@ class RankProcess:
         below = [pid for trainer in self._trainers for pid in self._chain_to(trainer) or [trainer]]
         return [*dict.fromkeys(own + below)]
 
-    def terminate(self) -> None:
-        """Send SIGTERM. A wrapper gets it too, or it would go on as if the training had finished."""
+    def terminate(self, forwarded: signal.Signals | None = None) -> None:
+        """Send SIGTERM. A wrapper gets it too, or it would go on as if the training had finished.
+
+        A process that handles the signal `forwarded` gets that one, and SIGTERM only if it has a manager.
+        """
         self._is_terminated = True
         for pid in self._pids():
             with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.kill(pid, signal.SIGTERM)
+                number = forwarded if forwarded and handles_signal(forwarded, pid) else signal.SIGTERM
+                if number is not signal.SIGTERM and pid in self.announced:
+                    os.kill(pid, signal.SIGTERM)
+                os.kill(pid, number)
                 os.kill(pid, signal.SIGCONT)  # A suspended process would not handle SIGTERM.
 
     def kill(self) -> None:

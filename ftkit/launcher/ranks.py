@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import subprocess
 import threading
 import time
 from collections.abc import Mapping
-from typing import IO
 
+from ftkit.config import as_variables
 from ftkit.launcher.node import NodeMachine, Phase
 from ftkit.launcher.output import Console, forward_output
 from ftkit.launcher.processes import NOT_STARTED, discard, start_rank, with_early_keeper
+from ftkit.launcher.rank_logs import STREAMS
 from ftkit.launcher.rank_process import RankProcess
 from ftkit.launcher.spec import LaunchSpec, rank_environment
 from ftkit.launcher.spool import STALL_S
@@ -34,18 +36,23 @@ class Ranks:
         self._index = spec.replica_ids().index(machine.name)
         self._standbys = Standbys(spec)
         self.running: dict[int, RankProcess] = {}
-        self._outputs: dict[int, tuple[threading.Thread, LastTraceback]] = {}
+        self._outputs: dict[int, tuple[list[threading.Thread], LastTraceback]] = {}
+
+    def bind_to(self, address: str) -> None:
+        """Make the ranks of the following starts listen on this address."""
+        self._env = {**self._env, **as_variables({"bind": address})}
 
     def spawn(self, now: float) -> list[str]:
         """Start all ranks, in their standbys if possible, and return the messages for the user."""
         environments = self._environments()
         released = self._standbys.release(environments)
         messages = []
+        has_logs = self._spec.logs is not None
         for local_rank, rank in enumerate(self.machine.ranks):
             env = with_early_keeper(environments[local_rank])
             try:
                 process = released.get(local_rank) or start_rank(
-                    self._spec.argv, env, piped=self._spec.in_place
+                    self._spec.argv, env, piped=self._spec.in_place or has_logs, merged=not has_logs
                 )
             except OSError as error:
                 messages.append(f"could not start {self._spec.argv[0]}: {error}")
@@ -53,7 +60,7 @@ class Ranks:
             else:
                 self.running[rank] = RankProcess(process)
                 if process.stdout is not None:  # Otherwise the scheduler collects the output.
-                    self._forward(rank, process.stdout)
+                    self._forward(rank, process, env)
         return messages
 
     def _environments(self) -> list[dict[str, str]]:
@@ -68,24 +75,34 @@ class Ranks:
                 kept_ranks=machine.kept_ranks,
                 node=machine.node,
                 address=machine.first_host,
+                restarts=machine.history.starts,
             )
             for local_rank in range(len(machine.kept_ranks))
         ]
 
-    def _forward(self, rank: int, output: IO[str]) -> None:
+    def _forward(self, rank: int, process: subprocess.Popen[str], env: Mapping[str, str]) -> None:
         spec = self._spec
         label = self.machine.name if spec.num_ranks * spec.nodes == 1 else f"{self.machine.name}/{rank}"
         log = None if spec.log_dir is None else spec.log_dir / f"{label.replace('/', '.rank')}.log"
         traceback = LastTraceback()
-        arguments = output, self._console, label, self._index, log, traceback.read
-        self._outputs[rank] = start_daemon("ftkit-output", forward_output, *arguments), traceback
+        if spec.logs is None:
+            arguments = process.stdout, self._console, label, self._index, log, traceback.read
+            threads = [start_daemon("ftkit-output", forward_output, *arguments)]
+        else:
+            threads = [
+                start_daemon(
+                    "ftkit-output", spec.logs.forward, getattr(process, name), name, env, traceback.read
+                )
+                for name in STREAMS
+            ]
+        self._outputs[rank] = threads, traceback
 
     def traceback(self, rank: int) -> tuple[str, ...]:
         """Return the last traceback that a rank has printed."""
         if rank not in self._outputs:
             return ()
-        thread, traceback = self._outputs[rank]
-        thread.join(_LAST_OUTPUT_S)
+        threads, traceback = self._outputs[rank]
+        threads[-1].join(_LAST_OUTPUT_S)
         return traceback.lines
 
     def keep_standbys(self) -> list[str]:
@@ -109,5 +126,5 @@ class Ranks:
     def flush(self) -> None:
         """Wait briefly for the ranks' last output."""
         deadline = time.monotonic() + STALL_S
-        for thread, _ in self._outputs.values():
+        for thread in (thread for threads, _ in self._outputs.values() for thread in threads):
             thread.join(deadline - time.monotonic())

@@ -6,6 +6,7 @@ This module reads no environment variables and starts no process. The caller pas
 from __future__ import annotations
 
 import shutil
+import signal
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from pathlib import Path
 from ftkit.config import REPLICA_INDEX
 from ftkit.errors import ConfigError
 from ftkit.launcher.gpus import need_gpus, visible_gpus
+from ftkit.launcher.rank_logs import RankLogs
 
 _OTHER_GROUP = (
     *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
@@ -83,6 +85,15 @@ class LaunchSpec:
     """How long a script may run after it has left the job."""
     grace_s: float = 30.0
     """The time between SIGTERM and SIGKILL."""
+    signals: tuple[signal.Signals, ...] = ()
+    """Further signals that ask for a stop. They are passed on to the ranks that handle them."""
+    port: int | None = None
+    """The port on which the ranks of a group with one node meet. By default, each start takes a free one."""
+    binds_to_links: bool = False
+    """Whether the ranks listen on the address at which the nodes have met, as no etcd shows the network."""
+    role: str | None = None
+    """torchrun's name for the ranks. With it, they also get the variables that only torchrun sets."""
+    logs: RankLogs | None = None
     log_dir: Path | None = None
     standby: tuple[str, ...] | None = None
     """The modules that a standby process imports in addition to torch. None disables standby processes.
@@ -195,6 +206,7 @@ def rank_environment(
     kept_ranks: Sequence[int],
     node: int = 0,
     address: str = LaunchSpec.first_host,
+    restarts: int = 0,
 ) -> dict[str, str]:
     """Return the environment variables for one training process.
 
@@ -211,6 +223,17 @@ def rank_environment(
     )
     if spec.nproc is not None:
         env |= torchrun_variables(rank, count, address, port, node=node, nodes=spec.nodes)
+    if spec.role is not None:
+        env |= {
+            "GROUP_RANK": str(node),
+            "GROUP_WORLD_SIZE": str(spec.nodes),
+            "ROLE_NAME": spec.role,
+            "ROLE_RANK": env["RANK"],
+            "ROLE_WORLD_SIZE": env["WORLD_SIZE"],
+            "TORCHELASTIC_RESTART_COUNT": str(restarts),
+            "TORCHELASTIC_MAX_RESTARTS": str(spec.max_restarts),
+        }
+        env.setdefault("TORCHELASTIC_RUN_ID", "none")
     # Otherwise each process starts one thread per core, and groups on one machine compete for the cores.
     if not spec.is_scheduled:  # `ftkit run` sets the variable itself, if it starts several processes.
         env.setdefault("OMP_NUM_THREADS", "1")

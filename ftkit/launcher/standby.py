@@ -17,7 +17,7 @@ from ftkit.launcher.processes import discard, start_rank
 from ftkit.launcher.spec import LaunchSpec
 
 _CODE = "from ftkit.launcher.standby_rank import main; main()"
-_CHANGING = ("MASTER_ADDR", "MASTER_PORT", "RANK", "GROUP_RANK")
+_CHANGING = ("MASTER_ADDR", "MASTER_PORT", "RANK", "GROUP_RANK", "ROLE_RANK", "TORCHELASTIC_RESTART_COUNT")
 """The variables that may differ from one start of a group to the next."""
 
 
@@ -58,7 +58,9 @@ class Standbys:
         try:
             self._directory = os.stat(".")
             for rank, env in enumerate(environments):
-                self._waiting[rank] = start_rank(argv, env, stdin=subprocess.PIPE)
+                self._waiting[rank] = start_rank(
+                    argv, env, stdin=subprocess.PIPE, merged=self._spec.logs is None
+                )
         except OSError as error:
             return [f"could not start a standby: {error}"]
         return []
@@ -68,11 +70,12 @@ class Standbys:
         messages = []
         for rank in [rank for rank, process in self._waiting.items() if process.poll() is not None]:
             with self._waiting.pop(rank) as process:
-                assert process.stdout is not None, "it writes to a pipe"
-                os.set_blocking(process.stdout.fileno(), False)  # A child of the standby may hold the pipe.
+                errors = process.stderr or process.stdout
+                assert errors is not None, "it writes to a pipe"
+                os.set_blocking(errors.fileno(), False)  # A child of the standby may hold the pipe.
                 lines = ["no output"]
                 with contextlib.suppress(OSError):
-                    lines += os.read(process.stdout.fileno(), 1 << 16).decode(errors="replace").splitlines()
+                    lines += os.read(errors.fileno(), 1 << 16).decode(errors="replace").splitlines()
             messages.append(f"the standby of rank {rank} has exited, so a restart will be slow: {lines[-1]}")
         return messages
 

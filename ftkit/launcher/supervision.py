@@ -112,12 +112,11 @@ class Launcher:
     def _new_port(self) -> int:
         if self._rendezvous is not None:
             return free_port([self._rendezvous.port])
-        given = None if self._spec.in_place else self._context.settings.master_port
-        return given or free_port([group.machine.start.port for group in self._groups])
+        return self._spec.port or free_port([group.machine.start.port for group in self._groups])
 
     def run(self) -> int:
         """Return the command's exit code. Call this on the main thread, as it installs signal handlers."""
-        with stop_signals(self._signals), self._notices:
+        with stop_signals(self._signals, self._spec.signals), self._notices:
             try:
                 while any(group.machine.phase is not Phase.OVER for group in self._groups):
                     self._turn()
@@ -268,6 +267,8 @@ class Launcher:
             case Send() if self._links is not None:
                 self._links.send(*effect)
             case Action.SPAWN:
+                if self._spec.binds_to_links and self._links is not None:
+                    group.bind_to(self._links.address)
                 self._directory.enter()
                 Deadline(usual_s=USUAL_S.get(self._spec.notices or "", 0.0)).write(self._context.pipe.path)
                 self._status.started(machine.name, now)
@@ -276,8 +277,7 @@ class Launcher:
             case Action.TERMINATE | Action.KILL:
                 if machine.attempt.outcome.stopped:  # The notice may be another node's.
                     self._tell_deadline(machine.attempt.outcome.notice_s)
-                for process in group.running.values():
-                    (process.terminate if effect is Action.TERMINATE else process.kill)()
+                self._signal(group, effect)
             case Event():
                 self._records.log(effect, machine.history.directory)
             case Ended():
@@ -285,12 +285,20 @@ class Launcher:
             case Exit():
                 self._exit(machine.name, effect, now)
 
+    def _signal(self, group: Ranks, action: Action) -> None:
+        forwarded = next((number for number in self._signals if number in self._spec.signals), None)
+        for process in group.running.values():
+            if action is Action.KILL:
+                process.kill()
+            else:
+                process.terminate(forwarded)
+
     def _start_ended(self, machine: NodeMachine, outcome: StartOutcome) -> None:
         if self._spec.nodes == 1:  # A restart or another group of this command may still save the result.
             self._summary.start_ended(machine.name, outcome)
         elif machine.node == 0 and has_failed_late(outcome):
             self._records.late_failure(machine.name, outcome)
-        elif outcome.view.incarnation and machine.exit is None:
+        elif outcome.view.incarnation and machine.exit is None and not self._context.settings.embedded:
             # This node's ranks are reaped, so that start cannot commit any more (I3).
             start_daemon("ftkit-proof", prove_death, self._context.settings, outcome.view.incarnation)
 

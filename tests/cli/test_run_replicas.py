@@ -122,7 +122,7 @@ def test_a_repeated_sigterm_kills_nothing_and_the_node_asks_for_a_restart(node, 
     ("flags", "message"),
     [
         ("--replicas-per-node 2 --nnodes 2 --node-rank 0 --replica-id a", "--nnodes 2 cannot be combined"),
-        ("--max-restarts 0 --master-port 1234", "--master-port cannot be combined"),
+        ("--replicas-per-node 2 --master-port 1234", "--master-port cannot be combined"),
         ("--replicas-per-node 2 --alone", "standalone mode cannot be combined"),
         ("--replicas-per-node 2 --nproc-per-node 3", "not a multiple of --replicas-per-node 2"),
         ("--replicas-per-node 4", "need 4 GPUs, but only 2 can be used"),
