@@ -1,6 +1,7 @@
 """Generate training scripts, run each through a plan of faults, and compare it with plain torch.
 
 python scripts/generate.py --pairs
+python scripts/generate.py --pairs --device cuda
 python scripts/generate.py --pairs --row 17 --shrink
 python scripts/generate.py --seeds 200 --start 0
 python scripts/generate.py --seed 17 --show
@@ -22,16 +23,21 @@ import time
 import traceback
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.launcher.guardian import die_with_parent
-from tests.generated import pairs, render
+from tests.generated import devices, pairs, render
+from tests.generated.job import gpus
 from tests.generated.judge import Verdict, judge
 from tests.generated.shrink import shrink
 from tests.generated.spec import FRONTS, Fault, Spec, draw, objection
+
+ARRAYS = {"cpu": pairs, "cuda": devices}
+"""The module that chooses the scripts of --pairs for each device."""
 
 
 def read_spec(text: str) -> Spec:
@@ -68,6 +74,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, nargs="+", default=[], help="run these seeds only")
     parser.add_argument("--spec", type=read_spec, nargs="+", default=[], help="run these specs only")
     parser.add_argument("--front", choices=FRONTS, nargs="+", default=FRONTS, help="skip other front ends")
+    parser.add_argument("--device", choices=ARRAYS, default="cpu", help="cuda pairs each feature with a GPU")
     parser.add_argument("--show", action="store_true", help="print the scripts instead of running them")
     parser.add_argument("--shrink", action="store_true", help="reduce each failure to a small script")
     parser.add_argument("--workers", type=int, default=2, help="how many jobs run at once")
@@ -76,8 +83,9 @@ def main() -> int:
     arguments = parser.parse_args()
     seeds = range(arguments.start, arguments.start + arguments.seeds)
     specs = {f"seed-{seed}": draw(seed) for seed in arguments.seed or (() if arguments.spec else seeds)}
+    specs = {name: replace(spec, device=arguments.device) for name, spec in specs.items()}
     if arguments.pairs:
-        rows = enumerate(pairs.array(arguments.start))
+        rows = enumerate(ARRAYS[arguments.device].array(arguments.start))
         specs = {f"row-{number}": spec for number, spec in rows if number in (arguments.row or [number])}
     specs |= {f"spec-{number}": spec for number, spec in enumerate(arguments.spec)}
     specs = {name: spec for name, spec in specs.items() if spec.front in arguments.front}
@@ -85,6 +93,8 @@ def main() -> int:
         for spec in specs.values():
             print(f"# {spec}\n{render.port(spec)}\n{render.original(spec)}")
         return 0
+    if any(spec.device == "cuda" for spec in specs.values()) and len(gpus()) < 2:
+        parser.error("these scripts need two GPUs; tests/emulator/run.py emulates them")
     with (
         tempfile.TemporaryDirectory() as data,
         EtcdServer(data_dir=Path(data, "etcd"), before_exec=die_with_parent()) as etcd,
@@ -132,6 +142,10 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
         spec, begun = specs[name], time.monotonic()
         if begun > deadline or spec in verdicts:
             return
+        if spec.device == "cuda" and spec.world > len(gpus()):
+            counts["skipped"] += 1
+            print(f"{name} skipped: it needs {spec.world} GPUs", flush=True)
+            return
         verdict, folder = run(spec, name)
         verdicts[spec] = verdict
         if arguments.journal:
@@ -144,12 +158,13 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
         if outcome == "failed" and arguments.shrink:
             reduce(spec, name, verdict, folder)
 
+    array = ARRAYS[arguments.device]
     wants_all_pairs = arguments.pairs and not arguments.row and set(arguments.front) == set(FRONTS)
     with ThreadPoolExecutor(arguments.workers) as pool:
         list(pool.map(try_spec, specs))
         # A job may end before a fault, so further rows get the pairs that have not counted.
         for attempt in range(1, 4) if wants_all_pairs and not counts["failed"] else ():
-            rows = pairs.cover(pairs.missing(verdicts), arguments.start + attempt)
+            rows = array.cover(array.missing(verdicts), arguments.start + attempt)
             specs = {f"extra-{attempt}-{number}": spec for number, spec in enumerate(rows)}
             list(pool.map(try_spec, specs))
     faults, default = counts.pop("faults", 0), counts.pop("default", 0)
@@ -158,8 +173,8 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
     if not any(output.iterdir()) and not arguments.output:
         output.rmdir()
     if wants_all_pairs:
-        print(*pairs.report(verdicts), sep="\n")
-    return int(counts["failed"] > 0 or bool(wants_all_pairs and pairs.missing(verdicts)))
+        print(*array.report(verdicts), sep="\n")
+    return int(counts["failed"] > 0 or bool(wants_all_pairs and array.missing(verdicts)))
 
 
 def read_journal(path: Path | None) -> dict[Spec, Verdict]:

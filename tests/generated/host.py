@@ -66,7 +66,7 @@ class Host:
 
     def _after_forward(self, module: torch.nn.Module, inputs: tuple, output: torch.Tensor) -> None:
         if module is getattr(self.script.get("net"), "first", None) and output.requires_grad:
-            rows = torch.cdist(inputs[0], self.script["features"]).argmin(1).tolist()
+            rows = torch.cdist(inputs[0].cpu(), self.script["features"]).argmin(1).tolist()
             output.register_hook(lambda gradient: self.on_backward(rows, is_filler=not gradient.any()))
 
     def on_backward(self, rows: list[int], *, is_filler: bool) -> None:

@@ -14,6 +14,7 @@ import time
 import uuid
 import zlib
 from dataclasses import asdict
+from functools import cache
 from pathlib import Path
 
 from ftkit.core.notice import EXIT_S
@@ -45,6 +46,17 @@ IMPORTS = {
 _starting = threading.Lock()
 
 
+@cache
+def gpus() -> list[str]:
+    """Return the names of this machine's GPUs. The emulator has as many as a job needs."""
+    if "EMULATED_NETWORK" in os.environ:
+        return [*map(str, range(8))]
+    import torch  # The import takes seconds.
+
+    count = torch.cuda.device_count()
+    return os.environ.get("CUDA_VISIBLE_DEVICES", ",".join(map(str, range(count)))).split(",")[:count]
+
+
 class Broken(Exception):
     """A job has not done what it should. The message begins with the kind of failure and a colon."""
 
@@ -61,6 +73,9 @@ class Process:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("FTKIT_")}
         inherited.pop("PYTHONDONTWRITEBYTECODE", None)  # The fork server must have the same variables.
         env = {"OMP_NUM_THREADS": 1, "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": 1} | env
+        if spec.device == "cuda":  # The ranks of plain torch see the GPUs of all replicas.
+            size = spec.ranks if "replica" in order else spec.world
+            env["CUDA_VISIBLE_DEVICES"] = ",".join(gpus()[order.get("replica", 0) * size :][:size])
         words = [str(Path(__file__).with_name("host.py"))]
         words.append(json.dumps(order | {"folder": str(folder), "spec": asdict(spec)}))
         log = self._path.with_suffix(".log")

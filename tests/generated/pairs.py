@@ -95,7 +95,7 @@ def cover(pairs: list[Pair], seed: int) -> list[Spec]:
     left = [pair for pair in pairs if pair not in REFUSALS]
     while left:
         wanted = set(left)
-        candidates = [_grown(dice.choice(left), wanted, dice) for _ in range(_CANDIDATES)]
+        candidates = [grown(dice.choice(left), wanted, dice) for _ in range(_CANDIDATES)]
         rows.append(max(candidates, key=lambda row: len(pairs_of(row) & wanted)))
         covered = pairs_of(rows[-1])
         left = [pair for pair in left if pair not in covered]
@@ -104,15 +104,15 @@ def cover(pairs: list[Pair], seed: int) -> list[Spec]:
     return [timed(spec_of(row), dice) for row in rows]
 
 
-def _grown(pair: Pair, wanted: set[Pair], dice: random.Random) -> Row:
+def grown(pair: Pair, wanted: set[Pair], dice: random.Random, dimensions=DIMENSIONS, **fixed: object) -> Row:
     """Return a row with this pair, in which each other dimension adds as many wanted pairs as it can."""
-    starts = [*_surroundings(pair)]
+    starts = [row | fixed for row in _surroundings(pair)]
     dice.shuffle(starts)
     row = SIMPLEST | next(row for row in starts if not _reasons_against(row))
-    free = [name for name in DIMENSIONS if name not in dict(pair)]
+    free = [name for name in dimensions if name not in dict(pair) | fixed]
     for name in dice.sample(free, len(free)) * 2:
         others = {key: value for key, value in row.items() if key != name}
-        values = [None] * (name not in SIMPLEST) + dice.sample(DIMENSIONS[name], len(DIMENSIONS[name]))
+        values = [None] * (name not in SIMPLEST) + dice.sample(dimensions[name], len(dimensions[name]))
         values.sort(key=lambda value: -_gain((name, value), others, wanted))
         options = (others if value is None else others | {name: value} for value in values)
         row = next(option for option in options if option == row or not _reasons_against(option))

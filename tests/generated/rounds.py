@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter, defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
@@ -40,7 +40,7 @@ class Copy:
         self._spec = spec
         self._script: dict = {}
         torch.manual_seed(ranks[0].order["seed"])
-        exec(render.original(spec), self._script)
+        exec(render.original(replace(spec, device="cpu")), self._script)
         self._parameters = [*self._script["net"].parameters()]
         self._steps = zip(*(process.notes("step") for process in ranks), strict=False)
         self._rate = self._script["optimizer"].param_groups[0]["lr"]

@@ -110,6 +110,12 @@ class Spec:
     """Whether a replica trains on for some steps after SIGTERM."""
     checks_gradients: bool = False
     transport: str = "http"
+    device: str = "cpu"
+    """With "cuda", each rank has a GPU of its own, and the script may have the next three features."""
+    pin_memory: bool = False
+    autocast: bool = False
+    """Whether the last layer computes in bfloat16. Its weights stay in float64."""
+    fused: bool = False
     faults: tuple[Fault, ...] = ()
 
     @property
@@ -234,7 +240,16 @@ def objections(spec: Spec) -> list[str]:
         "the template for turns neither accumulates nor counts updates": spec.second_optimizer == "turns"
         and (spec.accumulate > 1 or (spec.scheduler == "count" and spec.loader != "none")),
         "Accelerate and Trainer have no scaler on a CPU": spec.scaler
+        and spec.device == "cpu"
         and spec.front in ("accelerate", "trainer"),
+        "Accelerate's fp16 has one scaler, and would cast a sharded model": spec.scaler
+        and spec.device == "cuda"
+        and spec.front in ("accelerate", "trainer")
+        and (has_two or spec.shards),
+        "this feature needs a GPU": spec.device == "cpu" and (spec.pin_memory or spec.autocast or spec.fused),
+        "a framework has one precision": spec.autocast and spec.scaler and spec.front != "plain",
+        "only a loader pins its batches": spec.pin_memory and spec.loader == "none",
+        "bfloat16 would amplify the rounding of the global parameters": spec.autocast and is_local,
         "Fabric unscales for one optimizer": spec.front == "fabric" and spec.scaler and has_two,
         "sharding needs several ranks": spec.shards and spec.ranks == 1,
         "FSDP2 neither shares buffers nor keeps a parameter's hooks": spec.shards

@@ -58,7 +58,7 @@ def test_the_array_holds_each_pair_that_has_no_reason_against_it():
     assert held == set(pairs.PAIRS) - pairs.inexpressible().keys()
     assert set(pairs.missing({spec: passed(spec) for spec in array})) == pairs.REFUSALS.keys()
     fixed = {field.name for field in fields(Spec) if len({getattr(spec, field.name) for spec in array}) == 1}
-    assert fixed == {"augments", "noisy", "replicas"}
+    assert fixed == {"augments", "noisy", "replicas", "device", "pin_memory", "autocast", "fused"}
     for spec in array:
         assert not objection(spec)
         compile(render.port(spec), "port", "exec")
