@@ -26,6 +26,7 @@ from ftkit.data.accelerated import LoaderState, is_prepared, without_models, wit
 from ftkit.data.proxy import patched
 from ftkit.frameworks.group import any_in_group
 from ftkit.frameworks.prepared import Prepared, PreparedLoader, place_to_save
+from ftkit.loop.pace import Rest
 from ftkit.manager import Manager, adapter_interface, is_main_process, state_of
 from ftkit.runtime.exit_code import install_exit_code
 from ftkit.runtime.private_names import check_private_names
@@ -389,6 +390,7 @@ class _Loader(PreparedLoader, LoaderState):
         super().__init__(prepared, loader, name, splits=config)
         self._device, self._non_blocking = device, config.non_blocking
         self.gradient_state = GradientState()
+        self._loops.pace.declare(Rest.STEPPED if self.gradient_state.sync_with_dataloader else Rest.CARRIED)
 
     def __iter__(self) -> Iterator[Any]:
         self.begin()

@@ -17,7 +17,7 @@ from ftkit.data.sharding import has_indices
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.progress import set_num_batches
-from ftkit.loop.pace import Batch
+from ftkit.loop.pace import Batch, Rest
 from ftkit.manager import Manager, loops_of
 
 logger = logging.getLogger(__name__)
@@ -55,6 +55,8 @@ class TrainingLoaders:
         A loader without a length has the value infinity.
         """
         self._next = 0
+        if trainer.lightning_module.automatic_optimization:
+            loops_of(manager).pace.declare(Rest.STEPPED)
         self.resumed: Sequence[Any] = ()
         """The saved read position of each loader, if the fit resumes from a checkpoint."""
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+from enum import IntEnum
 from typing import Any, NamedTuple
 
 logger = logging.getLogger(__name__)
@@ -24,6 +25,16 @@ def steps_left(scheduler: Any) -> float:
     """Return how often a scheduler may still step if it declares its own plan, and otherwise infinity."""
     total, taken = getattr(scheduler, "total_steps", None), getattr(scheduler, "last_epoch", None)
     return total - taken if isinstance(total, int) and isinstance(taken, int) and total > 0 else math.inf
+
+
+class Rest(IntEnum):
+    """What a script does with the last batches of an epoch, if they do not fill a step. This is stored."""
+
+    DROPPED = 0
+    """This gives the shortest plan, so it applies until an adapter or an epoch's end shows otherwise."""
+    STEPPED = 1
+    CARRIED = 2
+    """They share a step with the first batches of the next epoch."""
 
 
 class Batch(NamedTuple):
@@ -44,10 +55,15 @@ class Pace:
     """Counts the steps beyond the plan, and decides in which steps the schedulers wait."""
 
     def __init__(self) -> None:
-        self._ahead = 0
+        self._ahead: float = 0
         """How many more steps the schedulers have taken than the plan has up to this point."""
         self._per_step = 1
         """The largest number of batches that a step has accumulated."""
+        self._rest = Rest.DROPPED
+        self._num_doubted = 0
+        """How many steps count as ahead only while the script is not known to step on the rest."""
+        self._num_beyond = 0
+        """How many batches of the running step have made an epoch longer than planned."""
         self._batches: list[Batch] = []
         """The running step's batches from its longest loader, without those of an earlier epoch."""
         self._length = 0
@@ -59,45 +75,73 @@ class Pace:
     @property
     def may_wait(self) -> bool:
         """Whether the schedulers may have to wait after the running step."""
-        return self._ahead > 0 or any(batch.number >= batch.planned for batch in self._batches[-1:])
+        return self._ahead + self._num_beyond > 0 or any(batch.number >= batch.planned for batch in self._batches[-1:])
+
+    def declare(self, rest: Rest) -> None:
+        """Record what a framework does with the rest of an epoch, unless the steps have shown it."""
+        self._rest = self._rest or rest
 
     def draw(self, batch: Batch) -> None:
         """Record a batch of the running step."""
         self.waits = False
         if self._batches and self._batches[-1].planned > batch.planned:
             return
+        if self._batches and self._batches[-1].planned < batch.planned:
+            self.abort()
         earlier = (one for one in self._batches if one.planned == batch.planned and one.number < batch.number)
+        is_new = batch not in self._batches  # Two loaders may have the same length.
+        self._num_beyond += is_new and 0 < batch.planned <= batch.number and not batch.is_last
         self._batches = [*earlier, batch]
 
     def abort(self) -> None:
         """Forget the batches of a step that has failed."""
-        self._batches = []
+        self._batches, self._num_beyond = [], 0
 
     def commit(self) -> None:
         """Count a committed step, and set `waits`. Further updates on the same batches change nothing."""
         if not self._batches:
             return
-        number, planned, is_last, later_epochs, due = self._batches[-1]
+        last, num_beyond = self._batches[-1], self._num_beyond
+        number, planned, is_last, later_epochs, due = last
         self._per_step = max(self._per_step, len(self._batches))
-        self._batches = []
+        if is_last and len(self._batches) < self._per_step:
+            self._rest = Rest.STEPPED
+            self._ahead, self._num_doubted = self._ahead - self._num_doubted, 0
+        elif number < self._per_step:
+            self._rest = Rest.CARRIED
+        self.abort()
         if due:
             self._follow_stream(number / self._per_step, due / self._per_step, is_last, later_epochs or 0)
             return
-        left = (planned - number) // self._per_step
-        if is_last:
-            # An epoch is short if the job has further replicas. If it is long and the plan has an incomplete
-            # step, the script may not have counted that step.
-            self._ahead += -left if left >= 0 else int(planned % self._per_step > 0)
-            left = 0
-        elif number >= planned:
-            self._ahead += 1
-            left = 1
-            if not self._has_warned:
-                self._has_warned = True
-                logger.warning(_OVERRUN, planned)
-        later = math.inf if later_epochs is None else later_epochs * (planned // self._per_step)
-        self.waits = self._ahead >= max(left + later, 1)
+        if num_beyond and not self._has_warned:
+            self._has_warned = True
+            logger.warning(_OVERRUN, planned)
+        left = self._count_batches(last, num_beyond) if self._rest is Rest.CARRIED else self._count_step(last)
+        left += math.inf if later_epochs is None else later_epochs * self._steps_in(planned)
+        self.waits = round(self._ahead - max(left - 1, 0), 6) > 0
         self._ahead -= self.waits
+
+    def _steps_in(self, num_batches: int) -> float:
+        steps = num_batches / self._per_step
+        return {Rest.DROPPED: math.floor(steps), Rest.STEPPED: math.ceil(steps)}.get(self._rest, steps)
+
+    def _count_step(self, last: Batch) -> float:
+        """Count a step that has ended with the batch `last`, and return how many its epoch has left."""
+        left = self._steps_in(last.planned - last.number)
+        if not last.is_last:
+            self._ahead += last.number >= last.planned
+            return 1 if last.number >= last.planned else left
+        if left >= 0:  # An epoch is short if the job has further replicas.
+            self._ahead -= left
+        elif self._rest is Rest.DROPPED and last.planned % self._per_step:
+            self._ahead += 1
+            self._num_doubted += 1
+        return 0
+
+    def _count_batches(self, last: Batch, num_beyond: int) -> float:
+        """Do the same in fractions of a step, because the steps span the epochs."""
+        self._ahead += self._steps_in(num_beyond)
+        return self._steps_in(max(last.planned - last.number, not last.is_last))
 
     def _follow_stream(self, taken: float, due: float, is_last: bool, later_epochs: int) -> None:
         """Assume that each pass is as long as the latest one. Nothing waits unless replicas were absent."""
@@ -107,12 +151,13 @@ class Pace:
         self.waits = self._length > 0 and self._ahead + lag > 0 and self._ahead + lag >= left
         self._ahead += int(lag) * is_last - self.waits
 
-    def state_dict(self) -> list[int]:
+    def state_dict(self) -> list[float]:
         """Return the counts, which are equal on all replicas."""
-        return [self._ahead, self._per_step, self._length]
+        return [self._ahead, self._per_step, self._length, int(self._rest), self._num_doubted]
 
-    def load_state_dict(self, state: list[int] | None) -> None:
-        """Continue with the counts of a peer or a checkpoint. Earlier releases have stored none."""
-        self._ahead, self._per_step, self._length = (*(state or (0, 1)), 0)[:3]
-        self._batches = []
+    def load_state_dict(self, state: list[Any] | None) -> None:
+        """Continue with the counts of a peer or a checkpoint. Earlier releases have stored fewer."""
+        self._ahead, self._per_step, self._length, rest, self._num_doubted = (*(state or (0, 1)), 0, 0, 0)[:5]
+        self._rest = Rest(rest) or self._rest
+        self.abort()
         self.waits = False

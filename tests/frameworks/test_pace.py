@@ -8,7 +8,7 @@ from torch.optim.lr_scheduler import LambdaLR, OneCycleLR, StepLR
 from torch.utils.data import DataLoader
 
 import ftkit
-from ftkit.loop.pace import Batch, Pace
+from ftkit.loop.pace import Batch, Pace, Rest
 from tests.frameworks.test_loops import DATA, Crash, fail, once
 
 SCHEDULES = {
@@ -181,3 +181,39 @@ def test_accumulation_never_takes_a_schedule_past_its_plan(per_step, keeps_rest)
         assert advances([planned] * 3, planned) == plan
         for lengths in itertools.product(range(planned, planned + 5), repeat=3):
             assert plan - 3 * (per_step > 1) <= advances(lengths, planned) <= plan, (planned, lengths)
+
+
+def waits_in_steps(pace, rest, per_step, planned, lengths):
+    """Return for each step whether the schedulers wait after it. The counts pass through a stored state."""
+    found, num_drawn = [], 0
+    for epoch, length in enumerate(lengths, 1):
+        for number in range(1, length + 1):
+            pace.draw(Batch(number, planned, number == length, len(lengths) - epoch))
+            num_drawn += 1
+            if num_drawn == per_step or (rest is Rest.STEPPED and number == length):
+                pace.commit()
+                found.append(pace.waits)
+                num_drawn, stored, pace = 0, pace.state_dict(), Pace()
+                pace.load_state_dict(stored)
+    return found
+
+
+@pytest.mark.parametrize("rest", [Rest.STEPPED, Rest.CARRIED])
+@pytest.mark.parametrize(("planned", "per_step"), [(3, 2), (7, 3), (11, 4)])
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_accumulation_that_does_not_divide_the_epoch_holds_no_schedule_within_its_plan(
+    rest, planned, per_step, is_declared
+):
+    """A script that breaks out at its planned number of steps must get the rates that it gets under DDP."""
+    plan = len(waits_in_steps(Pace(), rest, per_step, planned, [planned] * 12))
+    for first, last in itertools.combinations(range(0 if is_declared else 2, 12), 2):
+        pace = Pace()
+        pace.declare(rest if is_declared else Rest.DROPPED)
+        lengths = [planned * (1 + (first <= epoch < last)) for epoch in range(12)]
+        waits = waits_in_steps(pace, rest, per_step, planned, lengths)
+        assert waits[:-1] == [False] * (plan - 1) + [True] * (len(waits) - plan), lengths
+
+
+def test_the_first_short_step_corrects_the_count_of_earlier_epochs():
+    waits = waits_in_steps(Pace(), Rest.STEPPED, 2, 3, [6] * 3 + [3] * 9)
+    assert waits[:-1] == [False] * 23 + [True] * 3
