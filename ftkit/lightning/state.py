@@ -19,7 +19,7 @@ from ftkit.frameworks.torch_inside import host_copy, remember_members
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import progress
 from ftkit.lightning.attributes import ChangedAttributes
-from ftkit.manager import adapter_interface
+from ftkit.manager import adapter_interface, loops_of
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
 
@@ -174,6 +174,12 @@ class SharedState:
             if self._received is not None:
                 inside.skip_epoch_start_hooks(self._trainer)
 
+    def run_head(self, run: Callable[[], None]) -> None:
+        """Call Lightning's method that begins an epoch. It runs no hooks if `enter_epoch` has run them."""
+        if self._received is None:
+            loops_of(self._strategy.manager).begin_head(is_repeated=False)
+        run()
+
     def _repeat_validation(self) -> None:
         """Run the validation in which the checkpoint was written. End the epoch if that comes next."""
         trainer, metrics, self._received = self._trainer, self._received["epoch_metrics"], None
@@ -217,6 +223,7 @@ class SharedState:
 
     def _carry_out(self, actions: list[Do]) -> None:
         if Do.REPEAT_HEAD in actions:
+            loops_of(self._strategy.manager).begin_head(is_repeated=True)
             self.attributes.load(self._received["attributes"], layers=False)
             self._strategy.loaders.reload(self._received["loaders_epoch"])
             self.attributes.observe()

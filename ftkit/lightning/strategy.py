@@ -148,6 +148,8 @@ class ReplicaStrategy(Steps, Collectives):
         self._until_teardown.enter_context(hooks)
         self._until_teardown.callback(self.loaders.release)
         self._until_teardown.callback(self.batch_hooks.clear)
+        head = partial(self._shared.run_head, trainer.fit_loop.on_advance_start)
+        self._until_teardown.enter_context(patched(trainer.fit_loop, on_advance_start=head))
         epoch_loop = trainer.fit_loop.epoch_loop
         update = partial(self._update_schedulers, epoch_loop.update_lr_schedulers)
         self._until_teardown.enter_context(patched(epoch_loop, update_lr_schedulers=update))

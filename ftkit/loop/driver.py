@@ -206,11 +206,17 @@ class Loops(Feature):
                         body.enter_context(without_new_groups(self._state, only_known=True))
                     body.callback(self._repeats.close)
                     self._carry_out(script.begin_epoch())
+                    self.begin_head(is_repeated=script.stage > Stage.HEAD)
                     yield script.epoch
                 has_position = self._has_loader() or self._has_steps or self._step.passes.has_framework
                 if script.num_commits > before and not has_position:
                     self.warn(_NO_POSITION)
                 self._carry_out(script.end_epoch())
+
+    def begin_head(self, *, is_repeated: bool) -> None:
+        """Tell the features that the head of an epoch follows. A Trainer's adapter calls this itself."""
+        for feature in self._step.quorums.features.using(Feature.on_head):
+            feature.on_head(is_repeated=is_repeated)
 
     def steps(self, number: int) -> Iterator[int]:
         """Join the job, and then begin steps and yield their numbers until `number` steps are committed."""

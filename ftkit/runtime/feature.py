@@ -51,6 +51,9 @@ class Feature:
     def on_heal(self) -> None:
         """React to a state that this replica has received from its peers or from a checkpoint."""
 
+    def on_head(self, *, is_repeated: bool) -> None:
+        """Act before the head of an epoch. `is_repeated` means that the job has already run this head."""
+
     def before_step(self) -> None:
         """Act between two steps, when the state is complete and equal on all members."""
 

@@ -27,7 +27,7 @@ from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.prepared import place_of, replicate_model
 from ftkit.frameworks.saving import LoadFailure
 from ftkit.loop.savepoint import Savepoint
-from ftkit.manager import Manager, adapter_interface, is_main_process, passes_of
+from ftkit.manager import Manager, adapter_interface, is_main_process, loops_of, passes_of
 from ftkit.runtime.state.registry import reshard
 from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
@@ -291,6 +291,8 @@ class Run:
     def _begin_epoch(self, method: Method, *args: Any, **kwargs: Any) -> Any:
         """Call the callbacks' `on_epoch_begin`, unless this replica continues an epoch that has begun."""
         self._script.begin_head()
+        if self._script.counts:
+            loops_of(self._manager).begin_head(is_repeated=False)
         with self._epoch_callbacks():
             return method(*args, **kwargs)
 

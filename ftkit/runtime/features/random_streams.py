@@ -7,6 +7,9 @@ therefore draws the same numbers in every run.
 The replicated state may contain a generator too. A script may want it to be equal on all replicas, or
 different. The replicas therefore compare their generators now and then. A generator that was equal is
 copied to a new replica, and one that differed gets a new seed there.
+
+The same holds for a global generator from which the head of an epoch draws, for example negative samples. A
+replica that repeats a head first sets such a generator back to where the job has begun that head.
 """
 
 from __future__ import annotations
@@ -30,6 +33,8 @@ _EVERY = 256
 _SLOTS = 16
 """How many generators the vote tells apart. Any further ones share the last slot."""
 _DIFFERS = -1
+_HEAD = "head/"
+"""In a checkpoint, this prefix marks a generator's state before the latest head."""
 _TOO_MANY = (
     "the state has so many random generators that these are compared together: %s. If one of them differs "
     "between the replicas, a replica that joins gets new seeds for all of them"
@@ -58,6 +63,12 @@ class RandomStreams(Feature):
         self._replaced: States = {}
         """The states that those from a checkpoint have replaced, until a step is committed."""
         self._before_tail: States = {}
+        self._running_head: States = {}
+        """The states before the head of this epoch, until that head has ended."""
+        self._before_head: States = {}
+        """The generators from which any head has drawn, with their states before the latest one."""
+        self._received_heads: dict[str, list[str]] = {}
+        """For each of these generators in a received state: its state before the head, and its latest one."""
         self._has_trained = False
         state.rewind.before_mark = self._begin_tail
         state.before_save.append(self._remember)  # Every load follows a save.
@@ -70,12 +81,16 @@ class RandomStreams(Feature):
         return self._rank.replica_id + (f"/{self._group_rank}" if is_further_copy else "")
 
     def save_entries(self) -> Mapping[str, object]:
-        """Return which generators may differ between the replicas."""
-        return {"generators": self.marks}
+        """Return which generators may differ between the replicas, and those from which the heads draw."""
+        self._end_head()
+        now = self._get() | self._pending if self._before_head else {}
+        heads = {name: (state, now[name]) for name, state in self._before_head.items() if name in now}
+        return {"generators": self.marks, "heads": json.dumps(self._received_heads or heads)}
 
     def load_entries(self, entries: Mapping[str, Any]) -> None:
         """Adopt the job's knowledge of which generators may differ."""
         self.marks = dict(entries.get("generators", self.marks))
+        self._received_heads = json.loads(entries.get("heads", "{}"))
 
     def _get(self) -> States:
         return {name: generator.state_dict() for name, generator in self._state.generators().items()}
@@ -116,12 +131,49 @@ class RandomStreams(Feature):
         generator.load_state_dict(before)
         return found
 
+    # -- the heads of the epochs -----------------------------------------------------------------------
+
+    def on_head(self, *, is_repeated: bool) -> None:
+        """Let a head draw the numbers of the job's epoch, and not those of this process's first one."""
+        if is_repeated:
+            self._set(self._before_head)
+        else:
+            self._set({name: self._pending.pop(name) for name in self._before_head if name in self._pending})
+            self._running_head = self._get()
+
+    def _end_head(self) -> None:
+        """Find the generators from which a head has drawn, if one was running."""
+        before, self._running_head = self._running_head, {}
+        for name, state in self._get().items() if before else ():
+            if name in self._before_head or before.get(name, state) != state:
+                self._before_head[name] = before.get(name, state)
+
+    on_begin = _end_head
+
+    def _follow_heads(self) -> None:
+        """Move the generators from which the heads draw to the job's epoch, after a heal or a resume."""
+        received, self._received_heads = self._received_heads, {}
+        for name in received.keys() & self._state.generators().keys():
+            start, now = received[name]
+            if differs := self._differs(name):
+                start, now = self._branch(name, start), self._branch(name, now)
+            self._before_head[name] = self._pending.get(_HEAD + name, start)
+            if name not in self.marks:  # A comparison has found it equal, so the steps keep it equal.
+                self._pending.setdefault(name, now)
+            elif not (differs and self._has_trained) and name not in self._pending:
+                self._set({name: now})
+
+    def _differs(self, name: str) -> bool:
+        """Return whether the script has seeded a generator differently on the replicas."""
+        return name in self.marks and self.marks[name] != self._initial.get(name)
+
     # -- checkpoints -----------------------------------------------------------------------------------
 
     def save(self) -> bytes:
         """Return this rank's states for a checkpoint."""
         earlier = self._before_tail if self._state.rewind.is_repeated() else {}
-        return json.dumps(self._get() | self._pending | earlier).encode()
+        heads = {_HEAD + name: state for name, state in self._before_head.items()}
+        return json.dumps(self._get() | self._pending | earlier | heads).encode()
 
     def _begin_tail(self) -> None:
         """Remember the generators in `state`. After a resume, the repeated tail draws from them again."""
@@ -142,6 +194,7 @@ class RandomStreams(Feature):
             salt = str(self._group_rank) if is_new_rank else ""
             for name in self._pending.keys() & self.marks.keys() & self._state.generators().keys():
                 self._pending[name] = self._branch(name, self._pending[name], salt)
+                self._pending.pop(_HEAD + name, None)
 
     def on_quorum(self) -> None:
         """Restore the states from a checkpoint."""
@@ -174,11 +227,11 @@ class RandomStreams(Feature):
             self._pending = {}
         own: States = {}
         for name, state in self._get().items():
-            mine = self._initial.get(name)
-            if self._before.get(name, state) != state and self.marks.get(name, mine) != mine:
+            if self._before.get(name, state) != state and self._differs(name):
                 keeps = self._has_trained or self._pending or self._rank.version.step == 0
                 own[name] = self._before[name] if keeps else self._branch(name, state)
         self._set(own)
+        self._follow_heads()
 
     def ballot(self) -> Numbers | None:
         """Return a hash of each generator, if a comparison is due."""
