@@ -1,27 +1,58 @@
-"""Keep the replicas aligned in a training loop that steps several optimizers per iteration.
+"""Decide whether an iteration of the script's loop is kept or repeated, and where the members may change.
 
-For example, a GAN steps the discriminator and then the generator. A failure can interrupt one replica in the
-discriminator's step before another replica has begun that step. The first replica then moves on to the
-generator, while the second is still at the discriminator. They would average gradients of different
-parameters.
+An iteration may make several updates, as a GAN does for its discriminator and then for its generator. Each
+vote commits weights, but the iteration is kept only if all of its updates are committed, and if no replica
+that holds one of its batches is lost between them. Replicas join and leave only at the top of the loop.
 
-To prevent this mismatch, a replica that is in the middle of an iteration discards the remaining steps of that
-iteration.
+A failure can interrupt one replica in the discriminator's step before another replica has begun that step.
+The first replica then moves on to the generator, and they would average gradients of different parameters. A
+replica that is *out of step* in this way skips the remaining updates of its iteration.
+
+The module has no I/O. `Rank` reports the commits, and `loop/iterations.py` carries out the outcome.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
+from enum import Enum, auto
+
 from ftkit.core.status import Greeting, GroupStatus
 
 
-class Iteration:
-    """A tracker of which optimizer step of the training loop this rank is at.
+class Progress(Enum):
+    """What the votes of an iteration have decided so far."""
 
-    For example, one iteration of a GAN steps the discriminator and then the generator. All replicas must be
-    at the same one of these steps when they average gradients.
-    """
+    CLOSED = auto()
+    """No loop has declared an iteration, so each vote is final."""
+    OPEN = auto()
+    COMMITTED = auto()
+    FAILED = auto()
+    """No update is committed, so the iteration repeats as any failed step does."""
+    SPOILED = auto()
+    """Some updates are committed, and others are lost."""
+
+
+class Outcome(Enum):
+    """What happens to the committed updates of an iteration that ends now."""
+
+    KEEP = auto()
+    REPEAT = auto()
+    KEEP_PART = auto()
+    """The iteration is spoiled, but it has no savepoint."""
+
+
+_AFTER_COMMIT = {Progress.OPEN: Progress.COMMITTED, Progress.FAILED: Progress.SPOILED}
+_AFTER_FAILURE = {Progress.OPEN: Progress.FAILED, Progress.COMMITTED: Progress.SPOILED}
+
+
+class Iteration:
+    """This rank's running iteration, and its place among that iteration's updates."""
 
     def __init__(self) -> None:
+        self.progress = Progress.CLOSED
+        self.can_undo = False
+        self._holders: set[str] = set()
+        """The replicas on whose batches the committed updates have trained."""
         self.place = 0
         """The index of the current or next optimizer step within one iteration of the training loop.
 
@@ -39,8 +70,8 @@ class Iteration:
         """
         self._has_begun = False
         """Whether the current optimizer step has begun. The value stays True if that step fails."""
-        self.is_spoiled = False
-        """Whether a failure has interrupted this iteration, so that its later steps may be undone."""
+        self._is_interrupted = False
+        """Whether a quorum has failed since the top of the loop. A bare loop declares no `progress`."""
         self.has_top = False
         """Whether it is known which optimizer step comes first in an iteration of the training loop.
 
@@ -48,10 +79,74 @@ class Iteration:
         report position 0.
         """
 
+    # -- keeping or repeating --------------------------------------------------------------------------
+
+    def open(self, *, can_undo: bool) -> None:
+        """Begin an iteration. `can_undo` says whether it has a savepoint."""
+        self.progress, self.can_undo = Progress.OPEN, can_undo
+
+    def commit(self) -> bool:
+        """Record a committed update, and return whether it completes an iteration without any failure."""
+        self.progress = _AFTER_COMMIT.get(self.progress, self.progress)
+        return self.is_at_top and not self._is_interrupted and self.outcome is not Outcome.REPEAT
+
+    def fail(self) -> None:
+        """Record a failed update."""
+        self.progress = _AFTER_FAILURE.get(self.progress, self.progress)
+
+    def cut_short(self) -> None:
+        """Record that no further update can be committed, so that a checkpoint gets no half iteration."""
+        if not self.is_at_top:
+            self.fail()
+
+    def interrupt(self) -> None:
+        """Record that the quorum has failed."""
+        self._is_interrupted = not self.is_at_top
+
+    def rely_on(self, holders: Collection[str]) -> None:
+        """Record that the committed update has trained on the batches of these replicas."""
+        if holders and not self.can_undo and self.progress is not Progress.CLOSED:
+            self.progress, self._holders = Progress.COMMITTED, set()  # It has drawn what earlier ones lost.
+        if self.is_intact:
+            self._holders.update(holders)
+
+    def admits(self, members: Iterable[str]) -> bool:
+        """Return whether these members may commit the next update. A lost holder spoils the iteration.
+
+        The vote must then fail, because that is how a member of release 0.5.0 learns to undo the iteration.
+        """
+        if self._holders.issubset(members):
+            return True
+        self.fail()
+        return not self.can_undo
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether the iteration has committed updates, and has lost none."""
+        return self.progress is Progress.COMMITTED
+
+    @property
+    def outcome(self) -> Outcome:
+        """What happens if the iteration ends now."""
+        if self.progress is not Progress.SPOILED:
+            return Outcome.KEEP
+        return Outcome.REPEAT if self.can_undo else Outcome.KEEP_PART
+
+    def close(self) -> None:
+        """End the iteration."""
+        self.progress, self.can_undo, self._holders = Progress.CLOSED, False, set()
+
+    # -- joining, leaving and staying in step ----------------------------------------------------------
+
+    @property
+    def is_at_top(self) -> bool:
+        """Whether the next update is the first of an iteration, so that a replica may join or leave."""
+        return self.place == 0
+
     def begin(self, *, can_commit: bool = True) -> None:
         """Record that a step begins. A quorum that cannot commit skips the rest of an iteration."""
         self._has_begun = True
-        self.is_spoiled &= self.place > 0
+        self._is_interrupted &= self.place > 0
         self.is_out_of_step |= self.place > 0 and not can_commit
 
     def end(self, following: int) -> None:

@@ -35,7 +35,7 @@ The delay lets the other members continue without losing a step.
 ITERATION_S = 10.0
 """The seconds for which a leaving member keeps training to complete an iteration with several updates.
 
-A resume begins at the top of the loop, so it skips the updates that the last checkpoint's iteration lacks.
+After that, its checkpoint holds the start of the iteration. Without a savepoint, a resume skips the rest.
 """
 
 ALL_LEAVE = 1 << 60
@@ -396,7 +396,7 @@ class Rank:
         """
         if not self.leaving or self.quorum is None:
             return False
-        if self.loop.place:
+        if not self.loop.is_at_top:
             return now >= self._leaving_since + ITERATION_S
         return len(self.quorum.members) == 1 or now >= self._leaving_since + LEAVE_S
 
@@ -426,7 +426,7 @@ class Rank:
             self.leaving = self.leaving or FINISHED
 
     def _count_failure(self) -> None:
-        self.loop.is_spoiled = self.loop.place > 0
+        self.loop.interrupt()
         self._own_failures += int(self.error_is_own)
         self._failures = 0 if self._is_fault_of_peer() else self._failures + 1
         if self._own_failures > self._max_retries:
@@ -500,6 +500,8 @@ class Rank:
         self.drift.found = bool(heard.states_differ)
         self.all_ask = heard.max_question == heard.min_question > 0
         self.loop.met(heard)
+        if len(self.quorum.members) < self._min_replicas:
+            self.loop.cut_short()
         epochs, steps, since = members[::3], members[1::3], members[2::3]
         versions = [Version(epochs[0], steps[0])] * len(since)
         if epochs[:-1] != epochs[1:] or steps[:-1] != steps[1:]:  # usually all are equal
@@ -602,7 +604,7 @@ class Rank:
     @property
     def _is_in_the_middle(self) -> bool:
         """Whether this rank is in the middle of a loop iteration, where new replicas cannot join."""
-        return self.loop.place > 0 or self.question > 0
+        return not self.loop.is_at_top or self.question > 0
 
     def could_not_serve(self) -> None:
         """Block joins for `SERVES_AGAIN` steps, because sending the state to a joiner has failed.
@@ -742,10 +744,10 @@ class Rank:
         """
         assert self.quorum is not None, "a vote needs a quorum"
         self.phase = Phase.VOTING
-        self._next = None if self.loop.place or self._cannot_serve else ready
+        self._next = ready if self.loop.is_at_top and not self._cannot_serve else None
         whole = ok and not self.error and self.version >= FRESH  # I5
         whole = whole and self.quorum.finished_at is None  # I11
-        leaves = self.leaving and not self.loop.place
+        leaves = self.leaving and self.loop.is_at_top
         following = self._next.id if self._next is not None else ALL_LEAVE if leaves else self.quorum.id
         step = self.version.step
         return ballot(
@@ -797,7 +799,7 @@ class Rank:
         assert self.quorum is not None, "a step was voted on"
         self.version = Version(self.quorum.id, self.version.step + 1)
         self._last_step = self.version.step
-        if not (self.loop.place or self.loop.is_spoiled):  # Otherwise this step may be undone.
+        if self.loop.commit():  # Otherwise this step may be undone.
             self._own_failures = self._failures = 0
         self._go_on()
 

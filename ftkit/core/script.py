@@ -88,8 +88,6 @@ class Script:
         """The one among them whose body is running on an example."""
         self._cut_short: set[str] = set()
         """The data loops that were ended because their epoch is stale."""
-        self._last_ended = ""
-        """The data loop whose last batch this script has committed most recently."""
         self._undo = Undo.NEVER
         self.is_tail_saved = self.has_broken_out = False
         """Whether the script has saved a checkpoint in this tail, and has broken out of a data loop."""
@@ -235,14 +233,6 @@ class Script:
         if "epochs" in self._running:
             self.stage = Stage.TAIL
             self._ended.add(name)
-            self._last_ended = name
-
-    def undo_batch(self) -> None:
-        """Record that the updates of the running batch are undone. It may have been its loop's last one."""
-        self.keep()
-        if self.stage is Stage.TAIL and not self.has_tail_mark:
-            self.stage = Stage.DATA
-            self._ended.discard(self._last_ended)
 
     def end_data(self, name: str, *, is_rehearsal: bool) -> list[Do]:
         """Leave the data loop `name`, whose latest batch was taken back if necessary.
@@ -277,13 +267,18 @@ class Script:
 
     def begin_iteration(self, num_done: int, num_idle: int) -> int:
         """Begin the iteration that follows `num_idle` without an update, and return its number."""
-        self.recount(num_done)
+        self.num_iterations = num_done
         self.iteration = num_done + num_idle
         return self.iteration
 
-    def recount(self, num_iterations: int | None) -> None:
-        """Set the number of committed iterations, for example after the updates of one were undone."""
-        self.num_iterations = num_iterations
+    def progress(self) -> tuple[int, list[str], int | None]:
+        """Return what the commits of an iteration advance, for its savepoint."""
+        return int(self.stage), [*self._ended], self.num_iterations
+
+    def return_to(self, progress: tuple[int, list[str], int | None]) -> None:
+        """Return to the start of an iteration, whose savepoint also restores the small state."""
+        stage, ended, self.num_iterations = progress
+        self._move(Stage(stage), set(ended), self._to_pass)
 
     def commit(self) -> None:
         """Count a committed step, with the running iteration and all before it."""

@@ -18,7 +18,7 @@ from ftkit.data.read_ahead import ReadAhead
 from ftkit.data.stream import Draw, Part, Stream, StreamPosition, check_group_rank, least_of
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.loop.pace import Batch
-from ftkit.manager import Manager, loops_of, state_of
+from ftkit.manager import Manager, state_of
 from ftkit.runtime.feature import Numbers
 
 logger = logging.getLogger(__name__)
@@ -163,7 +163,6 @@ class Cursor(Feed):
         """How many batches in a row this replica has not trained on."""
         manager.register_state_dict_fn(name, self.load_state_dict, self._state_with_loop)
         super().__init__(manager, name, "samples", self._describe_left)
-        loops_of(manager).data_savepoints.append(self.ledger.savepoint)
         self._passes.on_drop(self._hear_drop)
         self._read_ahead = ReadAhead(self._passes)
         self._runtime.add_feature(self._read_ahead)

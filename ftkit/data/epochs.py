@@ -404,12 +404,24 @@ class Epochs:
     def move_to(self, place: Place) -> None:
         """Forget the draws of the running step, and close the epochs before `place`."""
         self._ledger.move_to(place)
-        for number in [number for number in self._begun.keys() | self._open.keys() if number < place.epoch]:
+        self._close_finished()
+
+    def end_iteration(self, is_kept: bool) -> None:
+        """Follow the ledger, which has made its pending draws final or has put them back."""
+        if self.lanes:
+            self.lanes.end_iteration(is_kept)
+        self._shares.end_iteration(is_kept)
+        self._close_finished()
+
+    def _close_finished(self) -> None:
+        """Close the epochs before the ledger's place, except the one to which an undone iteration returns."""
+        current, first = self._ledger.place.epoch, (self._ledger.start or self._ledger.place).epoch
+        for number in [one for one in self._begun.keys() | self._open.keys() if first != one < current]:
             self._begun.pop(number, None)
             if number in self._open:
                 self._open.pop(number).close()
-            self.source.forget(place.epoch)
-            self._counters.keep(range(place.epoch, sys.maxsize))
+            self.source.forget(first)
+            self._counters.keep(range(first, sys.maxsize))
 
     def stop_workers(self) -> None:
         """Stop the workers of the open epochs, unless they are persistent."""

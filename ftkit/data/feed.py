@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator
 from ftkit.core.triage import Data
 from ftkit.data.ledger import Entry, Ledger
 from ftkit.data.stream import num_positions
-from ftkit.manager import Manager, loader_interface, passes_of
+from ftkit.manager import Manager, loader_interface, loops_of, passes_of
 from ftkit.runtime.feature import Feature, Numbers
 
 logger = logging.getLogger(__name__)
@@ -93,7 +93,10 @@ class Feed(Feature):
     def on_commit(self) -> None:
         """Advance past the positions of the committed step."""
         if self.ledger.after is not None:
-            self.ledger.commit(self._manager.members())
+            members = self._manager.members()
+            is_shared = any(deal.mobility is not Data.FIXED for deal in self.ledger.deals)
+            self.ledger.commit(members)
+            loops_of(self._manager).iterations.enlist(self.ledger.end_iteration, members if is_shared else ())
 
     def on_abort(self) -> None:
         """Put back the positions of a failed step. The peers must adopt nothing from an uncounted one."""

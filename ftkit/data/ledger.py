@@ -3,6 +3,10 @@
 A position stands for a sample in `ftkit.DataLoader`, and for a batch in all other loaders. Each replica has
 its own `Ledger`, and all of them reach the same place, because they see the same draws and votes. This module
 is pure: it has no manager, I/O or clock.
+
+A *draw* takes the next positions, and its *deal* divides them among the replicas. The positions of a replica
+that has not voted become *holes*, which the next draw takes first. Committed draws are *pending* until their
+iteration ends, because that iteration may be undone.
 """
 
 from __future__ import annotations
@@ -114,8 +118,10 @@ class Ledger:
         self.proposed: set[Entry] = set()
         """The positions that this replica wants to skip. They stay here until a commit has skipped them."""
         self._agreed: set[Entry] = set()
-        self._newly_skipped: set[Entry] = set()
-        """The positions that committed steps have skipped since the latest savepoint."""
+        self.start: Place | None = None
+        """The place before the pending draws, or None if there are none."""
+        self._passed: set[Entry] = set()
+        """The positions that the pending draws have skipped."""
         self.reached = self.place
         """The place that the latest failed step had reached."""
         self.num_votes = 0
@@ -157,10 +163,11 @@ class Ledger:
         if (after := self.after) is None:
             return
         present = set(voters)
+        self.start = self.start or self.place
         movable = (deal for deal in self.deals if deal.mobility is Data.MOVABLE)
         lost = [span for deal in movable for span in deal.held_by(lambda taker: taker not in present)]
         self.move_to(replace(after, within=after.within.without(lost)) if lost else after)
-        self._newly_skipped |= self._agreed
+        self._passed |= self._agreed
         self._agreed = {
             one for one in self._agreed if (one[0], one[1][1]) > (after.epoch, after.within.position)
         }
@@ -181,10 +188,13 @@ class Ledger:
         self.after = None
         self.deals = []
 
-    def savepoint(self) -> Callable[[], None]:
-        """Return a function that takes back all later commits. Positions that they skip stay skipped."""
-        place, self._newly_skipped = self.place, set()
-        return lambda: self.move_to(place.skipping(self._newly_skipped))
+    def end_iteration(self, is_kept: bool) -> None:
+        """Make the pending draws final, or put them back. What they have skipped stays skipped."""
+        if self.start is not None and not is_kept:
+            self.move_to(self.start.skipping(self._passed))
+            self._agreed |= self._passed  # They may belong to the next epoch.
+            self.proposed |= self._passed
+        self.start, self._passed = None, set()
 
     def move_to(self, place: Place) -> None:
         """Continue at `place`, which comes from a received state or from the script's own decision."""

@@ -33,7 +33,7 @@ from ftkit.errors import ConfigError, JobMismatch, Overtaken
 from ftkit.frameworks.torch_inside import device_of
 from ftkit.frameworks.unprepared import OptimizerCheck
 from ftkit.frameworks.unread import UnreadLoaders
-from ftkit.loop.batch_backup import BatchBackup, part_of
+from ftkit.loop.iterations import part_of
 from ftkit.loop.pace import Batch
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, state_of
 from ftkit.runtime.feature import Feature
@@ -162,7 +162,7 @@ class Prepared:
         If one update is committed and another fails, these objects are restored before the batch is repeated.
         """
         runtime = adapter_interface(self.manager)
-        self._loops.backup = BatchBackup(runtime, passes_of(self.manager), self._undone_parts)
+        self._loops.iterations.cover(runtime, self._undone_parts)
         self._loops.on_epoch.append(OptimizerCheck(self.manager).end_epoch)
         self.has_trained = False
         """Whether this process has committed a step on the batches of any loader."""
@@ -186,8 +186,7 @@ class Prepared:
             for item in objects
             if isinstance(item, nn.Module) or not isinstance(item, Iterable | PlainDict)
         ]
-        loaders = self._loops.epoch_loaders.in_use.values()
-        return [*{id(part): part for part in (*self.parts, *others, *loaders)}.values()]
+        return [*self.parts, *others]
 
     def _save_epoch(self) -> dict[str, Any]:
         return {"ranks": self.manager.settings.group_world_size}
@@ -244,7 +243,6 @@ class Prepared:
         found = (kind or PreparedLoader)(self, loader, f"data{number}", **more)
         if not adapter_interface(self.manager).joined:
             self._loaders.append(found)
-            self.parts.append(found.batches)
             if number < len(self._places):
                 found.batches.load_state_dict(self._places[number])
         return found

@@ -24,7 +24,6 @@ from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import metrics_of, save_totals
 from ftkit.lightning.progress import count_batches, count_updates
-from ftkit.loop.batch_backup import BatchBackup
 from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
 from ftkit.runtime.features.update_draws import has_script_hooks
@@ -49,7 +48,6 @@ class Steps(CommonStrategy):
 
     manager: Manager | None
     loaders: TrainingLoaders
-    backup: BatchBackup
     _replica: Replica | None
 
     def _reset_steps(self) -> None:
@@ -184,8 +182,8 @@ class Steps(CommonStrategy):
                     buffers.restore()
                     self._repeat_accumulation(optimizer, closure)
                     continue
-                can_repeat = not self._spans_epochs and (self.backup.before is not None or not self._stepped)
-                if can_repeat and self._in_training_step:
+                can_repeat = loops_of(self.manager).iterations.can_undo or not self._stepped
+                if can_repeat and not self._spans_epochs and self._in_training_step:
                     raise  # `_run_manually` repeats the batches
                 self._drop(optimizer)
                 output = None
@@ -314,10 +312,11 @@ class Steps(CommonStrategy):
         """
         module = self.lightning_module
         runtime, trainer, owed = adapter_interface(self._fit_manager), module.trainer, 0
+        iterations = loops_of(self._fit_manager).iterations
         while True:
             self._stepped = []
             if self._num_batches == 1:
-                self.backup.begin()
+                iterations.begin(is_batch=True)
             try:
                 output = self._forward(*args)
             except _NotCommitted:
@@ -325,12 +324,17 @@ class Steps(CommonStrategy):
                 inside.untoggle(module)
                 if not self._fit_manager.iteration_counts():
                     raise _Uncounted from None
-                self._undo_updates()
+                iterations.end()
+                runtime.restart_turns()
+                count_updates(trainer, begun=-len(self._stepped), ended=-len(self._stepped))
+                self._num_batches = self._stepped[0] if self._stepped else self._num_batches
                 owed += self._num_batches
                 self._begin_again()
             else:
                 if not (self._fit_manager.iteration_counts() or runtime.in_step):
                     raise _Uncounted
+                if self._stepped:
+                    iterations.keep()
                 while self._failed:
                     self._failed.pop().restore()
                 if not owed or trainer.is_last_batch:
@@ -339,22 +343,9 @@ class Steps(CommonStrategy):
             args, owed = tuple(self._draw().values()), owed - 1
 
     def _updated_parts(self) -> list[Any]:
-        """Return the objects that must be restored to undo a batch.
-
-        These are the model, the optimizers, the schedulers, the precision plugin and the loaders.
-        """
+        """Return the objects that must be restored to undo a batch."""
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
-        trained = [self.lightning_module, *self.optimizers, *schedulers, self.precision_plugin]
-        return [*trained, *self.loaders.batches]
-
-    def _undo_updates(self) -> None:
-        """Undo the optimizer updates that the current `training_step` has made, so that it can run again."""
-        adapter_interface(self._fit_manager).restart_turns()
-        if self._stepped:
-            assert self.backup.before is not None, "otherwise the batch is not repeated"
-            self.backup.before.restore()
-            count_updates(self.lightning_module.trainer, begun=-len(self._stepped), ended=-len(self._stepped))
-            self._num_batches = self._stepped[0]
+        return [self.lightning_module, *self.optimizers, *schedulers, self.precision_plugin]
 
     def _drop(self, optimizer: Any) -> None:
         """Give up on a manual optimizer step that has failed.

@@ -26,8 +26,7 @@ from ftkit.lightning.options import check_converted, check_trainer
 from ftkit.lightning.place import one_at_a_time, tell_rank
 from ftkit.lightning.state import SharedState, load_place, save_place
 from ftkit.lightning.steps import Steps
-from ftkit.loop.batch_backup import BatchBackup
-from ftkit.manager import Manager, adapter_interface, passes_of
+from ftkit.manager import Manager, adapter_interface, loops_of
 from ftkit.runtime.loader_workers import SHUTDOWN_SIGNALS
 from ftkit.runtime.state.objects import check_objects
 
@@ -125,7 +124,7 @@ class ReplicaStrategy(Steps, Collectives):
         )
         manager.register_state(declared)
         self.loaders = TrainingLoaders(manager, trainer, splits=self._splits_data, on_step=self._follow)
-        self.backup = BatchBackup(adapter_interface(manager), passes_of(manager), self._updated_parts)
+        loops_of(manager).iterations.cover(adapter_interface(manager), self._updated_parts)
         adapter_interface(manager).on_quorum(self._share_folders)
         manager.__enter__()  # this allows skipping a fit that the peers have finished
         if not self.shards:

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 from ftkit.core.role import Role, RoleEvent
 from ftkit.core.script import Do, Exit, Script, Stage
 from ftkit.errors import FtkitError
-from ftkit.loop.batch_backup import BatchBackup
 from ftkit.loop.epoch_loaders import EpochLoaders
+from ftkit.loop.iterations import Iterations
 from ftkit.loop.lone_exit import LoneExit
 from ftkit.loop.pace import Pace, steps_left
 from ftkit.loop.repeats import undone, without_new_groups
@@ -108,10 +108,7 @@ class Loops(Feature):
         self.small = SmallState(state.objects, lambda: step.passes.updates.wrappers, self.warn)
         self.pace = Pace()
         self.epoch_loaders = EpochLoaders(script, step)
-        self.backup: BatchBackup | None = None
-        """It exists if the script has prepared its objects."""
-        self.data_savepoints: list[Callable[[], Callable[[], None]]] = []
-        """`Ledger.savepoint` of each `ftkit.DataLoader`, which is not among the prepared objects."""
+        self.iterations = Iterations(step, self.pace, self.warn)
         self.on_epoch: list[Callable[[], None]] = []
         """The callbacks that run when the body of an epoch has ended."""
         self.on_batch: Callable[[bool], None] = lambda repeats: None
@@ -208,6 +205,7 @@ class Loops(Feature):
                     self._carry_out(script.begin_epoch())
                     self.begin_head(is_repeated=script.stage > Stage.HEAD)
                     yield script.epoch
+                self._leave_iteration()
                 has_position = self._has_loader() or self._has_steps or self._step.passes.has_framework
                 if script.num_commits > before and not has_position:
                     self.warn(_NO_POSITION)
@@ -227,8 +225,7 @@ class Loops(Feature):
             while runs and self._begin_step("steps", lambda: self._driver.current_step() >= number):
                 begun, before = self._step.passes.step, self.script.num_commits
                 yield self._driver.current_step()
-                if self.backup is not None:
-                    self.backup.end()
+                self.iterations.keep()
                 num_idle = num_idle + 1 if self._step.started and self._step.passes.step == begun else 0
                 if num_idle == _IDLE_LIMIT:
                     raise FtkitError(_NO_UPDATE % num_idle)
@@ -252,7 +249,7 @@ class Loops(Feature):
             while runs and self._begin_step("steps", lambda: num_done() >= number):
                 begun, iteration = self._step.passes.step, script.begin_iteration(num_done(), num_idle)
                 if not num_idle:
-                    self._back_up_batch()
+                    self._begin_iteration()
                 yield iteration
                 if self._step.started and iteration + 1 == number:  # No later update could commit this step.
                     self._step.passes.skip_gradients()
@@ -283,6 +280,7 @@ class Loops(Feature):
                 logger.warning(_FINISHED, script.finished_limit)
             if 0 < limit <= position() and not script.num_commits:
                 self.warn(_COMPLETE, limit, kind)
+        self.iterations.keep()  # The script may have looked at a batch.
         script.enter_loop(kind, limit)
         try:
             yield not script.finished_limit
@@ -290,6 +288,7 @@ class Loops(Feature):
             is_closed = True
             raise
         finally:
+            self._leave_iteration()
             self._carry_out(script.leave_loop(is_closed=is_closed, is_rehearsal=self._is_rehearsal))
             if script.exit is Exit.ALONE and not driver.closed:
                 self._lone_exit.watch(script.num_loops_left)
@@ -334,15 +333,14 @@ class Loops(Feature):
         begun = self._step.passes.step
         batch = source.draw(script.epoch if script.is_in_epoch else None)
         has_given_up = source.repeats_steps and self._step.passes.step != begun
-        if has_given_up and is_led and script.iteration is None and self.backup is not None:
-            self.backup.end()  # The failed step belongs to the previous batch.
-            is_first = True
+        if has_given_up and is_led and script.iteration is None:
+            is_first = True  # The failed step belongs to the previous batch.
         if batch is None:  # The loader is empty, or the peers have left the epoch.
             if is_led:
                 self._end_data(name)
             return None
         if is_first:
-            self._back_up_batch()
+            self._begin_iteration()
         if place := source.place_in_plan(script.later_epochs):
             self.pace.draw(place)
             if self.pace.may_wait and self.small.schedules():
@@ -403,12 +401,15 @@ class Loops(Feature):
             if self._step.passes.num_begun:  # Otherwise the script has only looked at a batch.
                 self._end_data(name)
         elif not self._driver.closed:
+            if self.script.iteration is None:
+                self._leave_iteration()
             self._carry_out(self.script.break_out())
             self._hold_schedulers()
 
     def forget_peek(self) -> None:
         """Record that the running step began with a peek. A failure must not undo what has followed."""
         self._carry_out(self.script.start_afresh())
+        self._begin_iteration()
 
     # -- undoing a batch -------------------------------------------------------------------------------
 
@@ -418,29 +419,27 @@ class Loops(Feature):
             self._before_waiting.restore()
         self._before_waiting = None if is_batch_over else self._before_waiting
 
-    def _back_up_batch(self) -> None:
-        if self.backup is not None:
-            self.backup.begin(self._start_of_batch)
+    def _begin_iteration(self) -> None:
+        self.iterations.begin(self._savepoint, is_batch=self.script.is_in_epoch)
 
-    def _start_of_batch(self) -> Savepoint:
-        found = self.small.savepoint().add(self.script.num_iterations, self.script.recount)
-        for savepoint in self.data_savepoints:
-            found.add(savepoint(), lambda take_back: take_back())
-        return found
+    def _savepoint(self) -> Savepoint:
+        return self.small.savepoint().add(self.script.progress(), self.script.return_to)
 
     def _take_back_batch(self) -> None:
-        """Undo a failed step, and any updates that were committed for the same batch."""
-        if self.backup is not None and self.backup.before is not None and self.backup.is_partial:
-            self.backup.before.restore()
-            self.script.undo_batch()
+        """Undo a failed step, and any updates that were committed in the same iteration."""
+        if self._step.passes.has_loop:  # Lightning's strategy also has to set its counters back.
+            self.iterations.take_back()
         self._carry_out(self.script.take_back())
         self._hold_schedulers(is_batch_over=False)
 
     def _end_iteration(self) -> None:
         self._driver.finish_step()
-        if self.backup is not None and self.backup.before is not None:
-            self._take_back_batch()
-            self.backup.end()
+        self.iterations.end()
+
+    def _leave_iteration(self) -> None:
+        """End the last iteration of a loop that the script has left, unless its step is still running."""
+        if not (self._step.started or self._step.committing or self._driver.closed):
+            self.iterations.end()
 
     # -- the script's other calls ----------------------------------------------------------------------
 
@@ -495,6 +494,11 @@ class Loops(Feature):
         if self._step.passes.has_loop:
             self._carry_out(self.script.abort())
 
+    def before_exit(self, *, ended: bool) -> None:
+        """Let the last checkpoint hold the start of an iteration that this replica cannot complete."""
+        if not ended:
+            self._step.rank.loop.cut_short()
+
     # -- the replicated state --------------------------------------------------------------------------
 
     def _position(self, *, is_replicated: bool = True) -> dict[str, Any]:
@@ -520,6 +524,7 @@ class Loops(Feature):
         optional: dict[str, object] = {"last_tail": self._last_tail_numbers}
         optional["renews_loaders"] = self.epoch_loaders.were_used
         optional["updates"] = script.num_iterations and [*self._step.passes.turns.lengths]
+        optional["updates_per_batch"] = self._step.passes.turns.per_batch
         if "stage" in found:
             found["rewind"] = self._tail_mark.export() if script.has_tail_mark else None
             optional["loaders"] = self.epoch_loaders.state_dict()
@@ -539,6 +544,7 @@ class Loops(Feature):
         self.epoch_loaders.were_used |= position.get("renews_loaders", False)
         self._last_tail_numbers = position.get("last_tail", {})
         self._step.passes.turns.lengths[:] = position.get("updates", self._step.passes.turns.lengths)
+        self._step.passes.turns.per_batch = position.get("updates_per_batch", 0)
         self._received_tail, self._saved = position.get("rewind"), None
 
     def _protect_received(self) -> None:

@@ -75,7 +75,9 @@ class Pace:
     @property
     def may_wait(self) -> bool:
         """Whether the schedulers may have to wait after the running step."""
-        return self._ahead + self._num_beyond > 0 or any(batch.number >= batch.planned for batch in self._batches[-1:])
+        return self._ahead + self._num_beyond > 0 or any(
+            batch.number >= batch.planned for batch in self._batches[-1:]
+        )
 
     def declare(self, rest: Rest) -> None:
         """Record what a framework does with the rest of an epoch, unless the steps have shown it."""

@@ -50,7 +50,7 @@ class ScriptedManager:
         self.around_load = self.state.around_load.append
         self._loops = SimpleNamespace(
             script=Script(),
-            data_savepoints=[],
+            iterations=SimpleNamespace(enlist=lambda end, holders=(): end(True)),
             next_batch=lambda source: source.draw(None),
             warn=logging.getLogger(__name__).warning,
         )

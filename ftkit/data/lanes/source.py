@@ -111,6 +111,9 @@ class LanedSource:
         self._is_running = False
         self._spots: dict[tuple[int, int], Spot] = {}
         """The batches of all ranks since the last committed draw, by epoch and position in the ledger."""
+        self._start: dict[int, LaneTable] | None = None
+        """The value of `_committed` before the ledger's pending draws, or None if there are none."""
+        self._pending_spots: dict[tuple[int, int], Spot] = {}
 
     def deal(self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner] = ()) -> Draw:
         """Make the draw at the ledger's place `start`. All ranks must call this together.
@@ -241,15 +244,24 @@ class LanedSource:
 
     def settle(self, place: Place, voters: Collection[str]) -> None:
         """End the step, after which the ledger is at `place`. A failed step has no voters."""
+        if voters and self._draws:  # Another optimizer's step may precede the draw that skips a batch.
+            self._start = self._committed if self._start is None else self._start
+            self._pending_spots |= self._spots
+            self._spots = {}
         if voters and (draw := self._draws.get((place.epoch, place.index - 1))):
             draw.table.settle(voters)
             self._committed = {place.epoch: draw.table}
             if draw.place:
                 self._pool.keep(draw.batch)
             self._pool.release(draw.table.cursors)
-        if voters and self._draws:  # Another optimizer's step may precede the draw that skips a batch.
-            self._spots = {}
         self._draws = {}
+
+    def end_iteration(self, is_kept: bool) -> None:
+        """Make the pending draws final, or put them back."""
+        if self._start is not None and not is_kept:
+            self._committed, self._draws = self._start, {}
+            self._spots = self._pending_spots | self._spots
+        self._start, self._pending_spots = None, {}
 
     def close(self) -> None:
         """Stop the workers."""

@@ -89,7 +89,8 @@ class Passes:
         self.norms = Norms()
         self.turns = Turns()
         self.updates = Updates(self)
-        self._is_from_lanes = False
+        self.has_lanes = False
+        """Whether the iteration's latest batch is from lanes. A filler stays one in all of its updates."""
         self.is_muted = False
         """Whether the forward passes run on a filler, and must add nothing to the gradients."""
         self.begin()
@@ -116,9 +117,8 @@ class Passes:
         """
         self.more_follow = False
         """Whether more batches follow in this step, so that the gradients are not averaged yet."""
-        self.reuses_lanes = self._is_from_lanes = self._is_from_lanes and self.turns.following > 0
-        """Whether this step is a further update of an iteration, on its batch from lanes."""
-        self.is_muted = self.is_muted and self.reuses_lanes
+        self.has_lanes &= self.turns.following > 0
+        self.is_muted &= self.has_lanes
         self._real_batch_at = -1
         """The value of `num_begun` when the latest real batch was drawn."""
         self._fillers: list[bool] = []
@@ -230,8 +230,7 @@ class Passes:
             self._real_batch_at = self.num_begun
         self.is_muted = mutes and self._real_batch_at < self.num_begun
         self.num_batches += 1
-        self._is_from_lanes = mutes
-        self.reuses_lanes = False
+        self.has_lanes = mutes
         self.more_follow, self.stands_in = not is_last, stands_in
         if mutes:
             self._fillers.append(stands_in)

@@ -324,7 +324,7 @@ class TrainingStep:
     @property
     def _weight(self) -> float | None:
         """The weight that applies, if any. A rank without a lane stays idle in all updates of a batch."""
-        is_kept = self._given_weight is None and self.passes.reuses_lanes
+        is_kept = self._given_weight is None and self.passes.has_lanes and not self.passes.num_batches
         return self._previous_weight if is_kept else self._given_weight
 
     def fraction(self) -> float:

@@ -2,7 +2,10 @@
 
 A joining replica starts at the top of the loop, with the first optimizer. If its peers continued with the
 second optimizer, the replicas would average the gradients of different parameters. A script that counts its
-iterations declares that top, and may then also step one optimizer many times, as in PPO.
+iterations declares that top, and may then also step one optimizer many times, as in PPO. So may the
+body of a data loop within `epochs` or Lightning, which is expected to do so as often as for the last batch.
+
+All guesses about the updates of an iteration are in this module.
 """
 
 from __future__ import annotations
@@ -76,6 +79,9 @@ class Turns:
 
         The longest one predicts the end of an iteration, because a join must be agreed in its last vote.
         """
+        self.per_batch = 0
+        """How often the script has stepped its only optimizer for the last batch. This is replicated."""
+        self._is_in_batch = False
         self._num_taken = 0
 
     @property
@@ -88,7 +94,9 @@ class Turns:
         """
         if self.is_declared:
             return max(self.lengths) != 1 or self.following > 0
-        return len(self.optimizers) > 1 and (self._knows_top or self._num_votes < ALONE)
+        if len(self.optimizers) < 2:
+            return self.per_batch > 1
+        return self._knows_top or self._num_votes < ALONE
 
     def merge(self, optimizer: object) -> None:
         """Remove `optimizer` from the recorded order in which the script calls its optimizers.
@@ -96,7 +104,7 @@ class Turns:
         This is for an optimizer that shares its training step with another optimizer.
         """
         self.optimizers.discard(optimizer)
-        if len(self.optimizers) < 2 and not self.is_declared:
+        if len(self.optimizers) < 2 and not (self.is_declared or self.has_top):
             self.following = 0
 
     def restart(self) -> None:
@@ -115,6 +123,18 @@ class Turns:
             self.is_declared = False
             self.restart()
 
+    def begin_batch(self) -> None:
+        """Record that the body of a data loop begins. With several optimizers, their order shows its end."""
+        self._is_in_batch = len(self.optimizers) < 2
+
+    def end_batch(self, *, is_whole: bool) -> None:
+        """Record that such a body has ended, if one was running. `is_whole` means that no update failed."""
+        if self._is_in_batch:
+            if is_whole:
+                self.per_batch = self._num_taken if self._num_taken < PATIENCE else 0
+            self._is_in_batch = False
+            self.restart()
+
     def commit(self, iteration: int) -> None:
         """Record that an update of a counted iteration is committed."""
         if self._num_taken:
@@ -125,6 +145,9 @@ class Turns:
         if self.is_declared:
             self._num_taken += 1
             self.following = 0 if self._num_taken == max(self.lengths) else self._num_taken
+        elif self._is_in_batch:
+            self._num_taken += 1
+            self.following = self._num_taken if self._num_taken < self.per_batch else 0
         if self.is_declared or len(self.optimizers) < 2:
             return
         number, (before, times) = id(optimizer), self._place
