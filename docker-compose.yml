@@ -20,7 +20,7 @@
 name: ftkit
 
 x-etcd: &etcd
-  image: quay.io/coreos/etcd:v3.6.5
+  image: quay.io/coreos/etcd:v3.6.12
   restart: unless-stopped
   stop_grace_period: 10s
   healthcheck:

@@ -103,11 +103,11 @@ def test_each_etcd_keeps_its_data_in_a_volume_of_its_own(name):
     assert flags["--initial-cluster"] == ",".join(f"{n}=http://{n}:2380" for n in ETCDS)
 
 
-def test_the_etcd_version_has_no_known_data_loss_bug():
-    """The etcd project withdrew versions 3.5.0 to 3.5.2."""
-    images = {SERVICES[name]["image"] for name in ETCDS}
-    assert len(images) == 1
-    assert re.fullmatch(r"quay\.io/coreos/etcd:v3\.6\.\d+", images.pop())
+def test_the_etcd_version_has_no_known_bug_that_affects_ftkit():
+    """Versions 3.5.0 to 3.5.2 can lose data, and 3.6.0 to 3.6.11 show their status only to the root user."""
+    (image,) = {SERVICES[name]["image"] for name in ETCDS}
+    assert int(re.fullmatch(r"quay\.io/coreos/etcd:v3\.6\.(\d+)", image)[1]) >= 12
+    assert image in (ROOT / "examples/deploy/etcd.yaml").read_text()
 
 
 @pytest.mark.parametrize("name", [*TRAINERS, "trainer", "dashboard", "ftkit"])

@@ -34,7 +34,7 @@ spec:
           labelSelector: {matchLabels: {app: etcd}}
       containers:
         - name: etcd
-          image: quay.io/coreos/etcd:v3.6.5
+          image: quay.io/coreos/etcd:v3.6.12
           command:
             - etcd
             - --name=$(POD)

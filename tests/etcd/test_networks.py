@@ -287,7 +287,10 @@ def test_doctor_checks_version_and_alarms_where_status_needs_root(own_etcd, monk
     found = findings(capsys, "--etcd", own_etcd.url, "--etcd-user", "me:pw")
     assert status.version in found["etcd version"]["text"]
     assert found["etcd cluster"]["status"] == "ok"
-    assert "NOSPACE" in found["etcd space"]["text"]
+    # The health page of etcd 3.4 names no alarm.
+    expected = "alarms could not be read" if status.version.startswith("3.4.") else "NOSPACE"
+    assert expected in found["etcd space"]["text"]
+    assert found["etcd space"]["status"] != "ok"
 
 
 def test_certificate_files_may_start_with_a_byte_order_mark(certificates, tmp_path, capsys):
