@@ -13,14 +13,15 @@ from itertools import chain
 from typing import Any
 
 import msgspec
+import torch
 from torch.distributed.tensor import DTensor
 
 from ftkit.errors import JobMismatch
-from ftkit.runtime.state.digest import plain_tensors
+from ftkit.runtime.state.digest import checksum, plain_tensors
 from ftkit.runtime.state.registry import SCHEDULER_KEYS, STRUCTURE, StateRegistry
 from ftkit.runtime.state.structure.edits import Comparison, facts_of
 from ftkit.runtime.state.structure.specs import join, uncompiled
-from ftkit.runtime.state.tree import tensors_in
+from ftkit.runtime.state.tree import tensors_in, walk
 from transport.state.manifest import TensorEntry
 from transport.state.tree import children
 
@@ -44,14 +45,15 @@ class Edits:
         self._registry = registry
         description = registry.structure()
         self._start = facts_of(description)
-        self._options = [] if is_trained else description["options"]
+        self._is_trained = is_trained or any(map(_has_stepped, registry.optimizers()))
+        self._options = [] if self._is_trained else description["options"]
         self.record = {"start": msgspec.json.encode(self._start).decode(), "start_options": self._options}
         """What a checkpoint stores about the setup, as part of the description of the structure."""
         self.adds_tensors = False
         """Whether the loaded state has tensors that did not come from the checkpoint."""
         self._kept: list[str] = []
         self._overridden: list[str] = []
-        self._is_scheduled = self._has_reported = False
+        self._is_scheduled = self._has_reported = self._is_ahead = False
 
     def load(self, saved: Any, live: Any, *, is_rebuild: bool) -> None:
         """Load the state `saved` into the script, whose own state is `live`. Log the differences once.
@@ -60,6 +62,9 @@ class Edits:
             JobMismatch: the checkpoint belongs to another model.
         """
         self._kept, self._overridden, self.adds_tensors = [], [], False
+        if not self._has_reported:  # A later `live` is a loaded state.
+            self._is_trained |= _epoch_of(live) > 0 or any(map(_has_advanced, walk(live)))
+            self._is_ahead = _epoch_of(live) > _epoch_of(saved)
         state, found = self._match_names(saved, live), None
         theirs, own = state.pop(STRUCTURE, None), live.get(STRUCTURE)
         if theirs is not None and own is not None:
@@ -129,7 +134,9 @@ class Edits:
             value = wanted.get(base, current) if key == "lr" else current
             if loaded.get(place, value) == value or (key == "lr" and base in wanted and base in theirs):
                 continue
-            if place not in earlier:
+            if self._is_trained:  # The value is from another moment of the training, unless it is constant.
+                is_edited = key in _BASE_RATES or (earlier.get(place) == loaded[place] and not self._is_ahead)
+            elif place not in earlier:
                 is_edited = key in _BASE_RATES or not self._is_scheduled
             elif is_edited := earlier[place] == loaded[place]:
                 if place in start:  # The next resume must warn too.
@@ -139,6 +146,8 @@ class Edits:
             if is_edited:
                 name = f"learning rate ({key})" if key.endswith("lr") else key
                 self._overridden.append(f"the optimizer's {name} is {loaded[place]}, not {value}")
+        if self._is_trained:  # The next resume must still know which values are constant.
+            self.record["start_options"] = saved.get("start_options", [])
 
     def _report(self) -> None:
         found = {"These edits apply": self._kept, "The checkpoint overrides the script": self._overridden}
@@ -146,6 +155,22 @@ class Edits:
         if text and not self._has_reported:
             logger.warning("the script differs from the checkpoint. %s See docs/changing-models.md", text)
         self._has_reported = True
+
+
+def _has_stepped(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer has the state of earlier steps, which the script must have loaded."""
+    states = [one for one in optimizer.state.values() if isinstance(one, Mapping)]
+    values = [one.get(key) for one in states for key in ("exp_avg", "momentum_buffer", "square_avg")]
+    return checksum(tensors_in(values)) != checksum([])
+
+
+def _has_advanced(state: object) -> bool:
+    """Return whether `state` is that of a scheduler that has stepped."""
+    return isinstance(state, Mapping) and "_last_lr" in state and state.get("last_epoch", 0) > 0
+
+
+def _epoch_of(state: Any) -> int:
+    return int(state.get("ftkit", {}).get("loops", {}).get("epoch", 0))
 
 
 def report_overrides(saved: Any, live: Any) -> None:

@@ -338,3 +338,24 @@ def test_a_finished_local_training_trains_on_after_its_epochs_are_raised(tmp_pat
         return sorted(seen)
 
     assert [train(1), train(1), train(3)] == [[*range(6)], [], sorted([*range(6)] * 2)]
+
+
+@pytest.mark.parametrize("decay", [0.01, 0.5])
+@pytest.mark.parametrize("passes_start", [False, True])
+def test_the_scripts_own_resume_is_no_edit_and_hides_none(tmp_path, warned, passes_start, decay):
+    """The script's file is older than the checkpoint, so its optimizer has an earlier learning rate."""
+    own = {}
+    for steps in (3, 5, 7):
+        script = Script()
+        if own:
+            script.optimizer.load_state_dict(own)
+            script.optimizer.param_groups[0]["weight_decay"] = decay
+        with ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
+            _, optimizer = ftkit.prepare(manager, script.net, script.optimizer)
+            for step in manager.steps(steps, start=(steps - 3) * passes_start):
+                own = copy.deepcopy(script.optimizer.state_dict())
+                optimizer.param_groups[0]["lr"] = 0.1 / (1 + step)
+                optimizer.zero_grad()
+                script.backward(step)
+                optimizer.step()
+        assert re.findall(r"optimizer's (\w+)", warned()) == ["weight_decay"] * (steps > 3 and decay == 0.5)
