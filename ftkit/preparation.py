@@ -115,7 +115,7 @@ def prepare(
     Args:
         manager: the manager of this replica.
         objects: models, optimizers, schedulers, gradient scalers, and training loaders or other iterables of
-            batches. A single object is returned without a tuple.
+            batches. None is returned as it is, and a single object without a tuple.
         tensor_parallel: the number of consecutive ranks of a group that read the same batches.
         divided: whether the script has already divided these loaders among the ranks of the group. By
             default, ftkit measures that, and asks for this argument if it cannot tell.
@@ -151,7 +151,7 @@ def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any], div
     manager = prepared.manager
     if isinstance(item, GradScaler):
         prepared.parts.append(item)
-    if isinstance(item, _Loader | DataLoader | GradScaler):
+    if isinstance(item, _Loader | DataLoader | GradScaler | None):
         return item
     if metrics := metrics_in(item):
         for metric in metrics:

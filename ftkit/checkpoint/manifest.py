@@ -72,6 +72,12 @@ OWN: Final = "ftkit own/"
 
 These arrays have chunks, but are not part of the state's tree, so older releases ignore them.
 """
+OF_RANK: Final = "ftkit rank "
+"""The prefix of the chunks in which a rank differs from the first one, if both hold a copy of the model.
+
+The byte array `ftkit rank 1 of 8` is that rank's `RankState` as JSON, without chunks. A tensor that it does
+not share with the first rank is stored as `ftkit rank 1 of 8/user/ema/weight`.
+"""
 
 FOLDER: Final = re.compile(r"step-([0-9]{9,19})-[0-9a-z]{1,32}")
 SHARD: Final = re.compile(r"rank[0-9]+-writer[0-9]+-[0-9]+\.safetensors")
@@ -86,6 +92,11 @@ def checkpoint_name(step: int, attempt: str) -> str:
     name = f"step-{step:09}-{attempt}"
     step_of(name)
     return name
+
+
+def rank_name(rank: int, ranks: int) -> str:
+    """Return the name under which a rank stores its differences from the first one; see `OF_RANK`."""
+    return f"{OF_RANK}{rank} of {ranks}"
 
 
 def step_of(name: str) -> int:
@@ -173,6 +184,10 @@ class RankState(msgspec.Struct, frozen=True, kw_only=True):
     def own_chunks(self) -> list[Chunk]:
         """Return the chunks of the byte arrays that belong to single replicas; see `OWN`."""
         return [chunk for chunk in self.chunks if chunk.tensor.startswith(OWN)]
+
+    def other_ranks(self) -> dict[str, Chunk]:
+        """Return the chunks that describe the states of further ranks, by name; see `OF_RANK`."""
+        return {c.tensor: c for c in self.chunks if c.tensor.startswith(OF_RANK) and "/" not in c.tensor}
 
     def chunks_by_tensor(self) -> dict[str, list[Chunk]]:
         """Return the stored slices (chunks) of each tensor, by tensor name. Tied tensors share theirs."""
@@ -315,7 +330,7 @@ def check(manifest: Manifest) -> None:
             raise MalformedState("two tensors have the same name")
         for entry in state.tensors:
             _check_chunks(entry, chunks[entry.name], manifest.shards)
-        for chunk in state.own_chunks():
+        for chunk in (*state.own_chunks(), *state.other_ranks().values()):
             _check_chunks(own_entry(chunk.tensor, chunk.box.size), [chunk], manifest.shards)
 
 

@@ -12,12 +12,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property
+from itertools import chain
 from operator import add
 from typing import Final, NamedTuple
 
+import msgspec
 import torch
+from msgspec.structs import replace
 
-from ftkit.checkpoint.manifest import OWN, Chunk, Manifest, checksum
+from ftkit.checkpoint.manifest import OWN, Chunk, Manifest, RankState, check, checksum
 from ftkit.checkpoint.parallel import in_parallel
 from ftkit.checkpoint.share import copy, identity, whole_box
 from ftkit.checkpoint.storage import Storage
@@ -125,7 +128,25 @@ class Reader:
 
     def own(self, rank: int) -> dict[str, bytes]:
         """Return the bytes that a rank of each replica has saved as its own, by replica id."""
-        chunks = self.manifest.ranks[rank].own_chunks()
+        return self._arrays(self.manifest.ranks[rank].own_chunks())
+
+    def of_rank(self, name: str) -> Manifest:
+        """Return the manifest with the state of a rank that differs from the first one; see `OF_RANK`."""
+        first, prefix = self.manifest.ranks[0], f"{name}/"
+        own = [
+            replace(c, tensor=c.tensor[len(prefix) :]) for c in first.chunks if c.tensor.startswith(prefix)
+        ]
+        names = {chunk.tensor for chunk in own}
+        chunks = [*own, *(chunk for chunk in first.chunks if chunk.tensor not in names)]
+        try:
+            state = msgspec.json.decode(self._arrays([first.other_ranks()[name]])[name], type=RankState)
+            manifest = replace(self.manifest, ranks=[replace(state, chunks=chunks)])
+            check(manifest)
+        except (msgspec.MsgspecError, RecursionError, ValueError, MalformedState) as error:
+            raise CheckpointDamaged(f"the description {name!r} is not valid: {error}") from error
+        return manifest
+
+    def _arrays(self, chunks: list[Chunk]) -> dict[str, bytes]:
         targets = [torch.empty(chunk.shape, dtype=torch.uint8, device="cpu") for chunk in chunks]
         pairs = list(zip(chunks, targets, strict=True))
         self._run([_Read(chunk, "uint8", target) for chunk, target in pairs])
@@ -133,12 +154,14 @@ class Reader:
 
     def verify(self) -> None:
         """Read every chunk and compare it with its checksum."""
+        others = (self.of_rank(name).ranks[0] for name in self.manifest.ranks[0].other_ranks())
         self.verify_chunks(
-            (chunk, entry.dtype)
-            for state, chunks in zip(self.manifest.ranks, self._chunks, strict=True)
-            for index, entry in enumerate(state.tensors)
-            if entry.block == index
-            for chunk in chunks[entry.name]
+            {
+                (chunk, entry.dtype)
+                for state in chain(self.manifest.ranks, others)
+                for entry, chunks in zip(state.tensors, state.chunks_by_tensor().values(), strict=True)
+                for chunk in chunks
+            }
         )
         self.verify_chunks((chunk, "uint8") for state in self.manifest.ranks for chunk in state.own_chunks())
 

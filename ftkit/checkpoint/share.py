@@ -19,9 +19,10 @@ from typing import Final
 import msgspec
 import numpy as np
 import torch
+from msgspec.structs import replace
 
 from ftkit.checkpoint import buffer
-from ftkit.checkpoint.manifest import OWN, checksum, own_entry
+from ftkit.checkpoint.manifest import OWN, RankState, checksum, own_entry
 from transport.state.boxes import Box, pieces
 from transport.state.dtypes import ITEMSIZES, NAMES
 from transport.state.manifest import TensorEntry
@@ -83,6 +84,8 @@ class Share:
         private: Collection[str] = (),
         learned: Iterable[torch.Tensor] = (),
         own: tuple[str, bytes] | None = None,
+        differing: Collection[str] | None = None,
+        name: str = "",
     ) -> None:
         """Work out which part of `state` this process saves.
 
@@ -96,6 +99,9 @@ class Share:
         `learned` lists the trainable parameters and the optimizer state, which must stay finite.
 
         `own` holds this replica's id, and bytes that only this process has. See `Reader.own`.
+
+        `differing` names the tensors that not all ranks of the group have in common, and is None if their
+        states are equal. Another writer than 0 saves its differences if it has a `name`. See `OF_RANK`.
         """
         if not (0 <= writer < writers and 0 <= rank < ranks):
             raise ValueError(
@@ -104,29 +110,35 @@ class Share:
             )
         self.writer, self.writers, self.rank, self.ranks = writer, writers, rank, ranks
         self.tree, leaves = flatten(state)
-        self.tensors = _describe(leaves)
+        self.tensors = entries_of(leaves)
         stored = sorted((e for i, e in enumerate(self.tensors) if e.block == i), key=lambda e: e.name)
         self.private = tuple(f"{path}/" for path in private)
         """The beginnings of the names of the tensors that may differ between the writers."""
         undivided = {e.name for e in stored if _is_small_array(e) or f"{e.name}/".startswith(self.private)}
+        undivided.update(differing or ())
         divided = [entry for entry in stored if entry.name not in undivided]
         self.layout = checksum(msgspec.json.encode([(e.name, e.dtype, e.shape, e.dist) for e in divided]))
         """A hash of the names, dtypes, shapes and sharding of the tensors that several processes save."""
         whole = [entry for entry in stored if writer == 0 and entry.name in undivided]
+        arrays = {} if own is None else {OWN + own[0]: own[1]}
+        if writer and name and differing is not None:
+            whole = [replace(e, name=f"{name}/{e.name}") for e in stored if e.name in differing]
+            arrays[name] = msgspec.json.encode(RankState(tree=self.tree, tensors=self.tensors, chunks=[]))
         self.parts: list[Part] = []
         end = 0
         for entry, chunks, nbytes in chain(_divide(whole, 0, 1), _divide(divided, writer, writers)):
             tensor = leaves[entry.block].tensor
             self.parts.append(Part(entry, chunks, tensor, version_of(tensor), nbytes, end))
             end += nbytes + -nbytes % 16  # This aligns every dtype.
-        if own is not None:
-            entry = own_entry(OWN + own[0], len(own[1]))
-            tensor = torch.frombuffer(bytearray(own[1]), dtype=torch.uint8)
+        for key, data in arrays.items():
+            entry = own_entry(key, len(data))
+            tensor = torch.frombuffer(bytearray(data), dtype=torch.uint8)
             self.parts.append(Part(entry, [whole_box(entry)], tensor, version_of(tensor), tensor.nbytes, end))
             end += tensor.nbytes
         self.nbytes = end
         memory = storages(learned)
-        self.learned = {leaf.path for leaf in leaves if leaf.tensor.untyped_storage().data_ptr() in memory}
+        addresses = [leaf.tensor.untyped_storage().data_ptr() for leaf in leaves]
+        self.learned = {entry.name for entry in (*self.tensors, *whole) if addresses[entry.block] in memory}
         """The names of the tensors that share their memory with a tensor in the argument `learned`."""
         self.changed: list[str] = []
         """The names of the tensors that were modified in place before their copy was complete.
@@ -305,7 +317,8 @@ def _union(first: Box, second: Box) -> Box | None:
     return Box(first.offset, (*first.shape[:dim], first.shape[dim] + second.shape[dim], *first.shape[after]))
 
 
-def _describe(leaves: list[Leaf]) -> list[TensorEntry]:
+def entries_of(leaves: list[Leaf]) -> list[TensorEntry]:
+    """Describe the tensors of a state for a manifest."""
     first: dict[tuple[object, ...], int] = {}
     entries = []
     for index, leaf in enumerate(leaves):

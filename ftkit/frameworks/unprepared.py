@@ -19,6 +19,10 @@ _UNPREPARED = (
     "against faults and count as no step. Pass every optimizer to ftkit.prepare (or to the framework) before "
     "the first step, and use the returned object. To train further layers later, call add_param_group"
 )
+_APART = (
+    "the optimizer %s and its model are in `state` but not prepared, so each rank trains its own copy. If "
+    "the ranks should average its gradients, pass both to ftkit.prepare"
+)
 
 
 class OptimizerCheck:
@@ -45,7 +49,9 @@ class OptimizerCheck:
         else:
             is_protected = any(optimizer in nested_optimizers(one).values() for one in declared)
         is_ours = not set(parameters_of(optimizer)).isdisjoint(state_of(manager).declared_parameters())
-        if is_ours and not (is_protected or runtime.is_committing):
+        if optimizer in declared and state_of(manager).unshared_parameters() >= {*parameters_of(optimizer)}:
+            logger.warning(_APART, type(optimizer).__name__)
+        elif is_ours and not (is_protected or runtime.is_committing):
             logger.warning(_UNPREPARED, type(optimizer).__name__)
             self._named[runtime.current_step()] = type(optimizer).__name__
 

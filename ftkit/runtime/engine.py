@@ -378,7 +378,7 @@ class Engine:
         quorums = self.step.quorums
         self.callers = [frame for frame in stack() if frame.f_code in self._creators]
         self.opened.callback(self.callers.clear)
-        self.state.declare_objects()
+        self.state.is_only_group = lambda: self.settings.planned_replicas == 1 >= self.step.num_replicas()
         self._copies.settle()
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             self._gpu = self.state.gpu() or torch.device("cuda", torch.cuda.current_device())

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from typing import Any, Protocol
+from contextlib import ExitStack, contextmanager
+from typing import Any, NamedTuple, Protocol
 
 import torch
 
@@ -20,8 +20,10 @@ from ftkit.config import Settings
 from ftkit.core.layout import first_difference
 from ftkit.core.model import BROKEN, Version
 from ftkit.errors import CheckpointDirInUse
+from ftkit.groups.ballots import BallotBox
 from ftkit.runtime.checkpoints.edits import Edits, comparable, destination, report_overrides
 from ftkit.runtime.checkpoints.loop_watch import LoopWatch
+from ftkit.runtime.checkpoints.ranks import differing, hashes_of
 from ftkit.runtime.checkpoints.switch import INNER, Switch, is_local
 from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.registry import STRUCTURE, StateRegistry
@@ -87,6 +89,13 @@ class OwnState(Protocol):
         """Load this rank's state, given the results of `save` by `owner`."""
 
 
+class Collected(NamedTuple):
+    """A rank's state, and the tensors in which it differs from the group's other ranks; see `Share`."""
+
+    state: object
+    differing: set[str] | None
+
+
 class Contents:
     """The state of one rank, as it is written to checkpoints and read from them."""
 
@@ -142,6 +151,24 @@ class Contents:
             yield {**self._registry.save(), **inner}
         finally:
             self.local.unlock()
+
+    @contextmanager
+    def to_save(self, group: BallotBox | None, *, with_inner: bool = False) -> Iterator[Collected]:
+        """Collect the state, and compare it between the ranks of `group` if they store it together.
+
+        Several groups must divide a state in the same way, so they compare no values of tensors.
+        """
+        registry = self._registry
+        group = group if registry.is_equal_on_ranks and self.local is None else None
+        hashes: dict[str, int] = {}
+        with ExitStack() as stack:
+            try:
+                state = stack.enter_context(self.collect(with_inner=with_inner))
+                if group is not None:
+                    hashes = hashes_of(state, registry.compared() if registry.is_only_group() else None)
+            finally:  # The other ranks wait for this one, even if its callback has failed.
+                names = None if group is None else differing(group, hashes)
+            yield Collected(state, names)
 
     def place(self, settings: Settings) -> tuple[int, int]:
         """Return which part of the group's state this rank holds, and how many different parts there are."""

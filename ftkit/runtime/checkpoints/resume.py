@@ -13,8 +13,10 @@ import logging
 import math
 import time
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
+from ftkit.checkpoint.manifest import rank_name
 from ftkit.checkpoint.storage import redact
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore, mismatch
 from ftkit.config import is_set
@@ -50,6 +52,10 @@ LOOK_S = 5.0
 A running job lists them to find out whether one is newer than the state in memory.
 """
 _ADVICE = ". Count with manager.epochs() or manager.steps(), and not with a local counter"
+_OTHER_SIZE = (
+    "the checkpoint %s was written by another number of ranks, whose states differed. All ranks continue "
+    "from the state of the first one"
+)
 
 
 class Resumer:
@@ -338,6 +344,7 @@ class Resumer:
             raise mismatch(checkpoint, store.url, difference)
         self._quorums.rank.begin_heal()
         self._own = store.reader(checkpoint).own(rank % checkpoint.ranks)
+        checkpoint = self._for_this_rank(store, checkpoint)
         switch = Switch.of(checkpoint, rank if checkpoint.ranks == ranks else 0, live)
         try:
             into = self._contents.destination(checkpoint, switch)
@@ -355,6 +362,20 @@ class Resumer:
             return switch, store.read(
                 checkpoint, Examples(self._contents.trained(), into), rank=rank, ranks=ranks
             )
+
+    def _for_this_rank(self, store: CheckpointStore, checkpoint: Checkpoint) -> Checkpoint:
+        """Return the checkpoint with this rank's state, if it has stored differences from the first rank."""
+        reader, rank, size = (
+            store.reader(checkpoint),
+            self._settings.group_rank,
+            self._settings.group_world_size,
+        )
+        others = reader.manifest.ranks[0].other_ranks()
+        if rank_name(rank, size) in others:
+            return replace(checkpoint, manifest=reader.of_rank(rank_name(rank, size)))
+        if rank == 0 and others.keys() - {rank_name(one, size) for one in range(size)}:
+            logger.warning(_OTHER_SIZE, checkpoint.name)
+        return checkpoint
 
     def _agree(self, flag: bool) -> bool:
         """Return whether `flag` is true on any rank of this group."""

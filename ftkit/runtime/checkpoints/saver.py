@@ -15,6 +15,7 @@ from contextlib import suppress
 
 from ftkit.checkpoint.finite import describe
 from ftkit.checkpoint.lineage import Lineage
+from ftkit.checkpoint.manifest import rank_name
 from ftkit.checkpoint.retention import KEEP_EVERY
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import Checkpoint, checkpoint_name
@@ -23,7 +24,7 @@ from ftkit.core.model import BROKEN, Quorum, QuorumMember, Version
 from ftkit.errors import CheckpointDirInUse, CheckpointError, GroupError, StorageError
 from ftkit.keeper.messages import CheckpointReport
 from ftkit.runtime.checkpoints.attempt import Assignment, Attempt, Directory, WriteResult
-from ftkit.runtime.checkpoints.contents import DIRECTORY, Contents, Reason
+from ftkit.runtime.checkpoints.contents import DIRECTORY, Collected, Contents, Reason
 from ftkit.runtime.checkpoints.staging import Staging, prepare_memory
 from ftkit.runtime.checkpoints.switch import INNER
 from ftkit.runtime.quorum.connections import first_line
@@ -112,7 +113,7 @@ class Saver:
         )
 
     def _prepare(
-        self, state: object, writers: Sequence[QuorumMember], reason: Reason, salt: str = ""
+        self, state: Collected, writers: Sequence[QuorumMember], reason: Reason, salt: str = ""
     ) -> Attempt:
         """Work out which part of `state` this rank writes, and return the `Attempt` that will write it.
 
@@ -143,7 +144,7 @@ class Saver:
         (rank, ranks), own = self._contents.place(settings), self._contents.own
         copies = settings.group_world_size // ranks  # Ranks with the same state divide it among themselves.
         share = Share(
-            state,
+            state.state,
             writer=[entry.replica_id for entry in writers].index(settings.replica_id) * copies
             + settings.group_rank % copies,
             writers=len(writers) * copies,
@@ -152,6 +153,8 @@ class Saver:
             private=[INNER],
             learned=self._contents.learned(),
             own=None if own is None else (own.owner, own.save()),
+            differing=state.differing,
+            name=rank_name(settings.group_rank, copies) if self._is_among(writers[:1]) else "",
         )
         return Attempt(self._directory, assignment, share)
 
@@ -182,7 +185,8 @@ class Saver:
         if not self._is_among(writers):
             return
         try:
-            with self._contents.collect(with_inner=self._is_among(writers[:1])) as state:
+            group = self._quorums.connections.group_votes
+            with self._contents.to_save(group, with_inner=self._is_among(writers[:1])) as state:
                 attempt = self._prepare(state, writers, Reason.PERIODIC)
                 staging = Staging(attempt.share, self._contents.trained(), self._unstable)
         except Exception as error:
@@ -308,7 +312,7 @@ class Saver:
         assert quorum is not None, "a quorum has been joined"
         self._is_hopeless = False
         try:
-            with self._contents.collect(with_inner=True) as state:
+            with self._contents.to_save(self._quorums.connections.group_votes, with_inner=True) as state:
                 outcome = self._save(state, quorum, reason, began)
         except GroupError:
             raise
@@ -319,7 +323,7 @@ class Saver:
             self.saved = version
         return outcome
 
-    def _save(self, state: object, quorum: Quorum, reason: Reason, began: float) -> WriteResult:
+    def _save(self, state: Collected, quorum: Quorum, reason: Reason, began: float) -> WriteResult:
         own = quorum.entry(self._settings.replica_id)
         assert own is not None, "this replica was a member"
         holders, turn_s, outcome = self.holders(), PATIENCE_S, WriteResult.LOST

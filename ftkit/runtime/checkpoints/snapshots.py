@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from ftkit.checkpoint.finite import describe
 from ftkit.checkpoint.leftovers import describe_leftovers, locked
-from ftkit.checkpoint.manifest import Manifest
+from ftkit.checkpoint.manifest import Manifest, rank_name
 from ftkit.checkpoint.parts import Parts
 from ftkit.checkpoint.share import Share
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore, checkpoint_name
@@ -151,13 +151,15 @@ class Snapshots(Feature):
     def _plan(self, writers: list[int]) -> Share:
         """Return what this rank writes, or raise `StorageError` if its host lacks the room. Copy nothing."""
         own, hosts, rank = self._contents.own, self._hosts.names, self._settings.group_rank
-        with self._contents.collect() as state:
+        with self._contents.to_save(self._quorums.connections.group_votes) as (state, differing):
             share = Share(
                 state,
                 writer=writers.index(rank),
                 writers=len(writers),
                 learned=self._contents.learned(),
                 own=None if own is None else (own.owner, own.save()),
+                differing=differing,
+                name=rank_name(rank, len(hosts)),
             )
         num_ranks = hosts.count(hosts[rank])
         files = (4 if self._addresses else 2) * share.nbytes  # old and new, also for the previous host

@@ -46,6 +46,8 @@ class FrozenSums(Feature):
         index = self._rank.version.step % count
         if self._frozen is None or not index:
             self._frozen = [] if self._step.shardings_differ else large_frozen(state.stored_parameters())
+            free = state.unshared_parameters()
+            self._frozen = [one for one in self._frozen if one not in free]
         if not self._frozen or self._step.num_copies() < 2:
             return None
         tensors = plain_tensors(p for p in self._frozen if p not in state.divergence.exempt)

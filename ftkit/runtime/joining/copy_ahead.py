@@ -171,7 +171,7 @@ class CopyAhead(Feature):
         if failed:
             return False
         seconds = time.monotonic() - began
-        if self._state.is_equal_on_ranks:
+        if self._state.is_received_once:
             received = self._healer.pass_on(0, received, into=own)
         if self._load(live, received, own):
             self._conclude(answer)

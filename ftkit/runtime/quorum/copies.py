@@ -18,6 +18,7 @@ a script that divides plain tensors by hand cannot pass its model to it.
 
 from __future__ import annotations
 
+import json
 import logging
 import zlib
 from collections.abc import Callable, Iterable
@@ -29,10 +30,17 @@ from ftkit.config import Settings
 from ftkit.errors import ConfigError
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.state.digest import checksum
+from ftkit.runtime.state.optimizer_state import members_of, parameters_of
 from ftkit.runtime.state.registry import StateRegistry
 from ftkit.runtime.state.torch_inside import has_torch_ddp
 
 logger = logging.getLogger(__name__)
+
+_OTHER_SHAPES = (
+    "the ranks of this group must hold copies of one model (replicated_ranks), but their parameters have "
+    "different shapes. Prepare the same models on all ranks, and put a model that only some ranks have, such "
+    "as an EMA, into Manager(state=...)"
+)
 
 
 class Copies:
@@ -78,8 +86,11 @@ class Copies:
                 self._found = False
 
     def settle(self) -> None:
-        """Decide for good, just before the group joins the job. All ranks must call this method."""
+        """Declare the script's objects and decide for good, before the join. All ranks must call this."""
         self._connect()  # The time limit of the join begins only when the slowest rank is here.
+        if not self._is_final:
+            self._find_own_objects()
+            self._state.declare_objects()
         if self._num_ranks > 1 and self._declared is not False and not self._is_final:
             self._compare()
         self._is_final, self._connections.copies = True, self.number
@@ -94,6 +105,21 @@ class Copies:
         """All-gather bytes over the ranks of this group, also before the group has joined the job."""
         self._connect()
         return self._connections.gather_aside(payload)
+
+    def _find_own_objects(self) -> None:
+        """Note the objects that not all ranks have alike, if a wrapper has shown that they hold copies."""
+        state, group = self._state, self._connections.group_votes
+        is_unknown = self.number == 1 or not state.models()
+        if group is None or state.beside_training or self._connections.agree([is_unknown])[0]:
+            return
+        shapes = {
+            name: _shapes(item, state.divergence.exempt) for name, item in state.objects.by_name.items()
+        }
+        ranks = [json.loads(one) for one in group.all_gather(json.dumps(shapes).encode())]
+        state.objects.own = {name for one in ranks for name, _ in one.items() ^ ranks[0].items()}
+        is_wrapped = any(state.objects.by_name.get(name) in state.models() for name in state.objects.own)
+        if self._connections.agree([is_wrapped])[0]:
+            raise ConfigError(_OTHER_SHAPES)
 
     def _compare(self) -> None:
         state = self._state
@@ -111,11 +137,19 @@ class Copies:
         is_parallel, *found = self._connections.agree([is_parallel, *own, *(-n for n in own)])
         same_shapes, same_weights, same_rest = (found[i] == -found[i + 3] for i in range(3))
         if self._declared and not same_shapes:
-            raise ConfigError("replicated_ranks is set, but the ranks' parameters have different shapes")
+            raise ConfigError(_OTHER_SHAPES)
         signs = same_weights + (not _is_connected()) + self._is_ddp
         self._found = same_shapes and signs >= 2 and not is_parallel
         self.look_alike = self.number == 1 and bool(weights) and same_shapes and same_weights
         self.differ = self.number > 1 and not (same_weights and same_rest)
+
+
+def _shapes(item: object, ignored: set[torch.Tensor]) -> int:
+    """Return a hash of the shapes of a module's or an optimizer's parameters."""
+    found: list[torch.Tensor] = [*item.parameters()] if isinstance(item, torch.nn.Module) else []
+    if isinstance(item, torch.optim.Optimizer):
+        found = [one for member in members_of(item) for one in parameters_of(member)]
+    return zlib.crc32(repr([one.shape for one in _with_values(found) if one not in ignored]).encode())
 
 
 def _with_values(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:

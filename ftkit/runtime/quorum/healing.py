@@ -33,6 +33,7 @@ from ftkit.runtime.state.divergence import first_few
 from ftkit.runtime.state.garbage import rare_collections
 from ftkit.runtime.state.hyperparameters import differences
 from ftkit.runtime.state.live import LiveState
+from ftkit.runtime.state.own import copy_between_ranks
 from ftkit.runtime.state.registry import Save, StateRegistry
 from transport import (
     DistributedTransport,
@@ -206,9 +207,9 @@ class Healer:
 
         An error ends the whole group, so a partly overwritten state is never used (I5).
         """
-        state = self._state.save()
-        # The source loads too, because the callbacks may use collectives (H5).
-        self._state.load(self.pass_on(source, state, into=state))
+        group = self._connections.group_votes
+        assert group is not None, "the group has several ranks"
+        copy_between_ranks(self._state, group.all_gather, lambda own: self.pass_on(source, own, into=own))
 
     def pass_on(
         self, source: int, state: object, *, into: object, progress: Callable[[Progress], None] | None = None
@@ -347,7 +348,7 @@ class Healer:
             self._await_downloads()
         if failure is not None or not heals:
             return None, failure
-        if self._state.is_equal_on_ranks:
+        if self._state.is_received_once:
             rank.begin_heal()
             with report, self._connections.script_waits():
                 received = self.pass_on(
@@ -385,7 +386,7 @@ class Healer:
     @property
     def downloads(self) -> bool:
         """Whether this rank downloads from other groups. Of ranks with equal states, only the first does."""
-        return self._group_rank == 0 or not self._state.is_equal_on_ranks
+        return self._group_rank == 0 or not self._state.is_received_once
 
     @staticmethod
     def is_own_fault(error: Exception) -> bool:

@@ -32,7 +32,7 @@ class Stateful(Protocol):
         """Load what `state_dict` returned."""
 
 
-StateObject: TypeAlias = Stateful | AnyGenerator | dict[Any, Any]
+StateObject: TypeAlias = Stateful | AnyGenerator | dict[Any, Any] | None
 """What a script may pass in `state`."""
 
 
@@ -69,11 +69,12 @@ def _stateful(item: Any) -> Any:
 def check_objects(objects: object) -> dict[str, Stateful]:
     """Return a copy of `objects`, or raise a `ConfigError` if it does not map names to stateful objects.
 
-    A random number generator or a plain dict is wrapped in an object with the two methods.
+    A random number generator or a plain dict is wrapped in an object with the two methods. None stands for
+    an object that this rank does not have, and is left out.
     """
     if not isinstance(objects, Mapping):
         raise ConfigError(f"state must map names to objects, as in {_EXAMPLE}; got {type(objects).__name__}")
-    objects = {name: _stateful(item) for name, item in objects.items()}
+    objects = {name: _stateful(item) for name, item in objects.items() if item is not None}
     for name, item in objects.items():
         if not isinstance(name, str) or not name:
             raise ConfigError(f"the names in state must be non-empty strings; got {name!r}")
@@ -152,6 +153,11 @@ class StateObjects:
 
     def __init__(self) -> None:
         self.by_name: dict[str, Stateful] = {}
+        self.own: set[str] = set()
+        """The names of the objects that some ranks of this group lack, or have with other shapes.
+
+        Each rank saves and loads these by itself, and ftkit neither compares nor restructures them.
+        """
 
     def add(self, objects: Mapping[str, Stateful]) -> None:
         """Add objects under names that are not in use yet."""
@@ -177,15 +183,18 @@ class StateObjects:
             else:
                 load_object(item, saved)
 
+    def _common(self) -> dict[str, Stateful]:
+        return {name: item for name, item in self.by_name.items() if name not in self.own}
+
     def modules(self) -> dict[str, torch.nn.Module]:
-        """Return the objects that are modules."""
-        return {name: item for name, item in self.by_name.items() if isinstance(item, torch.nn.Module)}
+        """Return the objects that are modules, and that all ranks have."""
+        return {name: item for name, item in self._common().items() if isinstance(item, torch.nn.Module)}
 
     def optimizers(self) -> Iterator[torch.optim.Optimizer]:
-        """Yield all optimizers among the objects.
+        """Yield all optimizers among the objects that all ranks have.
 
         Some objects wrap several optimizers, as in torchtitan. The wrapped optimizers are then yielded.
         """
-        for item in self.by_name.values():
+        for item in self._common().values():
             if isinstance(item, torch.optim.Optimizer):
                 yield from members_of(item)

@@ -141,7 +141,12 @@ class StateRegistry:
         self.has_copies = False
         """Whether the ranks of this group hold copies of the model."""
         self.is_equal_on_ranks = False
-        """Whether all ranks of this group hold the same state, so that it is sent and stored once."""
+        """Whether all ranks of this group hold the same trained state, so that it is stored once."""
+        self.is_only_group: Callable[[], bool] = bool
+        """Returns whether the job is planned as this one group and has no other, as under torchrun."""
+        self.wrapped_models: list[torch.nn.Module] = []
+        """The models that a wrapper had declared when this rank joined the job."""
+        self._wrapped_optimizers: list[torch.optim.Optimizer] = []
         self.beside_training = False
         """Whether the state is saved and loaded on a background thread, as with LocalSGD and DiLoCo.
 
@@ -177,6 +182,7 @@ class StateRegistry:
         """
         if self.beside_training:  # In local training, they differ between the replicas.
             return
+        self.wrapped_models, self._wrapped_optimizers = self.models(), self.optimizers()
         for name, module in self.objects.modules().items():
             reshard(module)
             if not self._in_models.issuperset(module.parameters()):
@@ -187,6 +193,32 @@ class StateRegistry:
             if self._in_optimizers.isdisjoint(parameters_of(optimizer)):
                 self.declare_optimizer(optimizer, prepare_optimizer_state)
             optimizer.register_step_pre_hook(refuse_step_in_backward)
+
+    @property
+    def is_received_once(self) -> bool:
+        """Whether the group's first rank receives a peer's state for all ranks."""
+        return self.is_equal_on_ranks and not self.objects.own
+
+    def unshared_parameters(self) -> set[torch.Tensor]:
+        """Return the parameters that each rank may change by itself, such as an EMA's.
+
+        In a job of one group, these are all that are neither in a wrapped model nor in a wrapped optimizer.
+        """
+        if not (self.has_copies and self.wrapped_models and self.is_only_group()):
+            return set()
+        wrapped = [one.parameters() for one in self.wrapped_models]
+        declared = {*self.declared_parameters(), *self.optimized()}
+        return declared.difference(*wrapped, *map(parameters_of, self._wrapped_optimizers))
+
+    def uncompared(self) -> set[torch.Tensor]:
+        """Return the parameters that may differ between the copies of the model."""
+        return self.divergence.exempt | self.unshared_parameters()
+
+    def compared(self) -> list[torch.Tensor]:
+        """Return the parameters and the optimizer state that the digests keep equal."""
+        free = self.uncompared()
+        lists = (*([one] for one in self.declared_parameters()), *self.with_optimizer_state())
+        return [tensor for tensors in lists if tensors[0] not in free for tensor in tensors]
 
     def models(self) -> list[torch.nn.Module]:
         """Return the declared models."""
@@ -442,7 +474,7 @@ class StateRegistry:
     @rare_collections()
     def digest(self) -> int:
         """Return a hash of all declared state that must be equal on all replicas."""
-        exempt = self.divergence.exempt.union(self.compared_in_slices())
+        exempt = self.uncompared().union(self.compared_in_slices())
         return digest(self.stored_parameters(), self._optimizers, exempt)
 
     def hash_hyperparameters(self, *, may_wait: bool) -> int:
