@@ -11,7 +11,7 @@ from dataclasses import replace
 from itertools import product
 
 from tests.generated import pairs
-from tests.generated.features import DIMENSIONS, name_of, spec_of, timed
+from tests.generated.features import DIMENSIONS, ONE_GROUP, name_of, spec_of, timed
 from tests.generated.job import gpus
 from tests.generated.judge import Verdict
 from tests.generated.pairs import Pair, pairs_of
@@ -22,7 +22,7 @@ _PER_FRONT = [(name, True) for name in (*OPTIONS, "scaler")] + [("layout", "shar
 PAIRS = [
     tuple(sorted(pair))
     for pair in (
-        *product([("device", "cuda")], pairs.FEATURES),
+        *product([("device", "cuda")], [one for one in pairs.FEATURES if one[0] not in ONE_GROUP]),
         *product([("front", front) for front in FRONTS], _PER_FRONT),
         *product([("workers", 1), ("pin_memory", True)], [("loader", "lanes"), ("loader", "ftkit")]),
         (("fused", True), ("scaler", True)),

@@ -18,6 +18,7 @@ GUIDES: dict[str, dict[str, tuple]] = {
     "first-script.md lightning.md transformers.md": {"front": FRONTS},
     "data.md": {
         "loader": LOADERS,
+        "divides": _ON,
         "uneven": _ON,
         "drop_last": _ON,
         "workers": (1,),
@@ -59,6 +60,10 @@ DIMENSIONS = {name: values for group in GUIDES.values() for name, values in grou
 SIMPLEST = {name: DIMENSIONS[name][0] for name in ("front", "loader", "seeding", "optimizer", "fault")}
 """The dimensions that every script has. Leaving out another one is not a feature."""
 FURTHER_FAULTS = ("error", "total loss", "preemption")
+ONE_GROUP = {"divides"}
+"""The dimensions that make the job one group of two ranks."""
+OF_PEERS = {"fault", "join", "waits", "transport"}
+"""The dimensions that have no meaning in such a job."""
 
 _WORK = ("reset", "anneal", "shrink", "history")
 _STEPS_PER_EPOCH = 5
@@ -73,6 +78,9 @@ def name_of(feature: Feature) -> str:
 def completed(row: Row) -> Row:
     """Add the features without which those of `row` could not run, or would have no effect."""
     row = SIMPLEST | row
+    if row.keys() & ONE_GROUP:
+        own = {name: value for name, value in row.items() if name not in OF_PEERS}
+        row = SIMPLEST | {"layout": "copies", "total loss": True} | own
     if "stops_early" in row or row.get("scheduler") == "plateau" or row.get("logger") == "best":
         row["validates"] = True
     if "notices" in row and row["fault"] != "sigterm":
@@ -89,11 +97,13 @@ def spec_of(row: Row) -> Spec:
     layout = row.get("layout")
     ranks = 2 if layout else 1
     tail = (*_WORK, "barrier") if row["front"] in OWN_LOOP else _WORK
-    kinds = [row["fault"], *(kind for kind in FURTHER_FAULTS if kind in row)]
+    replicas = 1 if row.keys() & ONE_GROUP else 2
+    kinds = [row["fault"]] * (replicas > 1) + [kind for kind in FURTHER_FAULTS if kind in row]
     steps = _STEPS_PER_EPOCH + len(kinds) * (2 if "local" in row else "stops_early" in row)
     return Spec(
         **{name: value for name, value in row.items() if name in _FIELDS},
-        samples=Spec.replicas * ranks * BATCH * steps * row.get("accumulate", 1) + 5 * ("uneven" in row),
+        replicas=replicas,
+        samples=replicas * ranks * BATCH * steps * row.get("accumulate", 1) + 5 * ("uneven" in row),
         epochs=4 + len(kinds) // 2,
         values=VALUES * ("has_values" in row),
         hooks=tuple(kind for kind in ("gradient", "update") if f"{kind}_hook" in row),

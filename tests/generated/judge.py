@@ -144,6 +144,8 @@ def _compare(job: Job, folder: Path) -> None:
 def _has_fixed_order(spec: Spec) -> bool:
     if spec.loader == "stateful":  # ftkit draws its seed and its shuffle in the other order.
         return False
+    if spec.divides:
+        return spec.loader != "shuffle"  # The port seeds its ranks in another way.
     if spec.front in ("fabric", "lightning", "trainer"):
         return spec.divides_stream or not spec.is_dealt
     return spec.loader == "sampler" or (spec.front == "accelerate" and spec.loader == "sequential")

@@ -13,6 +13,8 @@ from itertools import combinations, product
 from tests.generated.features import (
     DIMENSIONS,
     LOADERS,
+    OF_PEERS,
+    ONE_GROUP,
     SIMPLEST,
     Feature,
     Row,
@@ -29,7 +31,12 @@ Pair = tuple[Feature, Feature]
 """Two features of different dimensions, in the order of the dimensions' names."""
 
 FEATURES = [(name, value) for name in sorted(DIMENSIONS) for value in DIMENSIONS[name]]
-PAIRS = [(one, other) for one, other in combinations(FEATURES, 2) if one[0] != other[0]]
+PAIRS = [
+    pair
+    for pair in combinations(FEATURES, 2)
+    if len(names := dict(pair).keys()) == 2 and not (names & ONE_GROUP and names & OF_PEERS)
+]
+_OF_ONE_GROUP = {pair for pair in PAIRS if dict(pair).keys() & ONE_GROUP}
 _LOCAL = [("local", kind) for kind in DIMENSIONS["local"]]
 REFUSALS: dict[Pair, str] = {
     (("drop_last", True), ("loader", "ftkit")): "DataLoader does not support drop_last",
@@ -49,7 +56,9 @@ _CANDIDATES = 6
 
 
 def pairs_of(row: Row) -> set[Pair]:
-    return set(combinations(sorted(row.items()), 2))
+    """Return the pairs that a row tests. One group is no evidence for features that also have to heal."""
+    found = set(combinations(sorted(row.items()), 2))
+    return found & _OF_ONE_GROUP if row.keys() & ONE_GROUP else found
 
 
 def _reasons_against(row: Row, wanted: Pair | None = None) -> list[str]:
@@ -110,6 +119,10 @@ def grown(pair: Pair, wanted: set[Pair], dice: random.Random, dimensions=DIMENSI
     dice.shuffle(starts)
     row = SIMPLEST | next(row for row in starts if not _reasons_against(row))
     free = [name for name in dimensions if name not in dict(pair) | fixed]
+    if pair in _OF_ONE_GROUP:
+        wanted = wanted & _OF_ONE_GROUP
+    else:
+        free = [name for name in free if name not in ONE_GROUP]
     for name in dice.sample(free, len(free)) * 2:
         others = {key: value for key, value in row.items() if key != name}
         values = [None] * (name not in SIMPLEST) + dice.sample(dimensions[name], len(dimensions[name]))

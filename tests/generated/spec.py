@@ -55,6 +55,8 @@ class Spec:
     """A `DistributedSampler`, or "sequential", "shuffle", "generator" (a shuffle with its own seed),
     a "stateful" loader of torchdata, one of `STREAMS`, the loader of "ftkit", or "none" for a loop over steps
     that draws random batches."""
+    divides: bool = False
+    """Whether the script keeps its ranks, and gives each its own share of the sampler, dataset or stream."""
     samples: int = 32
     drop_last: bool = False
     workers: int = 0
@@ -197,6 +199,16 @@ def objections(spec: Spec) -> list[str]:
             spec.loader == "none"
             and (spec.front != "plain" or has_epochs or spec.drop_last or spec.seeding == "rank")
         ),
+        "the template for shares is a plain loop over equal shares of torch's loaders": spec.divides
+        and (
+            spec.front != "plain"
+            or is_local
+            or spec.loader in ("lanes", "ftkit", "none")
+            or spec.samples % (spec.world * BATCH)
+        ),
+        "shares need one group of several ranks": spec.divides and not spec.replicas == 1 < spec.ranks,
+        "one group has no peer that survives or waits": spec.replicas == 1
+        and (kinds - {"error", "total loss", "preemption"} or not spec.has_default_settings),
         "ftkit's loader is for plain loops, and is created once": spec.loader == "ftkit"
         and (spec.front != "plain" or spec.renews_loader),
         "the template does not count the micro-batches of ftkit's loader": spec.loader == "ftkit"

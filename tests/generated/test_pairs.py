@@ -11,6 +11,14 @@ from tests.generated.judge import Verdict, judge
 from tests.generated.spec import Fault, Spec, objection
 
 ROWS = {
+    "a-sampler-that-the-script-divides": Spec(
+        divides=True,
+        replicas=1,
+        ranks=2,
+        scheduler="step",
+        checkpoint_every=3,
+        faults=(Fault("total loss", 7),),
+    ),
     "lanes-with-a-scaler-and-two-optimizers": Spec(
         loader="lanes",
         samples=48,
@@ -58,7 +66,7 @@ def test_the_array_holds_each_pair_that_has_no_reason_against_it():
     assert held == set(pairs.PAIRS) - pairs.inexpressible().keys()
     assert set(pairs.missing({spec: passed(spec) for spec in array})) == pairs.REFUSALS.keys()
     fixed = {field.name for field in fields(Spec) if len({getattr(spec, field.name) for spec in array}) == 1}
-    assert fixed == {"augments", "noisy", "replicas", "device", "pin_memory", "autocast", "fused"}
+    assert fixed == {"augments", "noisy", "device", "pin_memory", "autocast", "fused"}
     for spec in array:
         assert not objection(spec)
         compile(render.port(spec), "port", "exec")
