@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import copy
 import heapq
+import operator
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from itertools import islice
 from types import FunctionType
 from typing import Any
@@ -67,8 +69,16 @@ def _restorer(value: Any) -> Callable[[], object]:
     if type(value) not in (list, deque, dict, set):
         return lambda: None
     items = copy.copy(value)
-    fill = value.update if isinstance(value, dict | set) else value.extend
-    return lambda: (value.clear(), fill(items))
+    return partial(_refill, value, items)
+
+
+def _refill(container: Any, items: Any) -> None:
+    """Give a container these items, unless it still has them. Another thread may be using it then."""
+    now, before = (one.values() if isinstance(one, dict) else one for one in (container, items))
+    if len(now) != len(before) or any(map(operator.is_not, now, before)):
+        container.clear()
+        fill = container.update if isinstance(container, dict | set) else container.extend
+        fill(items)
 
 
 @contextmanager
@@ -88,7 +98,9 @@ def _undone(loader: Any, *, is_seeded: bool) -> Iterator[None]:
             has_items = isinstance(part, Iterable) or hasattr(type(part), "__getitem__")
             if has_items and hasattr(part, "__dict__") and not isinstance(part, torch.nn.Module):
                 for value in (vars(part), *vars(part).values()):
-                    stack.callback(_restorer(value))
+                    # The arrays of an indexed dataset are its samples, which a reading does not shuffle.
+                    if isinstance(part, Iterable) or not isinstance(value, np.ndarray | torch.Tensor):
+                        stack.callback(_restorer(value))
         for part in (*parts_of(loader, in_workers=True), *sharding.samplers_of(loader)):
             attributes = getattr(part, "__dict__", {})
             if isinstance(part, DataLoader):
