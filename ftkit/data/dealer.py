@@ -18,7 +18,8 @@ logger = logging.getLogger(__name__)
 
 OTHER_ORDER = (
     "the replicas divide the loader %r among themselves, but their first batches differ. Unless it draws or "
-    "augments samples at random, some are repeated and others lost; seed its shuffles (docs/data.md)"
+    "augments samples at random, some are repeated and others lost; seed its shuffles. If the script "
+    "chooses a part of the data by rank, that data is divided twice (docs/data.md)"
 )
 _DISPUTED = (
     "%d batches of %r are skipped, because their training step failed %d times in a row: the script "

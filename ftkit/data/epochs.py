@@ -19,6 +19,7 @@ from ftkit.data.dealer import Dealer
 from ftkit.data.division import Division
 from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of, has_order
 from ftkit.data.lanes.source import LanedSource, laned_loader
+from ftkit.data.lanes.starving import StarvingLanes
 from ftkit.data.ledger import Place
 from ftkit.data.order_check import OrderCheck
 from ftkit.data.positions import OwnPositions, parts_of
@@ -77,6 +78,8 @@ class Epochs:
             self._splits = None
             self._is_plain = True
         self._use(loader)
+        if self.lanes and not manager.settings.group_rank:
+            self._runtime.add_feature(StarvingLanes(name, lambda: self.lanes))
         self._first_epoch = 0
         self._framework_epoch: int | None = None
         self._begun: dict[int, dict[str, Any]] = {}
@@ -109,7 +112,9 @@ class Epochs:
     def _use(self, loader: Any) -> None:
         split, planned = None, self._planned_size()
         laned = laned_loader(loader)
-        self.lanes = None if laned is None else LanedSource(laned, self._dealer.exchange, self._replay)
+        self.lanes = (
+            None if laned is None else LanedSource(laned, self._dealer.exchange, self._replay, planned)
+        )
         """The supplier of the batches if the loader reads lanes. `_source` then opens no epoch."""
         if self.lanes and getattr(self._splits, "split_batches", False):
             raise ConfigError("ftkit.Lanes gives each rank whole batches; turn off split_batches")

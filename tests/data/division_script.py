@@ -204,7 +204,7 @@ def main():
     handler.emit = lambda record: lines.append(record.getMessage())
     logging.getLogger("ftkit.data").addHandler(handler)
     logging.getLogger("ftkit.data").setLevel(logging.INFO)
-    for name in SHARES | COMMON | UNKNOWN | OTHERS:
+    for name in sys.argv[3:]:
         stops = [4] if name == "generator" else [6, 14]
         try:
             row = ported(name, folder, stops if name in SHARES else [])

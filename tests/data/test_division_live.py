@@ -16,21 +16,30 @@ def samples(row):
     return [sample for batch, _ in row["steps"] for sample in batch]
 
 
+ALWAYS = ["sampler", *script.UNKNOWN, *script.OTHERS]
+MAIN = ["endless batch sampler", "generator", "uneven", "shuffle"]
+REST = sorted((script.SHARES | script.COMMON).keys() - {*ALWAYS, *MAIN})
+
+
 @pytest.mark.timeout(300)
-def test_one_group_trains_each_sample_once_with_any_loader_through_failures_and_resumes(cluster, etcd_url):
+@pytest.mark.parametrize(
+    "names", [MAIN, pytest.param(REST, marks=pytest.mark.extended)], ids=["main", "rest"]
+)
+def test_one_group_trains_each_sample_once_with_any_loader_through_failures_and_resumes(
+    cluster, etcd_url, names
+):
     job = cluster(etcd_url)
     job.train_with(
         f"import sys; sys.path.insert(0, {str(Path(__file__).parents[2])!r})\n"
         f"from {script.__name__} import main; main()"
     )
-    ranks = job.start_ranks("trainer-0")
+    ranks = job.start_ranks("trainer-0", *ALWAYS, *names)
     job.wait_end(ranks, timeout=280)
     found = {pair[0].get("name"): pair for pair in zip(*(rank.rows() for rank in ranks), strict=True)}
     assert {name for name, rows in found.items() if "error" in rows[0]} == script.UNKNOWN.keys()
     for name in script.UNKNOWN:
         assert all("Pass divided=True" in row["error"] for row in found[name])
-    assert [name for name in script.SHARES for row in found[name] if samples(row) != row["plain"]] == []
-    for name in script.SHARES | script.COMMON:
+    for name in ("sampler", *names):
         first, second = found[name]
         trained = samples(first) + samples(second)
         assert sum(gradient for _, gradient in first["steps"]) == sum(trained) + len(trained), name
@@ -41,6 +50,8 @@ def test_one_group_trains_each_sample_once_with_any_loader_through_failures_and_
             assert words not in first["log"] + second["log"], name
         if name in script.COMMON:
             assert sorted(trained) == sorted([*range(script.SIZE)] * script.EPOCHS), name
+        else:
+            assert (samples(first), samples(second)) == (first["plain"], second["plain"]), name
     assert "already divided its Tensor" in found["ftkit's loader"][0]["refusal"]
     assert "an epoch has 6 steps" in found["sampler"][0]["log"]
     assert (
@@ -61,3 +72,46 @@ def test_several_replicas_refuse_shares_by_name(cluster, etcd_url):
     job.wait(lambda: not any(rank.alive for rank in ranks), "the refusal")
     assert "already divided the loader 'data0' (range, Half)" in ranks[0].stderr() + ranks[1].stderr()
     assert all(rank.process.returncode for rank in ranks)
+
+
+TRAINER = """
+import json, os, sys, torch, transformers
+from ftkit.transformers import FtkitCallback
+
+seen = []
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        seen.extend(x.tolist())
+        return {"loss": super().forward(x.float()[:, None]).mean()}
+
+class Trainer(transformers.Trainer):
+    def get_train_dataloader(self):
+        share = range(int(os.environ["RANK"]), 16, 2)
+        loader = torch.utils.data.DataLoader([{"x": x} for x in range(16)], 2, sampler=share)
+        return self.accelerator.prepare(loader) if "prepares" in sys.argv else loader
+
+options = dict(use_cpu=True, report_to=[], disable_tqdm=True, save_strategy="no", num_train_epochs=1)
+arguments = transformers.TrainingArguments(sys.argv[2], **options)
+trainer = Trainer(Model(1, 1), arguments, callbacks=[FtkitCallback()])
+trainer.remove_callback(transformers.PrinterCallback)
+trainer.train()
+print(json.dumps({"done": True, "seen": seen}))
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("way", ["keeps", "prepares"])
+def test_a_trainer_divides_a_share_again_only_where_it_would_under_ddp_and_says_so(cluster, etcd_url, way):
+    job = cluster(etcd_url)
+    job.loaded = ("transformers.trainer",)
+    job.train_with(TRAINER)
+    ranks = job.start_ranks("trainer-0", way)
+    seen = {sample for row in job.wait_end(ranks, timeout=280) for sample in row["seen"]}
+    assert len(seen) == (16 if way == "keeps" else 8)
+    for words in (
+        "divided twice",
+        "covered 8 samples at most, but the script's own 2 loaders would yield 16",
+    ):
+        assert (words in ranks[0].stderr()) == (way == "prepares")

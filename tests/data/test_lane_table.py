@@ -13,7 +13,7 @@ def owners_of(replicas, ranks=1):
     return [(str(replica), rank) for replica in replicas for rank in range(ranks)]
 
 
-def draw(table, owners, lengths, width=1, late=()):
+def draw(table, owners, lengths, width=1, late=(), planned=0):
     """Deal one batch as the ranks do, and return each owner's (lane, batch). `late` replicas seek once."""
     while True:
         table.assign(owners)
@@ -28,14 +28,15 @@ def draw(table, owners, lengths, width=1, late=()):
             offer = Offer(key, table.following(cursor) >= length)
             reports.append(LaneReport(slot, width=width, offer=offer, is_void=cursor.position >= length))
         late = ()
+        reports = [msgspec.structs.replace(report, num_planned=planned) for report in reports]
         if (offers := table.accept(reports)) is not None:
             return [(table.take(offer), places[offer.key]) for offer in offers]
 
 
-def train(table, owners, lengths, steps, width=1):
+def train(table, owners, lengths, steps, width=1, planned=0):
     found = []
     for _ in range(steps):
-        found += draw(table, owners, lengths, width)
+        found += draw(table, owners, lengths, width, planned=planned)
         table.settle({replica for replica, _ in owners})
     return found
 
@@ -83,6 +84,23 @@ def test_moves_without_faults_replay_at_most_a_twentieth(lengths, interleaves, w
             replayed += at * (last.get(lane) != owner)
             last[lane] = owner
     assert replayed <= sum(lengths) / 20
+
+
+@settings(deadline=None, max_examples=25)
+@given(st.booleans(), st.lists(SOME.filter(bool), min_size=1, max_size=4))
+def test_endless_lanes_of_absent_ranks_get_their_turn_without_interleaving(repeats, memberships):
+    table = LaneTable(5, 1, 1, repeats=repeats)
+    for members in memberships:
+        drawn = train(table, owners_of(sorted(members)), [10**9], 9, planned=5)
+        assert {lane for _, (lane, _) in drawn} == {*range(5)}
+        assert not table.num_waiting()
+
+
+def test_the_table_does_not_begin_to_interleave_beside_an_older_release():
+    table = LaneTable(5, 1, 1)
+    table.assign(owners_of("ab"))
+    table.accept([LaneReport(0, num_planned=5), LaneReport(1)])
+    assert (table.interleaves, table.num_waiting()) == (False, 3)
 
 
 def test_an_idle_rank_takes_a_lane_that_is_cheap_to_move():

@@ -48,6 +48,7 @@ class Lanes(IterableDataset[object]):
         transform: a function from a lane's samples to other samples, such as a generator that packs tokens.
         interleave: whether each rank reads all of its lanes in turn, which endless lanes need. Otherwise each
             worker finishes a lane before it begins another. The default is True only for a function.
+            Lanes that the planned ranks would read at once are also interleaved once a replica is absent.
         repeat: whether the lanes begin again with new seeds, so that the stream never ends.
         seed: the seed of the lanes' order and of their random numbers.
         revision: raise it to resume a checkpoint with a stream that has changed, such as by other files or a
@@ -76,7 +77,8 @@ class Lanes(IterableDataset[object]):
             limit = f" of at most {division.num_shards}, the number of shards" if division.num_shards else ""
             raise ConfigError(f"num_lanes of ftkit.Lanes must be a positive integer{limit}; got {number!r}")
         self.num_lanes = number
-        self.interleave = division.num_shards is None if interleave is None else interleave
+        self.is_function = division.num_shards is None
+        self.interleave = self.is_function if interleave is None else interleave
         self.repeat = repeat or division.repeats
         self._seed = seed
         self.identity = self._identity_of(number)

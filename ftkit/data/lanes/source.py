@@ -91,6 +91,7 @@ class LanedSource:
         loader: the result of `laned_loader`.
         exchange: all-gathers bytes over all ranks of the step. It returns None if the step is lost.
         on_progress: called with the batch that a replay has reached, and the batch that it must reach.
+        num_planned: the number of ranks for which the job is planned.
     """
 
     def __init__(
@@ -98,11 +99,14 @@ class LanedSource:
         loader: Any,
         exchange: Callable[[bytes], list[bytes] | None],
         on_progress: Callable[[int, int], None],
+        num_planned: int = 0,
     ) -> None:
+        self._num_planned = num_planned
         self._loader = loader
         self._lanes: Lanes = _dataset_of(loader)
         self._exchange = exchange
         self._pool = Pool(loader, self._lanes, on_progress)
+        self.is_function = self._lanes.is_function
         self.revision = self._lanes.revision
         self._committed: dict[int, LaneTable] = {}
         """The table of the latest committed step, by the number of its epoch."""
@@ -114,6 +118,11 @@ class LanedSource:
         self._start: dict[int, LaneTable] | None = None
         """The value of `_committed` before the ledger's pending draws, or None if there are none."""
         self._pending_spots: dict[tuple[int, int], Spot] = {}
+
+    @property
+    def table(self) -> LaneTable | None:
+        """The table of the latest committed step, if there is one. Callers must not change it."""
+        return next(iter(self._committed.values()), None)
 
     def deal(self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner] = ()) -> Draw:
         """Make the draw at the ledger's place `start`. All ranks must call this together.
@@ -210,7 +219,9 @@ class LanedSource:
         while True:
             own, offered = self._report(table, me, table.assign(owners), abstains=abstains)
             abstains = False
-            answers = self._exchange(msgspec.msgpack.encode(replace(own, skips=skips)))
+            answers = self._exchange(
+                msgspec.msgpack.encode(replace(own, skips=skips, num_planned=self._num_planned))
+            )
             if answers is None:
                 return [], list(owners), offered
             reports = [msgspec.msgpack.decode(answer, type=LaneReport) for answer in answers]

@@ -97,6 +97,8 @@ class LaneReport(Struct, frozen=True, array_like=True):
     """Whether the process makes no offer although it has a lane."""
     skips: tuple[Spot, ...] = ()
     """The skipped batches of a failed step. A replica that has joined since does not know them."""
+    num_planned: int = 0
+    """The planned number of ranks. Older releases send none, and the table then changes as in theirs."""
 
 
 class LaneTable(Struct):
@@ -246,6 +248,15 @@ class LaneTable(Struct):
         """Return the cursors of a rank."""
         return {key: cursor for key, cursor in self.cursors.items() if cursor.owner == owner}
 
+    def num_waiting(self) -> int:
+        """Return how many lanes get no turn until another lane has ended."""
+        if self.interleaves:
+            return 0
+        keys = [key for owner in self.owners for key in sorted(self.owned_by(owner))[: self.width]]
+        unfinished = {cursor.number for cursor in self.cursors.values()}
+        num_left = self.num_lanes if self.repeats else self.num_lanes - self.num_begun + len(unfinished)
+        return num_left - len({self.cursors[key].number % self.num_lanes for key in keys})
+
     def due(self, ready: Sequence[int]) -> int:
         """Choose among the keys that a rank can read now, which are in the order of `owned_by`."""
         active = ready if self.interleaves else sorted(ready)[: self.width]
@@ -257,6 +268,9 @@ class LaneTable(Struct):
         A running job does not wait for a rank that seeks. A job that starts or resumes waits for all ranks.
         """
         self.width = min(report.width for report in reports)
+        # The planned ranks would read all lanes at once. Fewer take turns, because a lane may be endless.
+        planned = min(report.num_planned for report in reports)
+        self.interleaves |= len(self.owners) * self.width < self.num_lanes <= planned * self.width
         skips = {spot for report in reports for spot in report.skips}
         if skips and not skips.issubset(self.skipped):
             self.skipped = tuple(sorted(skips.union(self.skipped)))
