@@ -73,7 +73,10 @@ class Process:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("FTKIT_")}
         inherited.pop("PYTHONDONTWRITEBYTECODE", None)  # The fork server must have the same variables.
         env = {"OMP_NUM_THREADS": 1, "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": 1} | env
-        if spec.device == "cuda":  # The ranks of plain torch see the GPUs of all replicas.
+        loaded = IMPORTS[spec.front]
+        if spec.device == "cuda":
+            loaded = ("tests.generated.before_cuda", *loaded)
+            # The ranks of plain torch see the GPUs of all replicas.
             size = spec.ranks if "replica" in order else spec.world
             env["CUDA_VISIBLE_DEVICES"] = ",".join(gpus()[order.get("replica", 0) * size :][:size])
         words = [str(Path(__file__).with_name("host.py"))]
@@ -82,7 +85,7 @@ class Process:
         with _starting, log.open("ab") as output:
             self.child = warm.Child(
                 [sys.executable, *words],
-                loaded=IMPORTS[spec.front],
+                loaded=loaded,
                 env=inherited | env,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
@@ -151,6 +154,8 @@ class Torchrun(_Processes):
         size = self.spec.world
         env = {"WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size, "GROUP_RANK": 0, "TORCHELASTIC_RUN_ID": "oracle"}
         env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port()}
+        if self.spec.front in ("fabric", "lightning"):  # They build DDP on a stream for which nothing waits.
+            env["EMULATED_NCCL_ALLOW"] = "race"
         for rank in range(size):
             order = {"name": f"rank{rank}", "script": "train.py", "seed": seed, "rates": rates}
             order |= {"rank": rank % self.spec.ranks, "factors": factors and factors[rank]}
