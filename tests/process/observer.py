@@ -86,6 +86,9 @@ def main(front_end):
         from ftkit.lightning.fabric import FtkitStrategy
     if front_end == "accelerate":
         from ftkit.accelerate import Accelerator
+    if front_end == "libraries":
+        import datasets
+        from transformers import Trainer  # noqa: F401
     if front_end == "own handler":
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))
     resource.setrlimit(resource.RLIMIT_NOFILE, (1000, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
@@ -103,6 +106,14 @@ def main(front_end):
         manager = ftkit.Manager(log_format="json" if front_end == "json" else "text")
         ftkit.replicate(manager, model)
         model, optimizer = ftkit.prepare(manager, model, optimizer)
+    if front_end == "libraries":
+        import ftkit.transformers
+        from ftkit.data.lanes.libraries import in_order
+        from ftkit.groups import torch_nccl
+
+        torch_nccl.prepare(60)
+        with in_order():
+            next(iter(datasets.Dataset.from_dict({"x": [1]}).to_iterable_dataset()))
     for batch in loader:
         optimizer.zero_grad()
         (fabric.backward if front_end == "fabric" else torch.Tensor.backward)(model(batch).sum())

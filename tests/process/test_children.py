@@ -3,6 +3,7 @@
 import json
 import multiprocessing
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -95,6 +96,7 @@ def run(fork_server, etcd_url, job, tmp_path):
                 "json": ["sys.stderr", "threading.excepthook", "logging.lastResort"],
                 "fabric": ["lightning.fabric.Fabric.rank_zero_first.__qualname__"],
                 "accelerate": [],
+                "libraries": ["transformers.TrainingArguments.__post_init__", "$TORCH_NCCL_"],
             }.items()
         ),
     ],
@@ -105,12 +107,15 @@ def test_only_the_documented_changes_reach_a_child_or_outlast_the_manager(run, f
 
     def changed(moment, who):
         before, now = seen["before"][who], seen[moment][who]
-        return {name for name in before | now if before.get(name) != now.get(name)}
+        names = (name for name in before | now if before.get(name) != now.get(name))
+        return {re.sub(r"(?<=TORCH_NCCL_).*", "", name) for name in names}
 
     assert changed("during", "own") >= {"handlers", "SigCgt", "multiprocessing.process.BaseProcess.start"}
     for moment, who in [("during", "fork"), ("after", "fork"), ("after", "own")]:
         assert changed(moment, who) == {"files", "sys.excepthook", *lasting}, (moment, who)
-    assert changed("during", "spawn") == changed("after", "spawn") == {"files"}
+    assert (
+        changed("during", "spawn") == changed("after", "spawn") == {"files"} | {"$TORCH_NCCL_"} & {*lasting}
+    )
 
 
 FORKING = """
