@@ -56,7 +56,7 @@ SYSTEMS = (
 _LEAST = {
     "groups": 2,
     **dict.fromkeys(("trials", "pairs", "reps", "layers", "nproc_per_group"), 1),
-    **dict.fromkeys(("storage_mib_s", "random_faults"), 0),
+    **dict.fromkeys(("storage_mib_s", "random_faults", "transfer_ms"), 0),
     **dict.fromkeys(("rounds", "state_mib", "frozen_mib", "trained_mib", "period_ms", "compile_s"), 0),
 }
 """The lowest valid value of each numeric flag."""
@@ -80,20 +80,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         return_after=(1.0, "seconds until a killed group may be restarted"),
         undisturbed=(10.0, "seconds for which each system's rate without faults is measured"),
         state_mib=(0, "MiB of trained state to add to the small model"),
+        transfer_ms=(0, "with --trace, the ms that a slow link adds to each transfer of the state"),
         seed=(0, "seed for the kill times and the victims"),
     )
     goodput.add_argument(
         "--period-ms",
         type=float,
         metavar="N",
-        help="time in ms to which each step is padded (default 100, 250 with --trace, and more with "
-        "--state-mib)",
+        help="time in ms to which each step is padded (default 100, and more with --state-mib); with "
+        "--trace, the time for which it sleeps (default 1000)",
     )
     goodput.add_argument(
         "--failure",
-        choices=("process", "host", "both"),
+        choices=("process", "host", "both", "silence"),
         default="process",
-        help="kill the training process, all processes of its host, or each in turn (default process)",
+        help="kill the training process, all processes of its host, or each in turn (default process); "
+        "--trace kills hosts, or with `silence` suspends them, so that their sockets stay open",
     )
     goodput.add_argument(
         "--systems",
@@ -106,8 +108,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--trace",
         type=Path,
         metavar="FILE.csv",
-        help="replay these lines of `milliseconds,add|remove,node` with four replicas, instead of single "
-        "kills; github.com/uclasystem/bamboo has traces of AWS in its folder `traces`",
+        help="replay these lines of `milliseconds,add|remove,node` instead of single kills, with all nodes "
+        "unless --groups is given; github.com/uclasystem/bamboo has traces of AWS in its folder `traces`",
     )
     goodput.add_argument("--trials", type=int, metavar="N", help="runs of the trace (default 3)")
     goodput.add_argument("--plot", type=Path, metavar="FILE.svg", help="also draw the lost time as a chart")

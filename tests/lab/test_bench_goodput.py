@@ -183,12 +183,17 @@ def test_flags_that_do_not_fit_the_number_of_groups_are_refused(refusal):
 @pytest.mark.parametrize(
     "words",
     [
-        *("--groups 3", "--kills 2", "--kill-every 30", "--return-after 1", "--failure process"),
+        *("--failure both", "--kills 2", "--kill-every 30", "--return-after 1", "--failure process"),
         *("--storage-mib-s 0", "--random-faults 0", "--kills 5"),
     ],
 )
 def test_a_trace_refuses_the_flags_of_kills_even_with_their_defaults(refusal, words):
     assert f"{words.split()[0]} has no meaning with --trace" in refusal(f"--trace missing.csv {words}")
+
+
+@pytest.mark.parametrize("words", ["--failure silence", "--transfer-ms 1000"])
+def test_single_kills_refuse_the_flags_of_a_trace(refusal, words):
+    assert "need --trace" in refusal(words)
 
 
 def test_a_trace_accepts_flags_that_say_what_it_does(refusal):

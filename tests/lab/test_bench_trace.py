@@ -1,4 +1,4 @@
-"""`ftkit bench goodput --trace` reads a trace, scales it, and accounts for the machine time."""
+"""`ftkit bench goodput --trace` reads a trace, replays it, and accounts for the machine time."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from xml.etree import ElementTree
 import pytest
 
 from ftkit.errors import ConfigError
-from ftkit.lab.bench.comparison import floor, ranking, replay, systems, trace
+from ftkit.lab.bench.comparison import losses, ranking, trace, trace_systems
 from ftkit.lab.bench.comparison.accounting import Commit
+from ftkit.lab.bench.comparison.losses import Life, Recording, Span
 from ftkit.lab.bench.comparison.plot import Curve, median_curves, trace_as_svg
-from ftkit.lab.bench.comparison.schedule import Schedule
-from ftkit.lab.bench.comparison.trace import EVERY_SLOT, Period
+from ftkit.lab.bench.comparison.trace import Node, Period
 from ftkit.lab.bench.workloads.padded import order
 
 FOUR = "".join(f"0,add,{name}\n" for name in "abcd")
@@ -25,9 +25,9 @@ FOUR = "".join(f"0,add,{name}\n" for name in "abcd")
 
 @pytest.fixture
 def read(tmp_path):
-    def run(text: str | bytes) -> list[Period]:
+    def run(text: str | bytes, groups: int | None = None) -> list[Period]:
         (tmp_path / "trace.csv").write_bytes(text.encode() if isinstance(text, str) else text)
-        return trace.read(tmp_path / "trace.csv")
+        return trace.read(tmp_path / "trace.csv", groups)
 
     return run
 
@@ -37,14 +37,15 @@ def read(tmp_path):
     [
         ("5,remove", "expected milliseconds"),
         ("time,event,node", "expected milliseconds"),
-        ("5;add;e", "expected milliseconds"),
+        ("60.000;add;e", "the dot may separate"),
+        ("1,5;add;e", "expected milliseconds"),
         ("5,drop,a", "expected milliseconds"),
         ("5,add,e,f", "expected milliseconds"),
         ("-1,add,e", "the time must be"),
         ("nan,add,e", "the time must be"),
         ("5,add,a", "the node is already there"),
         ("5,remove,e", "the trace has no such node"),
-        ("5,add,", "the trace has no such node"),
+        ("5,add,", "expected milliseconds"),
     ],
 )
 def test_an_error_names_the_line(read, line, problem):
@@ -54,9 +55,10 @@ def test_an_error_names_the_line(read, line, problem):
 
 def test_a_file_that_is_no_trace_is_refused(read, tmp_path):
     for content, problem in (
-        (b"", "never has 4 nodes"),
-        (b"\x89PNG\0\xff", "line 1"),
-        (FOUR[8:], "never has"),
+        (b"", "has no line such as"),
+        (b"\x89PNG\0\xff", "has no line such as|line 1"),
+        (FOUR[:8], "never has 2 nodes"),
+        *((f"{mistyped}\n{FOUR}", "line 1") for mistyped in ("0,ad,x", "O,add,x", "0 add x")),
     ):
         with pytest.raises(ConfigError, match=problem):
             read(content)
@@ -64,64 +66,121 @@ def test_a_file_that_is_no_trace_is_refused(read, tmp_path):
         trace.read(tmp_path / "missing.csv")
 
 
-def test_a_spreadsheet_may_save_the_trace(read):
+@pytest.mark.parametrize("title", ["", "Spot machines, 2022\n\ntime,event,node\n"])
+@pytest.mark.parametrize("end", ["\n", ",\r\n"])
+@pytest.mark.parametrize(("mark", "encoding"), [(",", "utf-8-sig"), (";", "cp1252"), ("\t", "utf-16")])
+def test_a_spreadsheet_may_save_the_trace(read, title, end, mark, encoding):
     plain = f"{FOUR}60000,remove,b\n"
-    assert read("\ufeff" + plain.replace("\n", "\r\n").replace(",b", ", b").replace(",c", ',"c"')) == read(
-        plain
-    )
+    saved = (title + plain).replace("\n", end).replace(",b", ", b").replace(",c", ',"c,1"')
+    assert read(saved.replace(",", mark).encode(encoding)) == read(plain)
 
 
-@pytest.mark.parametrize("seed", range(30))
-def test_a_generated_trace_keeps_its_time_and_gets_both_faults_with_and_without_notices(read, seed):
+@pytest.mark.parametrize("seed", range(10))
+def test_the_periods_keep_all_nodes_and_all_machine_time_of_a_generated_trace(read, seed):
     dice, most = random.Random(seed), random.Random(seed).randint(4, 40)
-    live, now = [f"n{number}" for number in range(most)], 0
+    live, now, ages_s = {f"n{number}": 0 for number in range(most)}, 1, {}
     lines = [f"0,add,{name}" for name in live]
-    for number in range(200):
-        now += 60000 * (not number or dice.random() < 0.5)
+    for number in range(100):
+        now += dice.choice((0, 3, 60)) if number < 99 else 60
         if len(live) == most or (live and dice.random() < 0.5):
-            lines.append(f"{now},remove,{live.pop(dice.randrange(len(live)))}")
+            name = dice.choice([*live])
+            ages_s[name] = now - live.pop(name)
+            lines.append(f"{now}000,remove,{name}")
         else:
-            live.append(f"m{number}")
-            lines.append(f"{now},add,{live[-1]}")
+            live[f"m{number}"] = now
+            lines.append(f"{now}000,add,m{number}")
+    ages_s |= {name: now + trace.LAST_S - added for name, added in live.items()}
     periods = read("\n".join(lines))
-    assert 0 <= sum(period.seconds for period in periods) - now / 1e3 - 2 * trace.OUTAGE_S <= trace.OUTAGE_S
-    assert periods[0].slots == EVERY_SLOT
+    assert len(periods[0].nodes) == most
+    assert trace.available_s(periods) == sum(ages_s.values())
+    assert trace.floor_s(periods) == sum(min(s, trace.START_S) for name, s in ages_s.items() if "m" in name)
     for before, period in pairwise(periods):
-        assert before.slots - period.slots <= period.lost <= before.slots
-    assert sum(floor.arrivals(periods)) == sum(len(p.lost) for p in periods) + len(periods[-1].slots) - 4
-    assert trace.available_s(trace.with_notices(periods)) == trace.available_s(periods)
-    periods += trace.with_notices(periods)
-    assert {(len(p.lost), p.has_notice) for p in periods} >= {(2, True), (2, False), (4, True), (4, False)}
+        assert period.lost == before.nodes - period.nodes
+        assert len({node.slot for node in period.nodes}) == len(period.nodes)
+    assert {node.slot for period in read("\n".join(lines), 4) for node in period.nodes} == {0, 1, 2, 3}
 
 
-def steps(since: int, first: int, number: int, nodes: int) -> list[Commit]:
-    return [Commit(monotonic=since + n, step=first + n, batches=nodes) for n in range(1, number + 1)]
+PERIODS = [Period(seconds=500, nodes=frozenset(Node(number=n, slot=n, added_s=0) for n in range(4)))] * 2
 
 
-def test_only_available_machines_lose_time_and_a_rollback_counts():
-    """Two of four nodes go at 10 s. The others stand still for 3 s, and repeat two steps."""
-    periods = [Period(seconds=500, slots=EVERY_SLOT), Period(seconds=1000, slots=frozenset({0, 1}))]
-    row, each = replay.evaluate(steps(-1, 0, 11, 4) + steps(13, 9, 7, 2), periods, [0, 10, 20], 5)
-    assert (row["step_ms"], row["lost_s"], row["share_percent"]) == (1000, 2 * 4 + 3 * 2, 99.65)
-    assert replay.curve(each, 3)[-1] == pytest.approx(14)
-    chart = trace_as_svg([Curve(system="ftkit", label="ftkit", lost_s=replay.curve(each, 9))], periods)
-    assert "trains 99.65% of the machine time" in [item.text for item in ElementTree.fromstring(chart)]
+def steps(since, first, number, nodes, step_s=1.0):
+    """Return the steps of the nodes from 0 to `nodes`, the first of which begins at `since`."""
+    return [
+        Commit(
+            monotonic=since + (n + 1) * step_s, step=first + n, batches=nodes, nodes=frozenset(range(nodes))
+        )
+        for n in range(number)
+    ]
 
 
-def test_the_rate_without_faults_survives_a_rollback_to_the_start():
-    periods = [Period(seconds=500, slots=EVERY_SLOT)] * 2
-    row, _ = replay.evaluate(steps(-1, 0, 11, 4) + steps(13, 1, 7, 4), periods, [0, 10, 20], 5)
-    assert (row["step_ms"], row["lost_s"]) == (1000, 13 * 4)
+def evaluate(commits, last, spans=(), end=None):
+    """Evaluate a change at 10 s. Three nodes always exist, and the fourth has the life `last`."""
+    recording = Recording(
+        edges=[0, 10, end or commits[-1].monotonic],
+        lives={**{node: Life(began_at=-9) for node in range(3)}, 3: last},
+        commits=commits,
+        spans=[Span(kind=kind, node=n, began_at=a, ended_at=b) for kind, nodes, a, b in spans for n in nodes],
+        notice_s=17,
+    )
+    return losses.evaluate(recording, PERIODS)
 
 
-@pytest.mark.parametrize(("leaves_at", "lost_s"), [(20, 0), (19, 1), (16, 120)])
-def test_a_node_is_available_until_it_is_gone(leaves_at, lost_s):
-    """Node 0 gets its notice at 16 s, and is gone at 20 s."""
-    after = Period(seconds=120, slots=EVERY_SLOT - {0}, lost=frozenset({0}), has_notice=True)
-    others = [Commit(monotonic=at, step=at + 1, batches=3, replica=1) for at in range(leaves_at + 1, 31)]
-    commits = steps(-1, 0, leaves_at + 1, 4) + others
-    row, _ = replay.evaluate(commits, [Period(seconds=500, slots=EVERY_SLOT), after], [0, 20, 30], 5)
-    assert row["lost_s"] == lost_s
+def causes(*arguments, **options):
+    row, each = evaluate(*arguments, **options)
+    found = {cause: row[f"{cause}_s"] for cause in losses.CAUSES if row[f"{cause}_s"]}
+    assert row["lost_s"] == pytest.approx(sum(found.values())) == losses.curve(each, 3)[-1]
+    return found
+
+
+def test_a_step_that_is_shorter_with_fewer_nodes_is_no_gain():
+    commits = steps(-2, 0, 6, 4, step_s=2.0) + steps(11, 6, 9, 3)
+    assert causes(commits, Life(began_at=-9, ended_at=10)) == {"regrouping": 3 * 1}
+
+
+def test_a_death_costs_the_wait_for_the_last_survivor_and_the_repeated_step():
+    """The survivors still compute for half a second after the death, which is no wait."""
+    spans = [("computing", range(3), 10, 11), ("computing", range(3), 15, 16)]
+    spans += [("failure", [0], 11, 11), ("failure", [1, 2], 14, 14), ("failure", [0], 14.5, 14.5)]
+    found = causes(steps(-1, 0, 11, 4) + steps(15, 11, 5, 3), Life(began_at=-9, ended_at=10.5), spans)
+    assert found == {"detection": 3 * 3, "regrouping": 3 * 1, "repeated_work": 3 * 1 + 0.5}
+
+
+def test_a_join_costs_the_joiners_time_and_everyones_wait_for_the_transfer():
+    spans = [("setup", [3], 10, 10.5), ("transfer", [3], 13, 15), ("computing", range(4), 15.25, 16.25)]
+    found = causes(steps(-1, 0, 14, 3) + steps(15.25, 14, 5, 4), Life(began_at=10), spans)
+    assert found == {"setup": 0.5, "joiners_wait": 2.5, "transfer": 4 * 2, "regrouping": 4 * 0.25}
+
+
+def test_a_transfer_during_the_members_computation_costs_only_the_joiner():
+    spans = [("transfer", [3], 10, 11), ("computing", range(3), 10, 11)]
+    assert causes(steps(-1, 0, 12, 3) + steps(11, 12, 5, 4), Life(began_at=10), spans) == {"transfer": 1}
+
+
+def test_a_rollback_counts_for_the_nodes_that_have_trained_its_steps():
+    commits = steps(-1, 0, 11, 4) + steps(13, 9, 7, 3)
+    spans = [("computing", range(4), at, at + 1) for at in (8, 9, 13)]
+    gone = Life(began_at=-9, ended_at=10)
+    assert causes(commits, gone, spans) == {"repeated_work": 4 * 2, "regrouping": 3 * 3}
+    lost_s = losses.curve(evaluate(commits, gone)[1], 9)
+    chart = trace_as_svg([Curve(system="ftkit", label="ftkit", lost_s=lost_s)], PERIODS * 2)
+    assert "trains 99.79% of the machine time" in [item.text for item in ElementTree.fromstring(chart)]
+
+
+@pytest.mark.parametrize(
+    ("later", "lost_s"),
+    [(steps(13, 0, 7, 4), 13 * 4), (steps(13, 11, 7, 4), 3 * 4), ([], 10 * 4)],
+    ids=["a rollback to the start", "a stall without a fault", "a job that never recovers"],
+)
+def test_no_standstill_passes_as_quiet_time(later, lost_s):
+    row, _ = evaluate(steps(-1, 0, 11, 4) + later, Life(began_at=-9), end=20)
+    assert (row["step_ms"], row["lost_s"]) == (1000, lost_s)
+
+
+@pytest.mark.parametrize(("leaves_at", "lost_s"), [(19, 17 - 9), (11, 120 - 1)])
+def test_a_node_is_available_until_its_notice_ends(leaves_at, lost_s):
+    commits = steps(-1, 0, leaves_at + 1, 4) + steps(leaves_at, leaves_at + 1, 5, 3)
+    life = Life(began_at=-9, noticed_at=10, ended_at=leaves_at + 0.5, notice_s=120)
+    assert causes(commits, life) == {"notices": lost_s}
 
 
 def runs(*wrong):
@@ -143,25 +202,24 @@ def test_a_median_hides_no_bad_run():
     assert ranking.combine([*runs(0, 0, 0), {"error": "timed out"}]) == {"error": "timed out"}
 
 
-def test_the_default_row_names_only_the_job():
-    schedule = Schedule(groups=4, every_s=0, return_after_s=0, kills=(), is_trace=True)
-    workload = {"period_ms": 250, "state_mib": 0, "journal": Path("journal")}
-    words = systems.describe("ftkit-default", schedule, 1, workload).replica(0, workload)
-    flags = {word.partition("=")[0] for word in words[words.index("launch") + 1 : words.index("--")]}
-    assert flags == {"--groups", "--first-index", "--expected-replicas", "--checkpoint-dir", "--etcd"}
+def test_the_default_row_names_only_the_job_and_the_best_one_overstates_no_notice():
+    flags = {"period_ms": 250, "state_mib": 0, "journal": Path("journal"), "node": 0}
+    default, best = (trace_systems.describe(name, PERIODS, 1, flags) for name in ("ftkit-default", "ftkit"))
+    options = [json.loads(system.node(flags)[-1])["manager_options"] for system in (default, best)]
+    assert options[0].keys() == {"etcd", "replica_id", "expected_replicas", "same_host"}
+    assert options[1]["sigterm_notice"] == best.notice_s
 
 
-def test_a_skipped_or_repeated_sample_counts_but_an_unfinished_epoch_does_not():
-    samples = [*islice(order(10, 0), 25)]
-    assert samples[13:] == [*islice(order(10, 13), 12)]
-    assert replay.miscounted(samples, 10) == 0
-    assert replay.miscounted([*samples, samples[-1]], 10) == 1
-    assert replay.miscounted([sample for sample in samples[:10] if sample != 3] + samples[:1], 10) == 1
+def test_the_peers_order_continues_at_any_position():
+    assert [*islice(order(10, 0), 25)][13:] == [*islice(order(10, 13), 12)]
 
 
-def test_too_few_logged_samples_do_not_pass_as_correct():
-    assert [replay.miscounted(samples, 10) for samples in ([], [0, 2], [2, 2])] == [None, None, 1]
-    row, _ = replay.evaluate(steps(-1, 0, 21, 4), [Period(seconds=500, slots=EVERY_SLOT)], [0, 20], 5)
+def test_a_skipped_sample_and_a_repeated_one_do_not_cancel_out():
+    assert [losses.miscounted(one) for one in ([1, 0, 2], [1, 2], [0, 1, 1], [0, 2, 2])] == [0, 1, 1, 2]
+
+
+def test_a_replay_without_logged_samples_does_not_pass_as_correct():
+    row, _ = evaluate(steps(-1, 0, 21, 4), Life(began_at=-9))
     assert (row["samples"], row["samples_lost_or_repeated"]) == (0, "could not count")
 
 
@@ -183,12 +241,14 @@ def test_the_worse_peer_never_stands_in_for_the_better_one(result):
 @pytest.mark.extended
 @pytest.mark.timeout(900)
 def test_ftkit_trains_each_sample_once_through_bursts_and_total_losses(tmp_path):
-    (tmp_path / "trace.csv").write_text(f"{FOUR}3600000,remove,b\n")
+    changes = [(1, "remove", "ab"), (2, "add", "ef"), (3, "remove", "cdef"), (4, "add", "gh")]
+    lines = (f"{600_000 * at},{action},{name}\n" for at, action, names in changes for name in names)
+    (tmp_path / "trace.csv").write_text(FOUR + "".join(lines))
     words = ["bench", "goodput", "--systems=ftkit", "--period-ms=150", "--json", "--trace", "trace.csv"]
-    words += ["--trials=1", "--undisturbed=20"]  # Each replay must cover an epoch.
+    words += ["--trials=1", "--undisturbed=2"]
     found = json.loads(
         subprocess.check_output([sys.executable, "-m", "ftkit.cli.main", *words], cwd=tmp_path)
     )
     (row,) = found["rows"]
-    assert (found["changes"], row["samples_lost_or_repeated"]) == (5, 0)
+    assert (found["changes"], row["samples_lost_or_repeated"]) == (4, 0)
     assert row["samples"] > 0 < min(row["lost_s"], row["lost_with_notices_s"], *found["floor_spread_s"])

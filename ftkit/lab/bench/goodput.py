@@ -19,15 +19,23 @@ import sys
 from argparse import Namespace
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
-from functools import partial
 from typing import NamedTuple
 
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.etcd.ports import free_port
-from ftkit.lab.bench.comparison import floor, group_systems, one_group, ranking, replay, systems, trace
+from ftkit.lab.bench.comparison import (
+    group_systems,
+    losses,
+    one_group,
+    ranking,
+    systems,
+    trace,
+    trace_systems,
+)
 from ftkit.lab.bench.comparison.accounting import Timeline, back_after_s, useful
 from ftkit.lab.bench.comparison.job import Job, Run, started
 from ftkit.lab.bench.comparison.plot import Curve, as_svg, median_curves, trace_as_svg
+from ftkit.lab.bench.comparison.replay import Replay
 from ftkit.lab.bench.comparison.schedule import Schedule, draw
 from ftkit.lab.bench.figures import Progress, Row, chosen, median, spread
 from ftkit.lab.job import find_script
@@ -43,11 +51,9 @@ INSTALL = (
     "pip install torchft-nightly opentelemetry-sdk==1.39.1 opentelemetry-exporter-otlp-proto-http==1.39.1"
 )
 _TOO_SLOW = (
-    "the steps of {} took over 1% longer than {:g} ms without faults, so the results depend on the CPU load; "
-    "use an idle machine or raise --period-ms"
+    "the steps of {} took over {}% longer than {:g} ms without faults, so the results depend on the CPU "
+    "load; use an idle machine or raise --period-ms"
 )
-_AS_IN_TRACE = {"groups": trace.REPLICAS, "failure": "host"}
-"""The values that a trace accepts for the flags that it replaces, because it does just that."""
 
 Result = tuple[systems.System, Row, list[Row], list[float]]
 """A system, its overall results, its results per fault, and the curve of the time that it has lost."""
@@ -64,15 +70,12 @@ class Comparison(NamedTuple):
 
 def measure(args: Namespace, progress: Progress) -> Row:
     """Run ftkit, torchft and torchrun under the same kills, and return one row of results for each."""
-    for flag, default in args.kill_defaults.items():
-        if getattr(args, flag) is None:
-            setattr(args, flag, default)
-        elif args.trace and getattr(args, flag) != _AS_IN_TRACE.get(flag):
-            raise ConfigError(
-                f"--{flag.replace('_', '-')} has no meaning with --trace, which sets the faults"
-            )
+    given = {flag: getattr(args, flag) for flag in args.kill_defaults if getattr(args, flag) is not None}
+    vars(args).update(args.kill_defaults | given)
     if args.trace:
-        return _measure_trace(args, progress)
+        return _measure_trace(args, given, progress)
+    if args.failure == "silence" or args.transfer_ms:
+        raise ConfigError("--failure silence and --transfer-ms need --trace")
     if args.trials is not None:
         raise ConfigError("--trials needs --trace; use --kills to measure more faults")
     args.systems = args.systems or (group_systems.NAMES if args.groups == 1 else systems.NAMES)
@@ -117,63 +120,90 @@ def measure(args: Namespace, progress: Progress) -> Row:
     }
 
 
-def _measure_trace(args: Namespace, progress: Progress) -> Row:
-    """Replay a trace against each system. The systems take turns, because a machine's speed drifts."""
+def _measure_trace(args: Namespace, given: Row, progress: Progress) -> Row:
+    """Replay a trace against each system. The systems take turns, because a machine's speed drifts.
+
+    `given` has those flags of the kills that the user has given.
+    """
+    for flag, value in given.items():
+        if flag != "groups" and value not in ("host", "silence"):
+            hint = "; only `host` and `silence` apply" if flag == "failure" else ""
+            raise ConfigError(
+                f"--{flag.replace('_', '-')} has no meaning with --trace, which sets the faults{hint}"
+            )
+    if args.groups == 1:
+        raise ConfigError("--groups 1: must be at least 2 with --trace")
     args.systems = args.systems or [name for name in systems.NAMES if not name.endswith("-cold")]
     _check(args)
-    periods = trace.read(args.trace)
-    period_ms = 250.0 + PERIOD_MS_PER_MIB * 2 * args.state_mib if args.period_ms is None else args.period_ms
-    workload = {"model": MODEL, "batch_size": BATCH_SIZE, "period_ms": period_ms, "state_mib": args.state_mib}
-    flags = {
-        **workload,
-        "samples": replay.SAMPLES,
-        "workload": "padded:Padded",
-        "scripts": find_script().parent,
+    periods, failure = trace.read(args.trace, given.get("groups")), given.get("failure", "host")
+    nodes = {node for period in periods for node in period.nodes}
+    if args.period_ms is None:
+        args.period_ms = 1000.0
+    workload = {"batch_size": 1, **chosen(args, "period_ms", "transfer_ms", "state_mib")}
+    workload["groups"] = max(node.slot for node in nodes) + 1
+    flags = workload | {
+        "workload": "counted:Counted",
+        "num_nodes": max(node.number for node in nodes) + 1,
+        "loader_options": {"shuffle": False},
     }
-    schedule = Schedule(groups=trace.REPLICAS, every_s=0.0, return_after_s=0.0, kills=(), is_trace=True)
+    # A node with a notice never falls silent, and a notice changes no transfer.
+    has_notices = failure == "host" and not args.transfer_ms
 
-    def run_once(name: str, periods: Sequence[trace.Period], progress: Progress) -> Result:
-        system = systems.describe(name, schedule, port := free_port(), flags)
-        with started(system, port, trace.REPLICAS, flags, partial(replay.TraceJob, workload=flags)) as job:
-            edges = job.replay(periods, args.undisturbed, args.seed + len(floors), progress)
-            row, changes = replay.evaluate(job.commits(), periods, edges, args.undisturbed)
-        return system, row, changes, replay.curve(changes, PLOT_POINTS)
+    def run_once(name: str, failure: str, progress: Progress) -> Result:
+        system = trace_systems.describe(name, periods, port := free_port(), flags)
+        with started(system, port, 1, flags, Job) as job:
+            replay = Replay(job, system, flags, failure)
+            recording = replay.run(periods, args.undisturbed, args.seed + len(trials), progress)
+        row, changes = losses.evaluate(recording, periods)
+        return system, row, changes, losses.curve(changes, PLOT_POINTS)
 
     def run_system(name: str, progress: Progress) -> Result:
-        system, row, changes, lost_s = run_once(name, periods, progress)
+        system, row, changes, lost_s = run_once(name, failure, progress)
         noticed = row
-        if system.takes_notices:
+        if has_notices and name.startswith("ftkit"):  # The peers do best to train until they are gone.
             progress("again, with notices")
-            _, noticed, more, _ = run_once(name, trace.with_notices(periods), progress)
-            changes += [change | {"with_notices": True} for change in more]
-        row |= {"lost_with_notices_s": noticed["lost_s"], **ranking.most_wrong([row, noticed])}
+            _, noticed, more, _ = run_once(name, "notice", progress)
+            changes += [change | {"with_notices": True, "notice": change["removed"] > 0} for change in more]
+        if has_notices:
+            row |= {"lost_with_notices_s": noticed["lost_s"], **ranking.most_wrong([row, noticed])}
         return system, row, changes, lost_s
 
-    floors: list[float] = []
-    trials = []
+    trials: list[Comparison] = []
     for number in range(1, (args.trials or TRIALS) + 1):
         progress(f"run {number} of {args.trials or TRIALS}")
         trials.append(_compare(args.systems, run_system, "of machine time", progress))
-        floors.append(round(floor.floor_s(periods, flags), 1))
-    notes = trials[0].notes
+    notes, floor_s = trials[0].notes, trace.floor_s(periods)
     rows = [ranking.combine(runs) for runs in zip(*(trial.rows for trial in trials), strict=True)]
     curves = median_curves([curve for trial in trials for curve in trial.curves])
-    if slow := [row["system"] for row in rows if row.get("step_ms", 0) > 1.01 * period_ms]:
-        notes["warning"] = _TOO_SLOW.format(", ".join(slow), period_ms)
+    if slow := [row["system"] for row in rows if row.get("step_ms", 0) > 1.5 * args.period_ms]:
+        notes["warning"] = _TOO_SLOW.format(", ".join(slow), 50, args.period_ms)
     if args.plot and curves:
         args.plot.write_text(trace_as_svg(curves, periods))
+    causes = [
+        {"system": row["system"], **{f"{cause}_s": row.pop(f"{cause}_s") for cause in losses.CAUSES}}
+        for row in rows
+        if "error" not in row
+    ]
     return {
         "trace": args.trace.name,
-        "changes": len(periods) - 1,
+        "failure": failure,
+        "changes": sum(before.nodes != period.nodes for before, period in itertools.pairwise(periods)),
         "machine_hours": round(trace.available_s(periods) / 3600, 2),
+        "start_s": trace.START_S,
+        "model": {"weights_per_node": 2},
         **workload,
         **notes,
         "rows": rows,
-        "floor_spread_s": spread(floors),
+        "causes": causes,
+        "floor_spread_s": spread([floor_s]),
         "ftkit_loss_over_best_peer": ranking.over_best_peer(rows),
-        "ratio_above_floor": ranking.over_best_peer(rows, "lost_s", median(floors)),
-        "ratio_above_floor_with_notices": ranking.over_best_peer(rows, "lost_with_notices_s", median(floors)),
-        "each": [change | {"run": run} for run, trial in enumerate(trials, 1) for change in trial.each],
+        "ratio_above_floor": ranking.over_best_peer(rows, "lost_s", floor_s),
+        "ratio_above_floor_with_notices": ranking.over_best_peer(rows, "lost_with_notices_s", floor_s),
+        "each": [
+            {"notice": False, **change, "run": run}
+            for run, trial in enumerate(trials, 1)
+            for change in trial.each
+        ],
     }
 
 
@@ -250,7 +280,7 @@ def evaluate(run: Run, schedule: Schedule) -> tuple[Row, list[Row], list[float]]
         mean_s = round(statistics.fmean(kill["lost_s"] for kill in together), 3)
         for kill in together:
             kill["lost_s"] = mean_s
-    backs, losses = ([kill[key] for kill in kills] for key in ("back_after_s", "lost_s"))
+    backs, lost = ([kill[key] for kill in kills] for key in ("back_after_s", "lost_s"))
     loss = min(1.0, curve[-1] / schedule.seconds)
     row = {
         "undisturbed_samples_per_s": round(BATCH_SIZE * undisturbed, 2),
@@ -260,8 +290,8 @@ def evaluate(run: Run, schedule: Schedule) -> tuple[Row, list[Row], list[float]]
         "absent_percent": _percent(
             timeline.missing_batches(edges[0], edges[-1]) / undisturbed / schedule.seconds
         ),
-        "lost_s": round(statistics.fmean(losses), 3),
-        "lost_spread_s": spread(losses),
+        "lost_s": round(statistics.fmean(lost), 3),
+        "lost_spread_s": spread(lost),
         "pause_s": median([kill["pause_s"] for kill in kills]),
         "back_after_s": None if None in backs else median(backs),
         "nats_per_byte": round(statistics.fmean(step.loss for step in timeline.steps[-10:]), 2),
@@ -276,7 +306,7 @@ def too_slow(rows: list[Row], groups: int, period_ms: float) -> str:
         for row in rows
         if "error" not in row and row["undisturbed_samples_per_s"] * period_ms < 990 * groups * BATCH_SIZE
     ]
-    return _TOO_SLOW.format(", ".join(slow), period_ms) if slow else ""
+    return _TOO_SLOW.format(", ".join(slow), 1, period_ms) if slow else ""
 
 
 def _check(args: Namespace) -> None:
@@ -315,9 +345,9 @@ def _versions() -> dict[str, str]:
 
 def _ftkit_loss_over(rows: list[Row]) -> dict[str, float]:
     """Return ftkit's loss of throughput divided by that of each other system. Below 1, ftkit lost less."""
-    losses = {row["system"]: row["loss_percent"] for row in rows if "error" not in row}
-    own = losses.pop("ftkit", None)
-    return {name: round(own / loss, 2) for name, loss in losses.items() if own is not None and loss > 0}
+    percents = {row["system"]: row["loss_percent"] for row in rows if "error" not in row}
+    own = percents.pop("ftkit", None)
+    return {name: round(own / loss, 2) for name, loss in percents.items() if own is not None and loss > 0}
 
 
 def _percent(fraction: float) -> float:

@@ -30,8 +30,10 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True):
     loss: float = 0.0
     digest: str = ""
     """In a sharded group, a hash of the rank's samples and of its state before the step."""
+    nodes: frozenset[int] = frozenset()
+    """In the replay of a trace, the nodes whose gradients the step has used."""
     samples: tuple[int, ...] = ()
-    """In the replay of a trace, the samples of all replicas whose gradients the step has used."""
+    """The samples of those nodes."""
 
 
 def read_commits(journal: Path) -> list[Commit]:

@@ -65,7 +65,7 @@ class GroupJob(Job):
         """Wait until a host creates a file, or for some steps, because a resume may read from storage."""
         find = partial(glob, f"*/snapshots/*/*/{pattern}", root_dir=self.journal.parent)
         before, enough = set(find()), len(self.commits()) + PATIENCE_STEPS * self.size
-        self._wait(lambda: bool(set(find()) - before) or len(self.commits()) > enough, "a snapshot", 0.01)
+        self.wait(lambda: bool(set(find()) - before) or len(self.commits()) > enough, "a snapshot", 0.01)
 
     def disturb(self, count: int, seed: int, progress: Progress) -> None:
         """Kill random ranks and hosts within a step, a snapshot, or the resume after the previous kill."""

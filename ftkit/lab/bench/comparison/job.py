@@ -116,12 +116,12 @@ class Job:
         """Wait until all replicas train together, and nothing else is starting."""
         self._wait_for_steps()
         if self.system.has_standby:
-            self._wait(self._are_standbys_ready, "the standby processes to start")
+            self.wait(self._are_standbys_ready, "the standby processes to start")
             self._wait_for_steps()
 
     def _wait_for_steps(self) -> None:
         have_trained = partial(self._have_trained, range(self.size), time.monotonic())
-        self._wait(have_trained, "all replicas to train together")
+        self.wait(have_trained, "all replicas to train together")
 
     def _have_trained(self, replicas: Collection[int], since: float) -> bool:
         """Return whether exactly these replicas have committed `SETTLE_STEPS` steps together since then."""
@@ -170,7 +170,7 @@ class Job:
 
     def call(self, method: str, *args: object) -> list[Any]:
         """Call a method of all trainers, and return their results."""
-        return calls.call(self.journal.parent, range(self.size), self._wait, method, *args)
+        return calls.call(self.journal.parent, range(self.size), self.wait, method, *args)
 
     def commits(self) -> list[Commit]:
         """Return the steps that the trainers have logged so far."""
@@ -181,7 +181,8 @@ class Job:
         keepers = set(processes("cmdline", "ftkit.keeper"))
         return all(len(keepers.intersection(host.pids())) >= 2 for host in self._with_keepers())
 
-    def _wait(self, condition: Callable[[], bool], what: str, poll_s: float = 0.2) -> None:
+    def wait(self, condition: Callable[[], bool], what: str, poll_s: float = 0.2) -> None:
+        """Wait for a condition. Raise FtkitError if that takes too long, or if a host exits."""
         deadline = time.monotonic() + _PATIENCE_S
         while not condition():
             self._check()

@@ -1,160 +1,161 @@
-"""The part of `ftkit bench goodput --trace` that replays the trace against one system, and evaluates it.
+"""Replay a trace against one system: fork each new node, and take each preempted node away.
 
-The replay skips quiet time: a period ends as soon as all its nodes train together and have had time to save.
-The skipped time counts as training. A system loses the machine time of the rest that did not become
-training, measured against its own rate without faults.
-
-A node is available until it is gone. Most of a notice is skipped too, but that part counts as training only
-for a node that still trains in the second half of the replayed part.
+The replay skips quiet time: a period ends as soon as all its nodes have trained a few steps together, and
+have had time to save. It also skips a new node's start, and the rest of a notice after the node has left.
 """
 
 from __future__ import annotations
 
-import bisect
-import itertools
+import math
 import os
 import random
 import signal
 import time
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
+
+import msgspec
 
 from ftkit.errors import FtkitError
-from ftkit.lab.bench.comparison.accounting import Commit, Timeline, useful
-from ftkit.lab.bench.comparison.job import Host, Job
-from ftkit.lab.bench.comparison.trace import (
-    EVERY_SLOT,
-    NOTICE_S,
-    REPLAYED_NOTICE_S,
-    REPLICAS,
-    Period,
-    available_s,
-)
+from ftkit.lab.bench import calls
+from ftkit.lab.bench.comparison import forks
+from ftkit.lab.bench.comparison.accounting import Commit
+from ftkit.lab.bench.comparison.job import SETTLE_STEPS, Job
+from ftkit.lab.bench.comparison.losses import SPANS, Life, Recording, Span
+from ftkit.lab.bench.comparison.trace import NOTICE_S, START_S, Node, Period
+from ftkit.lab.bench.comparison.trace_systems import TraceSystem
 from ftkit.lab.bench.figures import Progress, Row
-
-UNCOUNTED = "could not count"
-SAMPLES = 960
-"""The size of the dataset. It is small, so that a skipped sample shows within the replay."""
+from ftkit.lab.processes import children_of
 
 
-@dataclass(frozen=True, slots=True)
-class TraceJob(Job):
-    """A job whose nodes come and go. A new node has a new name, so nothing proves its predecessor dead."""
+class Replay:
+    """A job whose nodes come and go. A new node has a new name, so nothing proves its predecessor dead.
 
-    workload: Row = field(default_factory=dict)
-    slots: set[int] = field(default_factory=lambda: {*EVERY_SLOT})
-
-    def replay(
-        self, periods: Sequence[Period], undisturbed_s: float, seed: int, progress: Progress
-    ) -> list[float]:
-        """Return the time at which each period has begun, and the end of the last one."""
-        self._settle()
-        edges, numbers, dice = [time.monotonic()], itertools.count(REPLICAS), random.Random(seed)
-        time.sleep(undisturbed_s + self.system.cycle_s)
-        for number, period in enumerate(periods[1:], 1):
-            have_left = period.has_notice and self._give_notice(period)
-            edges.append(time.monotonic())
-            self._take_away(period)
-            for slot in sorted(period.slots - self.slots):
-                flags = {**self.workload, "journal": self.journal, "number": slot}
-                self.replicas[slot].argv = self.system.replica(next(numbers), flags)
-                self.replicas[slot].start()
-                self.slots.add(slot)
-            end = edges[-1] + period.seconds
-            self._wait(partial(self._has_recovered, edges[-1], end), "all nodes to train together")
-            quiet_s = (1 + dice.random()) * self.system.cycle_s
-            if not (self.slots or have_left):
-                quiet_s = self.system.forgets_s
-            time.sleep(max(0.0, min(quiet_s, end - time.monotonic())))
-            took_s = time.monotonic() - edges[-1]
-            progress(f"change {number} of {len(periods) - 1}: {len(self.slots)} nodes, {took_s:.1f} s")
-        return [*edges, time.monotonic()]
-
-    def _give_notice(self, period: Period) -> bool:
-        """Send SIGTERM to the launchers of the lost nodes, and return whether they have exited in time."""
-        commands = [self.replicas[slot].command for slot in period.lost]
-        for command in commands:
-            command.process.terminate()
-        time.sleep(REPLAYED_NOTICE_S)
-        return all(command.exit_code is not None for command in commands)
-
-    def _take_away(self, period: Period) -> None:
-        hosts: list[Host] = [self.replicas[slot] for slot in period.lost]
-        self.slots.difference_update(period.lost)
-        for pid in [pid for host in hosts for pid in host.pids()]:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGSTOP)  # No process may live to report the death of another.
-        for host in hosts:
-            host.end()
-
-    def _has_recovered(self, since: float, end: float) -> bool:
-        return self._have_trained(self.slots, since) or time.monotonic() > end
-
-    def _check(self) -> None:
-        """Restart a launcher that has exited, as a service manager would. A job must start by itself."""
-        if not self.journal.stat().st_size:
-            Job._check(self)
-        for host in (self.replicas[slot] for slot in self.slots):
-            if host.command.exit_code is not None:
-                host.end()
-                host.start()
-
-
-def evaluate(
-    commits: Sequence[Commit], periods: Sequence[Period], edges: Sequence[float], undisturbed_s: float
-) -> tuple[Row, list[Row]]:
-    """Return the results of a replay, and those of each period. Losses are in seconds of one machine."""
-    timeline = Timeline(useful(commits), REPLICAS)
-    # A later restart may discard the steps from which the rate is measured.
-    calm = Timeline(useful(commit for commit in commits if commit.monotonic <= edges[1]), REPLICAS)
-    if not (rate := calm.usual_rate(edges[0], edges[0] + undisturbed_s) / REPLICAS):
-        raise FtkitError("the job stood still before the first fault; use an idle machine")
-    batches = timeline.batches_until(edges)
-    each: list[Row] = []
-    for number, period in enumerate(periods):
-        replayed_s = len(period.slots) * (edges[number + 1] - edges[number])
-        lost_s = replayed_s - (batches[number + 1] - batches[number]) / rate
-        if period.has_notice:
-            late = {c.replica for c in commits if 0 < edges[number] - c.monotonic < REPLAYED_NOTICE_S / 2}
-            skipped_s = max(0.0, min(NOTICE_S, periods[number - 1].seconds) - REPLAYED_NOTICE_S)
-            lost_s += len(period.lost - late) * skipped_s
-        each.append(
-            {
-                "nodes": len(period.slots),
-                "removed": len(period.lost),
-                "notice": period.has_notice,
-                "seconds": period.seconds,
-                "lost_s": round(lost_s, 2),
-            }
-        )
-    lost_s = sum(period["lost_s"] for period in each)
-    samples = [sample for step in timeline.steps for sample in step.samples]
-    wrong = miscounted(samples)
-    row = {
-        "step_ms": round(1e3 / rate),
-        "lost_s": round(lost_s, 1),
-        "share_percent": round(100 - 100 * lost_s / available_s(periods), 3),
-        "samples": len(samples),
-        "samples_lost_or_repeated": UNCOUNTED if wrong is None else wrong,
-    }
-    return row, each
-
-
-def curve(each: Sequence[Row], points: int) -> list[float]:
-    """Return the machine time that was lost so far, at even intervals over the trace."""
-    starts = [0.0, *itertools.accumulate(period["seconds"] for period in each)]
-    lost = [0.0, *itertools.accumulate(period["lost_s"] for period in each)]
-    return [lost[bisect.bisect(starts, starts[-1] * n / points, hi=len(each))] for n in range(points + 1)]
-
-
-def miscounted(samples: Sequence[int], size: int = SAMPLES) -> int | None:
-    """Return how often samples were left out or repeated, compared with training each once per epoch.
-
-    Return None instead of 0 if less than one epoch was logged, because a lost sample would not show yet.
+    `failure` says how a node is lost. A "host" is killed, which closes its sockets. With "silence" it is
+    suspended, so they stay open. With "notice" it gets SIGTERM some time before it is killed.
     """
-    epochs, counts = len(samples) // size, Counter(samples)
-    wrong = sum(max(0, epochs - counts[sample], counts[sample] - epochs - 1) for sample in range(size))
-    return wrong if wrong or epochs else None
+
+    def __init__(self, job: Job, system: TraceSystem, workload: Row, failure: str) -> None:
+        self._job = job
+        self._system = system
+        self._workload = workload
+        self._failure = failure
+        self._recording = Recording(notice_s=system.notice_s)
+        self._pids: dict[Node, int] = {}
+        self._silent: list[int] = []
+        self._bytes_read = 0
+        self._changed_at = 0.0
+        self._full_steps: set[int] = set()
+        """The steps that all nodes have trained together since the last change."""
+
+    def run(
+        self, periods: Sequence[Period], undisturbed_s: float, seed: int, progress: Progress
+    ) -> Recording:
+        """Replay all periods, and return what the nodes have logged."""
+        edges, dice = self._recording.edges, random.Random(seed)
+        self._start(periods[0].nodes)
+        self._job.wait(partial(self._has_recovered, math.inf), "all nodes to train together")
+        edges.append(time.monotonic())
+        time.sleep(undisturbed_s + (1 + dice.random()) * self._system.cycle_s)
+        for number, period in enumerate(periods[1:], 1):
+            edges.append(time.monotonic())
+            if period.nodes != self._pids.keys():
+                self._change(period)
+            end = time.monotonic() + period.seconds
+            if not self._has_recovered(end):
+                self._job.wait(partial(self._has_recovered, end), "all nodes to train together")
+                time.sleep(max(0.0, min((1 + dice.random()) * self._system.cycle_s, end - time.monotonic())))
+                took_s = time.monotonic() - edges[-1]
+                progress(f"period {number} of {len(periods) - 1}: {len(period.nodes)} nodes, {took_s:.1f} s")
+        self._read_journal()
+        edges.append(time.monotonic())
+        lines = self._job.journal.with_name(SPANS).read_bytes().split(b"\n")[:-1]
+        self._recording.spans = [msgspec.json.decode(line, type=Span) for line in lines]
+        return self._recording
+
+    def _change(self, period: Period) -> None:
+        if self._failure == "notice":
+            self._give_notice(period.lost)
+        family = [pid for node in period.lost for pid in _family(self._pids.pop(node))]
+        _signal(family, signal.SIGSTOP)  # No process may live to report the death of another.
+        self._changed_at = time.monotonic()
+        self._full_steps.clear()
+        for node in period.lost:
+            self._recording.lives[node.number].ended_at = self._changed_at
+        if self._failure == "silence":
+            self._silent += family
+        else:
+            _signal(family, signal.SIGKILL)
+        self._start(period.nodes.difference(self._pids))
+
+    def _give_notice(self, nodes: Collection[Node]) -> None:
+        """Send SIGTERM to the trainers, and wait until they have exited or the notice is over."""
+        pids, now = [self._pids[node] for node in nodes], time.monotonic()
+        _signal(pids, signal.SIGTERM)
+        for node in nodes:
+            life = self._recording.lives[node.number]
+            life.noticed_at = now
+            life.notice_s = min(NOTICE_S, node.removed_s - node.added_s - START_S)
+        while time.monotonic() < now + self._system.notice_s and not all(map(_has_exited, pids)):
+            time.sleep(0.05)
+
+    def _start(self, nodes: Collection[Node]) -> None:
+        if not nodes:
+            return
+        flags = {**self._workload, "journal": self._job.journal}
+        commands = [self._system.node({**flags, "node": node.number, "number": node.slot}) for node in nodes]
+        for node in nodes:
+            self._recording.lives.setdefault(node.number, Life(began_at=time.monotonic()))
+        (pids,) = calls.call(self._job.journal.parent, [forks.NUMBER], self._job.wait, "fork", *commands)
+        self._pids.update(zip(nodes, pids, strict=True))
+
+    def _has_recovered(self, end: float) -> bool:
+        """Return whether all nodes train together, or the period has ended."""
+        self._read_journal()
+        self._restart_exited()
+        is_forgotten = not self._pids and time.monotonic() > self._changed_at + self._system.forgets_s
+        if len(self._full_steps) >= SETTLE_STEPS:
+            _signal(self._silent, signal.SIGKILL)  # Nobody waits for them any more, and they hold memory.
+            self._silent.clear()
+            return True
+        return is_forgotten or time.monotonic() > end
+
+    def _read_journal(self) -> None:
+        """Read only the new lines, because the nodes need the cores."""
+        with self._job.journal.open("rb") as journal:
+            journal.seek(self._bytes_read)
+            lines = journal.read().split(b"\n")[:-1]
+        everyone = {node.number for node in self._pids}
+        for line in lines:
+            self._bytes_read += len(line) + 1
+            commit = msgspec.json.decode(line, type=Commit)
+            self._recording.commits.append(commit)
+            if commit.monotonic > self._changed_at and commit.nodes == everyone:
+                self._full_steps.add(commit.step)
+
+    def _restart_exited(self) -> None:
+        """Restart the nodes that have exited, as a service manager would. A job must start by itself."""
+        exited = [node for node, pid in self._pids.items() if _has_exited(pid)]
+        if exited and not self._recording.commits:
+            output = self._job.replicas[0].command.last_words()
+            raise FtkitError(f"node {exited[0].number} has exited before the first step: {output}")
+        self._recording.num_exits += len(exited)
+        self._start(exited)
+
+
+def _family(pid: int) -> list[int]:
+    return [pid, *(member for child in children_of(pid) for member in _family(child))]
+
+
+def _signal(pids: Iterable[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def _has_exited(pid: int) -> bool:
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
+    return True

@@ -27,8 +27,6 @@ class Schedule:
     return_after_s: float
     """How many seconds a killed replica must stay down before it may restart."""
     kills: tuple[Kill, ...]
-    is_trace: bool = False
-    """Whether a trace replaces the kills. The job then has any size, and needs checkpoints."""
 
     @property
     def seconds(self) -> float:

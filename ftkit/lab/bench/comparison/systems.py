@@ -10,11 +10,8 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from ftkit.core.checkpoints import LEAST_S, SHARE
-from ftkit.core.notice import EXIT_S
 from ftkit.etcd.ports import free_port
 from ftkit.lab.bench.comparison.schedule import Schedule
-from ftkit.lab.bench.comparison.trace import REPLAYED_NOTICE_S
 from ftkit.lab.bench.figures import Row, write_flags
 from ftkit.lab.bench.harness import script
 
@@ -29,12 +26,6 @@ FTKIT = ("--restart-delay=0", "--lease-ttl=2", "--gather-window=0", "--no-rehear
 A rehearsal spares the survivors a pause, but keeps the joiner out for some steps. With three
 replicas, a fast link and no compilation, those steps cost more than the pause.
 """
-ON_SPOT = (
-    "--outage-grace=3",
-    "--takeover-after=4",
-    f"--sigterm-notice={REPLAYED_NOTICE_S + EXIT_S - 0.5}",
-)
-"""The further best settings for a trace. The notice is overstated, which cuts ftkit's margin to 0.5 s."""
 LIGHTHOUSE = {
     "min_replicas": 1,
     "heartbeat_timeout_ms": 5000,
@@ -91,71 +82,57 @@ class System:
     cycle_s: float
     """The seconds over which the kills are spread: a step, or the time between two checkpoints."""
     has_standby: bool = False
-    takes_notices: bool = False
-    """Whether a node can leave in order. Otherwise it does best to train until it is gone."""
     first_save_s: float = 0.0
     """The seconds that the first checkpoint takes, which the rate without faults leaves out."""
     lag_s: float = 0.0
     """The seconds after a recovery until a new save is complete. An earlier kill would not be typical."""
-    forgets_s: float = 20.0
-    """The seconds after a total loss until the coordinator has forgotten the nodes. No replay skips them."""
 
 
 def describe(name: str, schedule: Schedule, port: int, workload: Row) -> System:
     """Return how to run the system `name`, such as "torchft-cold".
 
     A name without a suffix means the best settings. "cold" means the same timeouts, but a restart is a new
-    Python process. "default" changes only what this benchmark needs to restart replicas again and again,
-    which is nothing for ftkit on a trace. On a trace, all scripts ask for checkpoints equally often.
+    Python process. "default" changes only what this benchmark needs to restart replicas again and again.
     """
     system, _, variant = name.partition("-")
     make = {"ftkit": _ftkit, "torchft": _torchft, "torchrun": _torchrun}[system]
     return make(variant, schedule, port, workload["period_ms"] / 1e3, workload["state_mib"])
 
 
-def _usual_interval_s(state_mib: int) -> float:
-    """Return the time between the checkpoints of a trace, by the rule of ftkit's automatic interval."""
-    return max(LEAST_S, (SAVE_S[0] + SAVE_S[1] * state_mib) / SHARE)
-
-
-def _steps_in(seconds: float, period_s: float) -> int:
+def steps_between_saves(state_mib: int, between_faults_s: float, period_s: float) -> int:
+    """Return the best number of steps between two checkpoints; see `SAVE_S`."""
+    seconds = math.sqrt(2 * (SAVE_S[0] + SAVE_S[1] * state_mib) * between_faults_s)
     return max(1, round(seconds / max(period_s, 0.01)))
 
 
-def _label(system: str, variant: str, best: str = "preloaded imports") -> str:
+def label(system: str, variant: str, best: str = "preloaded imports") -> str:
+    """Return the name of a system's line in a chart."""
     return f"{system}, " + {"": best, "cold": "cold restart", "default": "default settings"}[variant]
 
 
 def _ftkit(variant: str, schedule: Schedule, port: int, period_s: float, state_mib: int) -> System:
     """Return the configuration for ftkit. Each replica runs under its own `ftkit launch`."""
-    has_standby = not (variant or schedule.is_trace)  # A standby is lost together with its node.
+    has_standby = not variant
     flags = [
         "--healthy-after=0",  # The kills follow each other so closely that they look like a crash loop.
         "--no-same-host",  # The other systems send their state through sockets too.
         *(() if variant == "default" else FTKIT),
         *([f"--standby={SHARED},ftkit.data.loader"] if has_standby else []),
     ]
-    every = 0
-    if schedule.is_trace:
-        flags = [] if variant == "default" else [*flags, *ON_SPOT]
-        every = _steps_in(_usual_interval_s(state_mib), period_s)
 
     def replica(index: int, workload: Row) -> list[str]:
         place = [f"--first-index={index}", f"--expected-replicas={schedule.groups}"]
-        place += [f"--checkpoint-dir={workload['journal'].with_name('saved')}"] if schedule.is_trace else []
         launch = ["launch", "--groups=1", *place, f"--etcd=http://127.0.0.1:{port}", *flags]
-        words = script("with_ftkit", **workload, checkpoint_every_steps=every)
+        words = script("with_ftkit", **workload)
         return [sys.executable, "-m", "ftkit.cli.main", *launch, "--", *words]
 
     return System(
-        label=_label("ftkit", variant, "standby" if has_standby else "best settings"),
+        label=label("ftkit", variant, "standby"),
         settings={"launch": " ".join(flags)},
         coordinator=None,
         replica=replica,
-        cycle_s=_usual_interval_s(state_mib) if schedule.is_trace else period_s,
+        cycle_s=period_s,
         has_standby=has_standby,
-        takes_notices=True,
-        forgets_s=107.0 if variant == "default" else 17.0,
     )
 
 
@@ -173,15 +150,14 @@ def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, state
     }
     if variant == "default":
         lighthouse, times, restarts = LIGHTHOUSE, {}, (RESTARTS,)
-    every = _steps_in(_usual_interval_s(state_mib), period_s) if schedule.is_trace else 0
 
     def replica(index: int, workload: Row) -> list[str]:
         store = ["--master-addr=127.0.0.1", f"--master-port={free_port([port])}"]
-        more = {"node": index, "port": port, "groups": schedule.groups, "checkpoint_every_steps": every}
+        more = {"node": index, "port": port, "groups": schedule.groups}
         return [*agent(modules), *store, *restarts, *script("with_torchft", **workload, **times, **more)]
 
     return System(
-        label=_label("torchft", variant),
+        label=label("torchft", variant),
         settings={
             "lighthouse": lighthouse,
             "manager": times,
@@ -190,8 +166,7 @@ def _torchft(variant: str, schedule: Schedule, port: int, period_s: float, state
         },
         coordinator=coordinator(port, lighthouse),
         replica=replica,
-        cycle_s=max(1, every) * period_s,
-        forgets_s=lighthouse["heartbeat_timeout_ms"] / 1e3 + 1,
+        cycle_s=period_s,
     )
 
 
@@ -199,7 +174,6 @@ def _torchrun(variant: str, schedule: Schedule, port: int, period_s: float, stat
     """Return the configuration for DDP with checkpoints. Each replica is a node of one torchrun job."""
     shrinks = schedule.return_after_s > SHRINK_AFTER_S
     least, rendezvous = (schedule.groups - 1, SHRINKING) if shrinks else (schedule.groups, WAITING)
-    least, rendezvous = (1, SHRINKING) if schedule.is_trace else (least, rendezvous)
     modules, rendezvous, restarts = (
         ("", "is_host=0", (RESTARTS,)) if variant else (PRELOADED, rendezvous, (*AGENT, *FORKING))
     )
@@ -209,8 +183,7 @@ def _torchrun(variant: str, schedule: Schedule, port: int, period_s: float, stat
         f"--rdzv-conf={rendezvous}",
         *restarts,
     ]
-    every_s = math.sqrt(2 * (SAVE_S[0] + SAVE_S[1] * state_mib) * schedule.every_s)
-    every = _steps_in(_usual_interval_s(state_mib) if schedule.is_trace else every_s, period_s)
+    every = steps_between_saves(state_mib, schedule.every_s, period_s)
 
     def replica(index: int, workload: Row) -> list[str]:
         place = [f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=goodput", "--local-addr=127.0.0.1"]
@@ -221,19 +194,18 @@ def _torchrun(variant: str, schedule: Schedule, port: int, period_s: float, stat
 
     saving = f"every {every} steps, with torch.save in a background thread and without fsync"
     return System(
-        label=_label("torchrun", variant),
+        label=label("torchrun", variant),
         settings={"torchrun": " ".join(flags), "preloaded": modules, "checkpoints": saving},
         coordinator=coordinator(port, None),
         replica=replica,
         cycle_s=every * period_s,
-        forgets_s=20.0 if variant else 6.0,
     )
 
 
 def agent(modules: str) -> list[str]:
     """Return a command that imports `modules`, a comma-separated list, and then runs torchrun."""
     imports = f"import {modules}; " if modules else ""
-    return [sys.executable, "-c", f"{imports}from torch.distributed.run import main; main()"]
+    return [sys.executable, "-c", f"{imports}from {__package__}.agent import main; main()"]
 
 
 def coordinator(port: int, lighthouse: Row | None, host: str = "127.0.0.1") -> list[str]:

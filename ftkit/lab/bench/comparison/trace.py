@@ -1,31 +1,42 @@
-"""Read a trace of spot machines, scale it to four replicas, and add a burst and a total loss.
+"""Read a trace of spot machines, and divide it into periods in which the nodes do not change.
 
-A trace is a CSV file without a header. Each line has the time in milliseconds, `add` or `remove`, and the
-name of a node. The authors of Bamboo (NSDI 2023) have published such traces; see `SOURCE`.
+Each line of a trace has the time in milliseconds, `add` or `remove`, and the name of a node. Commas,
+semicolons or tabs separate them, and titles may precede the first line. The authors of Bamboo (NSDI 2023)
+have published such traces; see `SOURCE`.
 """
 
 from __future__ import annotations
 
+import codecs
 import csv
 import itertools
 import math
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ftkit.errors import ConfigError
 
 SOURCE = "https://github.com/uclasystem/bamboo, folder `traces`"
-REPLICAS = 4
-EVERY_SLOT = frozenset(range(REPLICAS))
-OUTAGE_S = 120.0
-"""For how long the nodes of an added fault stay away."""
-ADDED = (frozenset({0, 1}), EVERY_SLOT)
-"""The added faults, which are a burst and a total loss. Each has the slots that it takes."""
+START_S = 10.0
+"""The seconds from a node's arrival until its script has finished its imports, under every system."""
 NOTICE_S = 120.0
 """The seconds from a notice until the node is gone, as on AWS."""
-REPLAYED_NOTICE_S = 4.0
-"""The part of a notice that a replay does not skip."""
+LAST_S = 120.0
+"""For how long a trace continues after its last line."""
+_ACTIONS = {"add": True, "remove": False}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Node:
+    """One machine, from its arrival to its preemption. The times are seconds of the trace."""
+
+    number: int
+    slot: int
+    """The lowest number that no other node had at its arrival. It selects a fixed share of the data."""
+    added_s: float
+    removed_s: float = math.inf
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,90 +44,109 @@ class Period:
     """A time in which the nodes do not change. It begins when the nodes in `lost` are taken away."""
 
     seconds: float
-    slots: frozenset[int]
-    """The slots that have a node. A slot in `lost` may have a new one at once."""
-    lost: frozenset[int] = frozenset()
-    has_notice: bool = False
-    """Whether the lost nodes had a notice at the end of the previous period."""
+    nodes: frozenset[Node]
+    """The nodes whose scripts run."""
+    lost: frozenset[Node] = frozenset()
+    num_starting: int = 0
+    """How many further nodes have arrived less than `START_S` ago."""
 
 
-def read(path: Path) -> list[Period]:
-    """Return the periods to replay. They begin when all slots first have a node."""
-    changes = list(_changes(path))
-    most = max((slot + 1 for _, slot, _ in changes), default=0)
-    if most < REPLICAS:
-        raise ConfigError(f"{path} never has {REPLICAS} nodes at once; public traces are at {SOURCE}")
-    followed = {most * index // REPLICAS: index for index in range(REPLICAS)}
-    own = [(at_s, followed[slot], is_added) for at_s, slot, is_added in changes if slot in followed]
-    moments = [(at_s, [*group]) for at_s, group in itertools.groupby(own, lambda change: change[0])]
-    ends = [*(at_s for at_s, _ in moments[1:]), max(changes[-1][0], own[-1][0] + OUTAGE_S)]
-    periods: list[Period] = []
-    slots = frozenset[int]()
-    for (at_s, group), end_s in zip(moments, ends, strict=True):
-        lost = slots & {slot for _, slot, is_added in group if not is_added}
-        for _, slot, is_added in group:
-            slots = slots | {slot} if is_added else slots - {slot}
-        if periods or slots == EVERY_SLOT:
-            periods.append(Period(seconds=end_s - at_s, slots=slots, lost=lost if periods else frozenset()))
-    if not periods:
-        raise ConfigError(f"{path} has {most} nodes only for a moment, so it cannot be scaled")
-    return with_faults(periods)
+def read(path: Path, groups: int | None = None) -> list[Period]:
+    """Return the periods to replay. With `groups`, follow only that many evenly spaced slots."""
+    nodes = _nodes(path)
+    most = max((node.slot + 1 for node in nodes), default=0)
+    if most < (groups or 2):
+        raise ConfigError(f"{path} never has {groups or 2} nodes at once; public traces are at {SOURCE}")
+    count = groups or most
+    slots = {most * index // count: index for index in range(count)}
+    followed = [node for node in nodes if node.slot in slots and node.added_s < node.removed_s]
+    if not followed:
+        raise ConfigError(f"{path} removes each node at the moment at which it adds it")
+    return [*_periods([replace(node, slot=slots[node.slot]) for node in followed])]
 
 
-def with_faults(periods: Sequence[Period]) -> list[Period]:
-    """Put each fault of `ADDED` into the middle of the longest period with all nodes.
-
-    The outage makes the trace longer, so that none of its own periods is cut.
-    """
-    found = [*periods]
-    for lost in ADDED:
-        at = max(range(len(found)), key=lambda n: (found[n].slots == EVERY_SLOT, found[n].seconds))
-        half = replace(found[at], seconds=found[at].seconds / 2)
-        fault = Period(seconds=OUTAGE_S, slots=EVERY_SLOT - lost, lost=lost)
-        found[at : at + 1] = [half, fault, Period(seconds=half.seconds, slots=EVERY_SLOT)]
-    return found
-
-
-def with_notices(periods: Sequence[Period]) -> list[Period]:
-    """Return the same periods with a notice before each preemption."""
-    return [replace(period, has_notice=bool(period.lost)) for period in periods]
+def _periods(nodes: Sequence[Node]) -> Iterator[Period]:
+    """Yield the periods. The nodes of the trace's first moment are already training."""
+    ready_s = {node: node.added_s + START_S * (node.added_s > nodes[0].added_s) for node in nodes}
+    changes = {at_s for node in nodes for at_s in (node.added_s, node.removed_s)} - {math.inf}
+    before = frozenset[Node]()
+    for at_s, end_s in itertools.pairwise(sorted({*changes, *ready_s.values(), max(changes) + LAST_S})):
+        present = [node for node in nodes if node.added_s <= at_s < node.removed_s]
+        ready = frozenset(node for node in present if ready_s[node] <= at_s)
+        num_starting = len(present) - len(ready)
+        yield Period(seconds=end_s - at_s, nodes=ready, lost=before - ready, num_starting=num_starting)
+        before = ready
 
 
 def available_s(periods: Sequence[Period]) -> float:
     """Return the machine time that a trace offers."""
-    return sum(len(period.slots) * period.seconds for period in periods)
+    return sum(len(period.nodes) * period.seconds for period in periods) + floor_s(periods)
 
 
-def _changes(path: Path) -> Iterator[tuple[float, int, bool]]:
-    """Yield each line's time in seconds, its node's slot, and whether the node is added.
+def floor_s(periods: Sequence[Period]) -> float:
+    """Return the machine time that every system loses, because new nodes have to start."""
+    return sum(period.num_starting * period.seconds for period in periods)
 
-    A new node gets the lowest free slot.
-    """
+
+def _nodes(path: Path) -> list[Node]:
+    """Return all nodes in the order of their arrival."""
+    nodes: list[Node] = []
+    present: dict[str, Node] = {}
+    at_s = 0.0
+    for number, line in enumerate(_text(path).splitlines(), 1):
+        try:
+            fields = _fields(line)
+            if not fields or (not nodes and _is_title(fields)):
+                continue
+            at_s, name, is_added = _parse(fields, at_s, present)
+            if ";" in line and re.fullmatch(r"[1-9]\d{0,2}\.\d{3}", fields[0]):
+                raise ValueError("the dot may separate thousands or decimals; write whole milliseconds")
+        except (ValueError, csv.Error) as error:
+            raise ConfigError(f"{path}, line {number}: {error}: {line[:80]!r}") from None
+        if is_added:
+            slot = min(set(range(len(present) + 1)) - {node.slot for node in present.values()})
+            present[name] = Node(number=len(nodes), slot=slot, added_s=at_s)
+            nodes.append(present[name])
+        else:
+            node = present.pop(name)
+            nodes[node.number] = replace(node, removed_s=at_s)
+    if not nodes:
+        raise ConfigError(f"{path} has no line such as 0,add,node1; public traces are at {SOURCE}")
+    return nodes
+
+
+def _text(path: Path) -> str:
+    """Return a file's text. Spreadsheets write UTF-16 when they separate with tabs."""
     try:
-        lines = path.read_text(encoding="utf-8-sig", errors="replace").splitlines()
+        data = path.read_bytes()
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}; public traces are at {SOURCE}") from None
-    slots: dict[str, int] = {}
-    last_s = 0.0
-    for number, line in enumerate(lines, 1):
-        if line.strip(", \t"):
-            try:
-                last_s, name, is_added = _parse(line, last_s, slots)
-            except (ValueError, csv.Error) as error:
-                raise ConfigError(f"{path}, line {number}: {error}: {line[:80]!r}") from None
-            if is_added:
-                slots[name] = min(set(range(len(slots) + 1)).difference(slots.values()))
-            yield last_s, slots[name] if is_added else slots.pop(name), is_added
+    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return data.decode("utf-16" if is_wide else "utf-8-sig", errors="backslashreplace")
 
 
-def _parse(line: str, last_s: float, slots: dict[str, int]) -> tuple[float, str, bool]:
+def _fields(line: str) -> list[str]:
+    """Split a line at the separator that gives the most fields, and drop the empty ones."""
+    if not line.strip(',;\t "'):
+        return []
+    splits = (next(csv.reader([line], delimiter=mark, skipinitialspace=True)) for mark in ",;\t")
+    return max(([field.strip() for field in split if field.strip()] for split in splits), key=len)
+
+
+def _is_title(fields: Sequence[str]) -> bool:
+    """Return whether a line has neither a time nor an action. A mistyped first line must not be skipped."""
+    has_time = re.fullmatch(r"[-+]?[\d.]+(\W+(add|remove)\b.*)?", fields[0], re.IGNORECASE)
+    return not has_time and not any(field.lower() in _ACTIONS for field in fields)
+
+
+def _parse(fields: Sequence[str], last_s: float, present: Container[str]) -> tuple[float, str, bool]:
     try:
-        time_ms, action, name = (field.strip() for field in next(csv.reader([line])))
-        at_s, is_added = float(time_ms) / 1e3, {"add": True, "remove": False}[action.lower()]
+        time_ms, action, name = fields
+        at_s, is_added = float(time_ms) / 1e3, _ACTIONS[action.lower()]
     except (ValueError, KeyError):
         raise ValueError("expected milliseconds, `add` or `remove`, and a node, as in 0,add,node1") from None
     if not last_s <= at_s < math.inf:
         raise ValueError("the time must be finite, and neither negative nor earlier than in the line before")
-    if not name or is_added == (name in slots):
-        raise ValueError("the node is already there" if name in slots else "the trace has no such node")
+    if is_added == (name in present):
+        raise ValueError("the node is already there" if is_added else "the trace has no such node")
     return at_s, name, is_added

@@ -29,6 +29,7 @@ DEFAULTS = {
     "backend": "gloo",
     "groups": 1,
     "shards": 1,  # The number of ranks over which the trainer shards the model.
+    "manager_options": {},
     "ddp_options": {},
     "loader_options": {},
     "checkpoint_every_steps": 0,

@@ -29,6 +29,7 @@ class WithTorchft(Saving):
             lighthouse_addr=f"http://127.0.0.1:{flags.port}",
             hostname="127.0.0.1",
             **option("heartbeat_interval", "heartbeat_interval_s"),
+            **flags.manager_options,
         )
         if counters := self.resume():
             self.manager.load_state_dict(counters)

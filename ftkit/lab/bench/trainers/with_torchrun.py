@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
@@ -19,6 +20,8 @@ class WithTorchrun(Saving):
         dist.init_process_group("gloo")
         self.steps, self.position = self.resume().values() or (0, 0)
         self.model = DistributedDataParallel(self.model, gradient_as_bucket_view=True)
+        if hasattr(flags, "gloo_timeout_s"):  # The setup keeps the default, because the ranks start apart.
+            self.model.process_group.set_timeout(timedelta(seconds=flags.gloo_timeout_s))
 
     def save(self) -> None:
         """Save on the first rank."""

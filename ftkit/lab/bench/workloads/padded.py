@@ -68,8 +68,6 @@ class Padded(Workload):
         if hasattr(flags, "spares"):
             self._shard()
         self.dataset = tiny_lm.Windows(tiny_lm.read_text(TEXT_BYTES), flags.model["context"])
-        if flags.samples:
-            self._count_samples(flags.samples)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-3, fused=True)
         if flags.state_mib:
             self._add_weights(flags.state_mib << 20)
@@ -84,24 +82,6 @@ class Padded(Workload):
         mount(self.flags.journal.parent, self.flags.storage_mib_s)
         fully_shard(self.model)
         self.mesh = self.model.places.device_mesh
-
-    def _count_samples(self, size: int) -> None:
-        """Give each sample a weight of its own, whose averaged gradient shows whether a step has used it."""
-        self.dataset = torch.cat([self.dataset.pieces[:size].long(), torch.arange(size)[:, None]], 1)
-        weights = self.model.per_sample = nn.Parameter(torch.zeros(size))
-        forward = self.model.forward
-
-        def with_weights(batch: torch.Tensor) -> Any:
-            mean = weights[batch[:, -1]].mean()
-            return forward(batch[:, :-1]) + (mean - mean.detach())
-
-        self.model.forward = with_weights
-
-    def _used_samples(self) -> list[int]:
-        gradient = self.model.per_sample.grad if self.flags.samples else None
-        if gradient is None or not gradient.any():
-            return []
-        return torch.repeat_interleave((gradient / gradient[gradient > 0].min()).round().long()).tolist()
 
     def _add_weights(self, state_bytes: int) -> None:
         """Add weights that cost little computation, although each of their elements changes in every step.
@@ -154,5 +134,5 @@ class Padded(Workload):
         return loss
 
     def after_commit(self) -> dict[str, Any]:
-        """Report the loss, and the hash and the samples if the benchmark checks them."""
-        return {**self._record, "samples": self._used_samples()}
+        """Report the loss, and the hash if the benchmark checks it."""
+        return self._record
