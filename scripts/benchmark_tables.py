@@ -95,14 +95,17 @@ _LOSSES = {
     "Throughput kept": "{share_percent:.1f}%",
 }
 _GOODPUT = "ftkit bench goodput --return-after 0"
+_LARGE = f"{_GOODPUT} --failure both --kills 10 --state-mib 512 --kill-every 60 --undisturbed 5"
+_TUNED = ("ftkit", "torchft")
 
 TABLES = {
     "large": Table(
-        f"{_GOODPUT} --failure both --kills 10 --state-mib 512 --kill-every 60 --undisturbed 5",
+        _LARGE,
         "System, settings",
         _LOSSES,
-        _SYSTEMS,
+        {name: row for name, row in _SYSTEMS.items() if name not in _TUNED},
     ),
+    "tuned": Table(_LARGE, "System, settings", _LOSSES, {name: _SYSTEMS[name] for name in _TUNED}),
     "restart": Table(
         f"{_GOODPUT} --kills 9 --undisturbed 3 --systems {','.join(_RESTARTS)}",
         "Restart",

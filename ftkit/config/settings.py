@@ -210,7 +210,7 @@ class Settings(DeprecatedSettingsNames):
         "replicas that ask to join within this time are admitted together",
         values.seconds(),
         0.1,
-        shown="0.1, unless they complete the job",
+        shown="up to 1, while further replicas arrive",
     )
     lease_ttl: int = _setting(
         "time after which a member's lease expires without a keep-alive", values.whole_seconds(2), 5

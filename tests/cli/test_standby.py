@@ -72,6 +72,7 @@ def test_a_killed_rank_returns_in_its_standby(start, tmp_path, ranks, program):
 
 @pytest.mark.slow
 @pytest.mark.extended
+@pytest.mark.usefixtures("fork_server")
 def test_a_standby_that_fails_is_reported_and_the_rank_restarts_without_it(start, tmp_path):
     (tmp_path / "train.py").write_text(TRAIN)
     run = start("launch", "--groups", 1, "--standby", "no_such_module", "--", "train.py")
