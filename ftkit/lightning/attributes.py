@@ -58,6 +58,14 @@ class ChangedAttributes:
         report("replicates the attributes", (f"{name}.{key}" for name in found for key in found[name]))
         return found
 
+    def counters(self) -> dict[str, dict[str, Any]]:
+        """Return the numbers and strings of all objects but the layers, in the form that `load` takes."""
+        return {
+            name: {key: value for key, value in _summary(owner).items() if type(value) in (int, float, str)}
+            for name, owner in self._owners()
+            if not name.startswith(_LAYER)
+        }
+
     def load(self, state: Mapping[str, Mapping[str, Any]], *, layers: bool = True) -> None:
         """Set the attributes that a peer has sent. Skip the attributes of submodules if `layers` is False."""
         for name, owner in self._owners():

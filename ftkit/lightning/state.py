@@ -19,6 +19,7 @@ from ftkit.frameworks.torch_inside import host_copy, remember_members
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning import progress
 from ftkit.lightning.attributes import ChangedAttributes
+from ftkit.lightning.before_hooks import BeforeHooks
 from ftkit.manager import adapter_interface, loops_of
 from ftkit.runtime.state.objects import load_object
 from ftkit.runtime.state.registry import can_be_sent
@@ -77,6 +78,7 @@ class SharedState:
         self._strategy = strategy
         self._trainer = strategy.lightning_module.trainer
         self.attributes = ChangedAttributes(self._trainer)
+        self._before_hooks = BeforeHooks(self._trainer, self.attributes)
         self._received: Any = None
         """A copy of the training state that another replica has sent, or None.
 
@@ -122,6 +124,8 @@ class SharedState:
         place = save_place(trainer)
         if self.script.is_running:
             progress.end_epoch(place["loops"])
+        epochs = self._replaced.get("loops", place["loops"])["epoch_progress"]["current"]
+        has_head = epochs["processed"] == trainer.current_epoch
         schedulers = [config.scheduler for config in strategy.lr_scheduler_configs]
         return {
             "model": module.state_dict(),
@@ -140,6 +144,7 @@ class SharedState:
             "hooked_batches": strategy.batch_hooks.num_done,
             "should_stop": bool(trainer.should_stop),
             "loaders_epoch": inside.loaders_epoch(trainer),
+            "before_hooks": self._before_hooks.save(has_head=has_head),
             "in_epoch": self.script.is_running,
             **self._replaced,
             **({"epoch_metrics": inside.epoch_metrics(trainer)} if self._replaced else {}),
@@ -179,6 +184,10 @@ class SharedState:
         if self._received is None:
             loops_of(self._strategy.manager).begin_head(is_repeated=False)
         run()
+
+    def set_up_data(self, setup_data: Callable[[], None]) -> None:
+        """Call Lightning's `setup_data`. If the epoch's hooks follow, remember the values that they find."""
+        self._before_hooks.set_up(setup_data, has_head=self._received is None)
 
     def _repeat_validation(self) -> None:
         """Run the validation in which the checkpoint was written. End the epoch if that comes next."""
@@ -225,9 +234,11 @@ class SharedState:
         if Do.REPEAT_HEAD in actions:
             loops_of(self._strategy.manager).begin_head(is_repeated=True)
             self.attributes.load(self._received["attributes"], layers=False)
-            self._strategy.loaders.reload(self._received["loaders_epoch"])
+            before = self._received.get("before_hooks", {})
+            with self._before_hooks.rewound(before, "loaders"):
+                self._strategy.loaders.reload(self._received["loaders_epoch"])
             self.attributes.observe()
-            with _fixed_structure(self._trainer):
+            with _fixed_structure(self._trainer), self._before_hooks.rewound(before, "head"):
                 inside.run_epoch_start_hooks(self._trainer)
         if Do.RESTORE in actions:
             self._load_tensors(self._received, final=True)

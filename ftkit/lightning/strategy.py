@@ -239,6 +239,9 @@ class ReplicaStrategy(Steps, Collectives):
         """
         super().on_train_start()
         self._shared.attributes.observe()
+        fit_loop = self._trainer.fit_loop
+        set_up = partial(self._shared.set_up_data, fit_loop.setup_data)
+        self._until_teardown.enter_context(patched(fit_loop, setup_data=set_up))
         runtime = adapter_interface(self._fit_manager)
         runtime.join()
         if not self._fit_manager.iteration_counts():
