@@ -59,6 +59,11 @@ class Goodput(msgspec.Struct, frozen=True, kw_only=True):
     """
     time: float = 0.0
     """The Unix time of the last step that is counted."""
+    trained_share: float | None = None
+    """The share of the committed steps' planned batches that they have trained, or None if it is unknown.
+
+    A step without one of two planned replicas is fully productive, but trains half of its planned batches.
+    """
 
 
 class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -82,6 +87,8 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state that the storing replica had reached. It tells the job's step after all hosts are lost."""
     replaces: float = 0.0
     """If the job is trained anew, the `time` of the stored totals that these totals do not continue."""
+    trained_share: float | None = None
+    """See `Goodput`. Older releases have stored none."""
 
     def after(self, stored: Totals) -> Totals:
         """Return the totals to store in place of `stored`, such that no counter falls.
@@ -107,7 +114,12 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         total_s = self.productive_s + sum(lost.values()) + idle_s
         ratio = self.productive_s / total_s if total_s > 0 else 1.0
         return Goodput(
-            ratio=ratio, productive_s=self.productive_s, lost_s=lost, idle_s=idle_s, time=self.time
+            ratio=ratio,
+            productive_s=self.productive_s,
+            lost_s=lost,
+            idle_s=idle_s,
+            time=self.time,
+            trained_share=self.trained_share,
         )
 
 
@@ -247,6 +259,8 @@ def describe(goodput: Goodput) -> str:
     total_s = goodput.productive_s + sum(goodput.lost_s.values()) + goodput.idle_s
     losses = sorted(((s, CAUSES[cause]) for cause, s in goodput.lost_s.items() if s >= 0.05), reverse=True)
     text = f"goodput {100 * goodput.ratio:.1f} % of {_duration(total_s)}"
+    if goodput.trained_share is not None:
+        text += f"; the steps trained {100 * goodput.trained_share:.1f} % of their planned batches"
     if losses:
         text += "; lost to " + ", ".join(f"{name} {_duration(seconds)}" for seconds, name in losses)
     return text + (f"; no step for {_duration(goodput.idle_s)}" if goodput.idle_s else "")

@@ -483,4 +483,4 @@ class _Costs:
         if self._last is None:
             return None
         lost = {cause: round(max(0.0, seconds), 3) for cause, seconds in self._seconds.items()}
-        return Totals(productive_s=lost["productive"], lost_s=lost, time=self._last.time).goodput()
+        return msgspec.structs.replace(self._last, productive_s=lost["productive"], lost_s=lost).goodput()

@@ -297,6 +297,8 @@ class DataLoader:
         self._sized_for = 0
         """The cursor's `takers_per_group` when the script last read the length, or 0."""
         self._global_batch_size = global_batch_size
+        if global_batch_size is not None:
+            passes_of(manager).note_fixed_batch()
         of_workers: dict[str, Any] = {
             "num_workers": num_workers,
             "worker_init_fn": worker_init_fn,

@@ -63,9 +63,10 @@ def _restorer(value: Any) -> Callable[[], object]:
     if type(value) is torch.Tensor:
         with suppress(RuntimeError, TypeError):
             value = value.numpy()
-    if type(value) is np.ndarray and value.flags.writeable and value.nbytes <= _MOST_BYTES:
+    is_array = type(value) is np.ndarray and not value.dtype.hasobject
+    if is_array and value.flags.writeable and value.nbytes <= _MOST_BYTES:
         array = value.copy()
-        return lambda: np.array_equal(value, array) or np.copyto(value, array)
+        return lambda: np.copyto(value, array, where=value != array)
     if type(value) not in (list, deque, dict, set):
         return lambda: None
     items = copy.copy(value)

@@ -247,7 +247,7 @@ class Engine:
             self.state.models, lambda: self.standing.place()[0], self.loaders.has_loader
         )
         self._compilations = Compilations(step.rank)
-        self.meter = Meter(step.quorums, step.fraction, step.leave)
+        self.meter = Meter(step.quorums, step.fraction, step.leave, lambda: step.passes.has_fixed_batch)
         if self.settings.alone:
             features.add_idle(self._batch_check)
         else:

@@ -1,15 +1,20 @@
 """The user learns who divides the data, and which data the loop leaves out."""
 
 import logging
+from functools import partial
 
 import pytest
 import torch
 from torch.utils.data import DataLoader
 
 import ftkit
+from ftkit.cli.main import main
 from ftkit.keeper.status_pipe import Remark
 from ftkit.launcher.status import StatusTracker
+from tests.algorithms.conftest import replicas
 from tests.data.jobs import Script
+
+__all__ = ["replicas"]
 
 DATA = torch.arange(20)
 
@@ -38,3 +43,32 @@ def test_a_loop_over_the_original_loader_gets_one_warning(before, epochs, steps,
     Script(original).run(epochs, before=before, wrap=lambda _: original)
     assert caplog.text.count("without reading") == 1
     assert f"made {steps} steps without reading the prepared loader 'data0'" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("length", "interleave", "warns"), [(10**9, False, True), (10**9, True, False), (8, False, False)]
+)
+def test_lanes_that_wait_for_an_endless_one_are_named(length, interleave, warns, caplog):
+    lanes = ftkit.Lanes(lambda *_: range(length), 3, interleave=interleave)
+    script = Script(DataLoader(lanes, 4))
+    with script.manager:
+        batches = iter(script.loader)
+        for _ in script.manager.steps(3):
+            script.train(next(batches))
+    assert (
+        ("2 of the 3 lanes of the loader 'data0' wait" in caplog.text)
+        == ("interleave" in caplog.text)
+        == warns
+    )
+
+
+@pytest.mark.slow
+def test_the_trained_share_counts_an_absent_replica_across_a_resume(replicas, tmp_path, capsys):
+    def run(stop, manager, _):
+        Script(DataLoader(torch.arange(400), 4), manager=manager, stop=stop).run(1)
+
+    options = {"checkpoint_dir": str(tmp_path), "expected_replicas": 2, "planned_epochs": True}
+    replicas(2, partial(run, 20), **options)
+    replicas(1, partial(run, None), join_timeout=0.1, **options)
+    main(["report", str(tmp_path)])
+    assert "the steps trained 70.0 % of their planned batches" in capsys.readouterr().out

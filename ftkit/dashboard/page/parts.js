@@ -148,10 +148,11 @@ const legend = (name, words) => h("span", {className: "legend"}, h("span", {clas
 
 function goodput(totals) {
   if (!totals) return h("p", {className: "muted"}, "The goodput is known after the first steps.");
-  const {ratio, productive_s, lost_s, idle_s} = totals;
+  const {ratio, productive_s, lost_s, idle_s, trained_share} = totals;
   const parts = [["productive", productive_s], ...Object.entries(lost_s), ["idle", idle_s]].filter(([, seconds]) => seconds >= 0.05);
   return [h("div", {className: "share"}, h("b", {}, percent(ratio)), bar(parts, "")),
-    h("div", {}, parts.map(([name, seconds]) => legend(name, `${USES[name] || name} ${duration(seconds)}`)))];
+    h("div", {}, parts.map(([name, seconds]) => legend(name, `${USES[name] || name} ${duration(seconds)}`))),
+    ...(trained_share == null ? [] : [h("p", {}, `The steps trained ${percent(trained_share)} of their planned batches.`)])];
 }
 
 function moments(all) {

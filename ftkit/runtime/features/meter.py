@@ -12,7 +12,8 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import msgspec
 
@@ -43,12 +44,21 @@ class Meter(Feature):
     methods.
     """
 
-    def __init__(self, quorums: Quorums, fraction: Callable[[], float], leave: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        quorums: Quorums,
+        fraction: Callable[[], float],
+        leave: Callable[[str], None],
+        has_fixed_batch: Callable[[], bool],
+    ) -> None:
         """Create the meter.
 
         `fraction` returns this replica's weight in the step's averages. `leave` makes the replica leave the
-        job.
+        job. `has_fixed_batch` returns whether the members take an absent replica's part of each step.
         """
+        self._has_fixed_batch = has_fixed_batch
+        self._num_trained = self._num_planned = 0
+        """The sums of the present and of the planned replicas over the job's committed steps."""
         self._quorums, self._fraction, self._leave = quorums, fraction, leave
         self._num_bad_steps = 0
         self._settings, self._timer = quorums.settings, quorums.timer
@@ -107,7 +117,17 @@ class Meter(Feature):
             return None
         self._catch_up()
         committed_at = time.time() - (time.monotonic() - self._committed_at)
-        return self._ledger.totals(self._quorum.id, self._stored_run(), committed_at)
+        totals = self._ledger.totals(self._quorum.id, self._stored_run(), committed_at)
+        share = round(self._num_trained / self._num_planned, 4) if self._num_planned else None
+        return msgspec.structs.replace(totals, trained_share=share)
+
+    def save_entries(self) -> Mapping[str, object]:
+        """Return the counts of batches, so that they cover exactly the steps that the state has."""
+        return {"trained_share": [self._num_trained, self._num_planned]}
+
+    def load_entries(self, entries: Mapping[str, Any]) -> None:
+        """Continue the job's counts of batches."""
+        self._num_trained, self._num_planned = entries.get("trained_share", (0, 0))
 
     def _stored_run(self) -> str:
         stored = self._quorums.mailbox.stored
@@ -161,6 +181,10 @@ class Meter(Feature):
         sent, of_group = self._sent, reduced.group
         rank, inner, timer = self._quorums.rank, self._inner, self._timer
         quorum, previous, self._change = self._quorums.quorum, self._change, None
+        if inner is None and rank.plan is not None:  # In local training, each replica has its own pace.
+            planned = max(self._settings.planned_replicas, rank.plan.num_replicas)
+            self._num_planned += planned
+            self._num_trained += planned if self._has_fixed_batch() else rank.plan.num_replicas
         if inner is None and quorum is self._quorum and not sent:
             # Counting several ordinary steps at once is cheaper, because the code is then in the CPU's cache.
             self._uncounted.append((timer.take(), of_group))

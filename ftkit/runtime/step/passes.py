@@ -67,6 +67,8 @@ class Passes:
         """Whether a wrapped model reports its passes."""
         self.has_loop = self.has_framework = False
         """Whether a prepared loader or one of ftkit's loops begins the steps, and whether an adapter runs."""
+        self.has_fixed_batch = False
+        """Whether each step has the same number of samples, however many replicas take part."""
         self.shares_scale = False
         """Whether to skip the warning that the replicas' loss scales may differ.
 
@@ -208,6 +210,10 @@ class Passes:
     def note_loop(self) -> None:
         """Record that a loop begins the steps, so that `zero_grad` need not."""
         self.has_loop = True
+
+    def note_fixed_batch(self) -> None:
+        """Record that a loader keeps the global batch size constant."""
+        self.has_fixed_batch = True
 
     def note_framework(self) -> None:
         """Record that a framework's adapter runs the steps, so that advice for plain loops does not apply."""
