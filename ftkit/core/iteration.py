@@ -88,7 +88,7 @@ class Iteration:
     def commit(self) -> bool:
         """Record a committed update, and return whether it completes an iteration without any failure."""
         self.progress = _AFTER_COMMIT.get(self.progress, self.progress)
-        return self.is_at_top and not self._is_interrupted and self.outcome is not Outcome.REPEAT
+        return self.is_at_top and not (self._is_interrupted or self.is_repeated)
 
     def fail(self) -> None:
         """Record a failed update."""
@@ -124,6 +124,11 @@ class Iteration:
     def is_intact(self) -> bool:
         """Whether the iteration has committed updates, and has lost none."""
         return self.progress is Progress.COMMITTED
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether the iteration runs again, whatever its further votes decide."""
+        return self.can_undo and self.progress in (Progress.FAILED, Progress.SPOILED)
 
     @property
     def outcome(self) -> Outcome:

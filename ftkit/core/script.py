@@ -308,6 +308,10 @@ class Script:
         """Keep the small state as it is now."""
         self._undo = Undo.NEVER
 
+    def continue_alone(self) -> list[Do]:
+        """Protect a state that has arrived in the middle of code which the peers are not running."""
+        return [Do.PROTECT] if self._undo is Undo.DUE else []
+
     def join(self) -> list[Do]:
         """Keep what the script's hooks have changed in a state that it has just received."""
         return [Do.MARK] if self._undo is Undo.DUE else []

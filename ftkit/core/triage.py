@@ -239,12 +239,13 @@ class Triage:
         *,
         begins_iteration: bool = True,
         ends_iteration: bool = True,
+        is_repeated: bool = False,
         is_trial: bool = False,
     ) -> Finding:
         """Decide on a step that the vote would commit. `reports` is empty if no rank has asked for them.
 
         With several optimizers, a batch is finished only after the step that `ends_iteration`, and only if
-        no step of that iteration was refused.
+        no step of that iteration was refused. `is_repeated` means that one has failed for any reason.
         """
         suspects = suspects_of(reports) if reports else {}
         if reports and not self._applies_to(tuple(reports)):
@@ -254,8 +255,10 @@ class Triage:
         if refused not in (None, Data.UNKNOWN) and data is Data.UNKNOWN:
             # The step has drawn nothing, so the batches have not moved, and it is no further attempt.
             finding = Finding(Action.REPEAT if suspects else Action.COMMIT, tuple(suspects))
+        elif is_trial and data is Data.UNKNOWN and not begins_iteration:
+            finding = Finding(Action.REPEAT)  # Another fault has ended the trial, which is still owed.
         else:
-            finishes = ends_iteration and refused is None
+            finishes = ends_iteration and refused is None and not is_repeated
             finding = self._decide(reports, suspects, finishes=finishes, is_trial=is_trial)
             refused = refused if finding.action is Action.COMMIT else data
         self._refused = None if ends_iteration else refused

@@ -205,7 +205,10 @@ class Loops(Feature):
                     self._carry_out(script.begin_epoch())
                     self.begin_head(is_repeated=script.stage > Stage.HEAD)
                     yield script.epoch
+                # `ftkit.DataLoader` notices no `break`, so its last iteration may have outlasted the tail.
+                after_tail = self.small.savepoint() if self._step.rank.loop.is_repeated else Savepoint()
                 self._leave_iteration()
+                after_tail.restore()
                 has_position = self._has_loader() or self._has_steps or self._step.passes.has_framework
                 if script.num_commits > before and not has_position:
                     self.warn(_NO_POSITION)
@@ -461,6 +464,11 @@ class Loops(Feature):
         self._watch.read(is_within_step=self._step.started and not self._step.committing)
 
     # -- the step's events -----------------------------------------------------------------------------
+
+    def on_heal_in_script(self) -> None:
+        """Undo the code that follows the collective, such as the rest of an outdated tail."""
+        if self.script.is_stale or not self._step.rank.all_ask:
+            self._carry_out(self.script.continue_alone())
 
     def before_step(self) -> None:
         """Undo repeated code before a step that no data loop has begun."""

@@ -48,6 +48,9 @@ class Feature:
 
     # -- a step ----------------------------------------------------------------------------------------
 
+    def on_heal_in_script(self) -> None:
+        """React to a heal within one of the script's collectives. `on_heal` follows before the next step."""
+
     def on_heal(self) -> None:
         """React to a state that this replica has received from its peers or from a checkpoint."""
 

@@ -8,11 +8,12 @@ import torch
 import ftkit
 from ftkit.core import rank
 from tests.conftest import wait_until
+from tests.loop.test_undone_batch import LOADERS, Turns, by_epochs
 
 
 @pytest.mark.parametrize(("limit_s", "updates"), [(0.0, 7), (100.0, 9)])
 def test_only_an_iteration_that_is_cut_short_causes_a_warning(limit_s, updates, monkeypatch, caplog):
-    """A resumed job skips the missing updates, so its result differs from that of an undisturbed one."""
+    """Without a savepoint, a resumed job would skip the missing updates."""
     monkeypatch.setattr(rank, "ITERATION_S", limit_s)
     net = torch.nn.Linear(2, 2)
 
@@ -32,3 +33,21 @@ def test_only_an_iteration_that_is_cut_short_causes_a_warning(limit_s, updates, 
             train(manager)
         assert manager.current_step() == updates
     assert caplog.text.count("of an iteration that may have more") == (updates == 7)
+
+
+def test_a_resume_repeats_an_iteration_that_was_cut_short(tmp_path, monkeypatch):
+    monkeypatch.setattr(rank, "ITERATION_S", 0.0)
+
+    def train(leaves_at):
+        with ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
+            turns = Turns(manager)
+            for batch in by_epochs(manager, LOADERS["prepared"](manager)):
+                turns.update(0, batch)
+                if turns.num_updates == leaves_at:
+                    manager._engine.step.leave("on purpose")
+                turns.update(1, batch)
+        return turns.sums()
+
+    with pytest.raises(ftkit.Left):
+        train(5)
+    assert train(None) == [42, 42]

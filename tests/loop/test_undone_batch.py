@@ -19,9 +19,9 @@ LOADERS = {
 class Turns:
     """Two models that take turns. Each one's weight is the sum of the samples on which it has trained."""
 
-    def __init__(self, manager, fails_at=None):
+    def __init__(self, manager, fails_at=None, num_models=2):
         self.manager, self.fails_at, self.num_updates = manager, fails_at, 0
-        self.nets = [torch.nn.Linear(1, 1, bias=False) for _ in range(2)]
+        self.nets = [torch.nn.Linear(1, 1, bias=False) for _ in range(num_models)]
         for net in self.nets:
             torch.nn.init.zeros_(net.weight)
         self.pairs = [ftkit.prepare(manager, n, torch.optim.SGD(n.parameters(), lr=1)) for n in self.nets]
@@ -149,3 +149,55 @@ def test_a_state_from_an_undone_last_batch_does_not_end_the_epoch(loader, tmp_pa
                     assert manager.save_checkpoint()
                     raise Crash
     assert (turns.sums(), turns.num_updates) == ([42, 42], 14)
+
+
+@pytest.mark.parametrize("fails_at", [3, 4, 5, 16, 18, 35])
+@pytest.mark.parametrize("loader", LOADERS)
+def test_one_optimizer_makes_all_its_updates_on_each_batch_of_an_epoch(loader, fails_at, caplog):
+    with ftkit.Manager(alone=True) as manager:
+        turns = Turns(manager, fails_at, num_models=1)
+        for batch in by_epochs(manager, LOADERS[loader](manager)):
+            for _ in range(3):
+                turns.update(0, batch)
+    assert turns.sums() == [3 * 42]
+    assert "no savepoint" not in caplog.text
+
+
+@pytest.mark.parametrize(("num_updates", "fails_at"), [(1, 0), (1, 3), (3, 0), (3, 1)])
+def test_only_a_partial_iteration_without_a_savepoint_gets_a_warning(num_updates, fails_at, caplog):
+    """Before the first batch has ended, nothing shows that the script makes several updates."""
+    with ftkit.Manager(alone=True) as manager:
+        turns = Turns(manager, fails_at, num_models=1)
+        for batch in by_epochs(manager, LOADERS["prepared"](manager)):
+            for _ in range(num_updates):
+                turns.update(0, batch)
+    assert ("no savepoint" in caplog.text) == (num_updates > 1)
+
+
+@pytest.mark.parametrize("loader", LOADERS)
+def test_a_break_from_a_spoiled_iteration_does_not_undo_the_tail(loader):
+    log = {"tails": []}
+    with ftkit.Manager(alone=True, state={"log": log}) as manager:
+        turns, batches = Turns(manager, fails_at=3), LOADERS[loader](manager)
+        for epoch in manager.epochs(2):
+            for number, batch in enumerate(batches):
+                turns.update(0, batch)
+                turns.update(1, batch)
+                if number == 1:
+                    break
+            log["tails"].append(epoch)
+    assert log["tails"] == [0, 1]
+    assert turns.sums() == ([1 + 1 + 2] if loader == "prepared" else [1 + 2 + 3]) * 2
+
+
+@pytest.mark.parametrize("loader", LOADERS)
+def test_a_batch_that_the_gradient_check_has_skipped_stays_skipped_if_the_next_one_is_undone(loader):
+    seen = []
+    with ftkit.Manager(alone=True, check_gradients=True) as manager:
+        turns, batches = Turns(manager, fails_at=7), LOADERS[loader](manager)
+        for _ in manager.epochs(1):
+            for batch in batches:
+                seen.append(batch.item())
+                turns.update(0, batch * torch.nan if batch == 2 else batch)
+                turns.update(1, batch)
+    assert seen == [1, 2, 2, 3, 3, 4, 5, 6]

@@ -217,6 +217,8 @@ class StepDriver:
         yield Channel(self._step)
         if self._standing.quorum_id != before:  # The checkpoint writer may be among the lost replicas.
             self._writer.follow_vote(committed=self._writer.committed)
+            if self._state.received and not self._step.started:
+                self._features.call(Feature.on_heal_in_script)
 
     def close(self, *, ended: bool) -> None:
         """Record that the manager is closing. `ended` means that the script has finished its training."""

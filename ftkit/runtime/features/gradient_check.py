@@ -99,7 +99,7 @@ class GradientCheck(Feature):
         # Only the averages show whether a muted replica still spoils its peers' passes.
         step.passes.norms.begin(is_exact=triage.is_on, withholds=triage.is_on and not muted)
         self._is_muted = self._name in muted
-        self._begins_iteration = not step.rank.loop.place
+        self._begins_iteration = step.rank.loop.is_at_top
         self._is_trial = triage.is_trial(step.begun_by)
         step.arrange(triage.takers(step.begun_by), is_muted=self._is_muted)
 
@@ -124,9 +124,13 @@ class GradientCheck(Feature):
         reports = self._exchange() if reduced.job[0] else {}
         if reports is None:
             return False
-        is_last = not self._step.rank.loop.place
+        iteration = self._step.rank.loop
         finding = self._triage.judge(
-            reports, begins_iteration=self._begins_iteration, ends_iteration=is_last, is_trial=self._is_trial
+            reports,
+            begins_iteration=self._begins_iteration,
+            ends_iteration=iteration.is_at_top,
+            is_repeated=iteration.is_repeated,
+            is_trial=self._is_trial,
         )
         why = self._announce(finding, reports) if finding.names else _TRIAL
         if finding.action is Action.COMMIT:

@@ -100,7 +100,8 @@ def find_generators(
 
 def is_generator(value: object) -> bool:
     """Return whether `value` is a generator whose state ftkit can save."""
-    return isinstance(value, AnyGenerator) and not isinstance(value, random.SystemRandom)
+    kind = type(value)  # `isinstance` runs Python code of torch, for each attribute of each object.
+    return issubclass(kind, AnyGenerator) and not issubclass(kind, random.SystemRandom)
 
 
 def _used_by(save: Callable[[], object]) -> Iterator[tuple[str, object]]:

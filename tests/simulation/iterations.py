@@ -1,0 +1,165 @@
+"""Simulate iterations with several updates through failed steps, bad batches, deaths, joins and resumes.
+
+The real `Iteration`, `Ledger`, `Script`, `Triage` and `Pace` decide, and `Member` connects them as
+`ftkit.loop` does. Its peer only takes batches, dies and returns. The weights are a count of the batches on
+which each update has trained. At the end, each good batch must count once in each epoch and update.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import Counter
+
+from ftkit.core.iteration import Iteration, Outcome
+from ftkit.core.script import Script, Stage
+from ftkit.core.triage import Action, Data, Measurement, Triage
+from ftkit.data.ledger import Deal, Ledger
+from ftkit.loop.pace import Batch, Pace
+from tests.simulation.world import Violation
+
+EPOCHS, BOTH = 3, ("a", "b")
+
+
+class Member:
+    """The member "a" of a job that is planned for two."""
+
+    def __init__(self, dice: random.Random, seen: Counter) -> None:
+        self.dice, self.seen = dice, seen
+        self.num_updates, self.length = dice.randint(1, 3), dice.choice((6, 8))
+        self.bad = dice.choice((None, None, 0, 2))
+        """The position of a batch whose first update has no finite gradient."""
+        self.members = BOTH
+        self.weights: Counter = Counter()
+        self.num_calls = self.num_kept = self.num_tries = 0
+        """How often the schedule has advanced, and how many iterations were kept and begun."""
+        self.start_process()
+
+    def start_process(self) -> None:
+        self.iteration, self.ledger, self.script, self.pace = Iteration(), Ledger(), Script(), Pace()
+        self.triage = Triage(is_on=True, most_faults=30)
+        self.skipped: set = set()
+
+    def resume(self) -> None:
+        position = self.script.position(has_finished=False, skips_tail=True)
+        place, counts = self.ledger.place, self.pace.state_dict()
+        self.start_process()
+        self.script.load(position)
+        self.ledger.move_to(place)
+        self.pace.load_state_dict(counts)
+        self.script.enter_loop("epochs", EPOCHS)
+
+    def run(self) -> None:
+        self.script.enter_loop("epochs", EPOCHS)
+        while self.script.epoch < EPOCHS:
+            self.script.begin_epoch()
+            loop = self.ledger.place.loop
+            while self.script.admit("data", has_ended=self.ledger.place.loop > loop):
+                self.iterate()
+                if self.dice.random() < 0.1:
+                    self.resume()
+                    break
+            else:
+                assert self.script.stage is Stage.TAIL
+                self.script.end_epoch()
+
+    def iterate(self) -> None:
+        iteration, ledger = self.iteration, self.ledger
+        self.num_tries += 1
+        if self.num_tries > 1000:
+            raise Violation("progress", "an iteration is repeated forever")
+        iteration.open(can_undo=self.num_updates > 1)
+        weights, progress, counts = self.weights.copy(), self.script.progress(), self.pace.state_dict()
+        batches = self.draw()
+        verdicts = [self.update(number, batches) for number in range(self.num_updates)]
+        outcome = iteration.outcome
+        self.seen.update([outcome, iteration.progress])
+        if outcome is Outcome.REPEAT:
+            self.weights = weights
+            self.script.return_to(progress)
+            self.take_back_pace(counts)
+            if any(verdicts):
+                raise Violation("retries", "an undone iteration has ended a row of failures")
+        elif iteration.is_intact:
+            self.num_kept += 1
+            if self.num_calls != min(self.num_kept, EPOCHS * self.length // 2) - 1:
+                raise Violation("rate", f"iteration {self.num_kept} follows {self.num_calls} calls")
+            self.num_calls += not self.pace.waits
+        ledger.end_iteration(outcome is not Outcome.REPEAT)
+        iteration.close()
+
+    def take_back_pace(self, counts: list) -> None:
+        self.pace.load_state_dict(counts)
+
+    def draw(self) -> dict[str, tuple[int, int]]:
+        """Deal the next batches, and return the epoch and the position of each taker's."""
+        start, takers = self.ledger.head, self.triage.takers(self.members)
+        spans, within = start.within.take(len(takers), self.length)
+        positions = [at for span in spans for at in range(*span)]
+        batches = {taker: (start.epoch, at) for taker, at in zip(takers, positions, strict=False)}
+        if self.skipped & set(batches.values()):
+            raise Violation("skip", f"one of {batches} was skipped")
+        after = start.drawn(within).wrapped(self.length)
+        self.ledger.draw(after, Deal(start.epoch, [*batches], lambda i: [(positions[i], positions[i] + 1)]))
+        self.is_last = after.epoch > start.epoch
+        self.pace.draw(Batch(start.index + 1, self.length // 2, self.is_last, self.script.later_epochs))
+        return batches
+
+    def update(self, number: int, batches: dict) -> bool:
+        """Vote on one update, and return whether that has reset the count of retries."""
+        iteration, ledger, dice = self.iteration, self.ledger, self.dice
+        iteration.begin()
+        fails, resets = dice.random() < 0.08, False
+        if dice.random() < 0.1:  # The survivor salvages the step, unless no later one could take the batch.
+            self.members = ("a",)
+            fails |= number == 0 and (self.is_last or self.triage.is_searching)
+        fails |= iteration.is_intact and not iteration.admits(self.members)
+        iteration.end((number + 1) % self.num_updates)
+        if fails or not self.approves(number, batches):
+            iteration.fail()
+            iteration.interrupt()
+            self.pace.abort()
+            ledger.abort()
+            ledger.agree(ledger.proposed)
+        else:
+            self.weights.update((number, *batches[name]) for name in self.members if name in batches)
+            resets = iteration.commit()
+            self.pace.commit()
+            self.script.commit()
+            if number == 0:
+                ledger.commit(self.members)
+                iteration.rely_on(self.members)
+                if self.is_last:
+                    self.script.commit_last_batch("data")
+        if iteration.is_at_top and dice.random() < 0.3:
+            self.members = BOTH
+        return resets
+
+    def approves(self, number: int, batches: dict) -> bool:
+        holders = [name for name, (_, at) in batches.items() if (number, at) == (0, self.bad)]
+        data = Data.UNKNOWN if number else Data.MOVABLE
+        action, names, _ = self.triage.judge(
+            {name: Measurement([math.nan if name in holders else 1.0], data=data) for name in self.members},
+            begins_iteration=number == 0,
+            ends_iteration=self.iteration.is_at_top,
+            is_repeated=self.iteration.is_repeated,
+        )
+        self.seen[action] += 1
+        if action is Action.SKIP:
+            self.ledger.propose(self.ledger.held_by(names))
+            self.skipped |= {batches[name] for name in names}
+        if action not in (Action.COMMIT, Action.REPEAT, Action.SKIP) or self.triage._scores_now():
+            raise Violation("blame", "a healthy member is blamed for a bad batch")
+        return action is Action.COMMIT
+
+
+def simulate(seed: int, seen: Counter | None = None) -> None:
+    """Run one job, and raise `Violation` unless it has trained as a plain loop does."""
+    member = Member(random.Random(seed), Counter() if seen is None else seen)
+    member.run()
+    good = [at for at in range(member.length) if at != member.bad]
+    wanted = Counter(
+        (n, epoch, at) for n in range(member.num_updates) for epoch in range(EPOCHS) for at in good
+    )
+    if member.weights != wanted:
+        raise Violation("once", f"lost: {[*wanted - member.weights]}, repeated: {[*member.weights - wanted]}")
