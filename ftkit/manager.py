@@ -610,13 +610,13 @@ class Manager(DeprecatedManagerNames):
 
         A checkpoint holds each rank's global generators, and those that `state` refers to. They are restored
         when the first step begins. A replica with a new `replica_id` gets a new seed, and a joining replica
-        keeps the script's global seeds. A generator in `state` stays equal on all replicas if it was equal,
-        and otherwise gets a new seed on the joining replica. Within `optimizer.step()`, all replicas draw the
-        same numbers.
+        keeps the script's global seeds, unless the head of an epoch draws from them. Such a generator, or one
+        in `state`, stays equal on all replicas if it was equal, and otherwise gets a new seed on the joining
+        replica. Within `optimizer.step()`, all replicas draw the same numbers.
 
         A resume does not continue the numbers exactly in these cases:
 
-        * The loop draws numbers before the step begins, or seeds a generator only in its first step.
+        * The loop draws between two steps outside of a head, or seeds a generator only in its first step.
         * A loader that ftkit does not divide shuffles with the same global generator that dropout uses.
         * DiLoCo or LocalSGD wrote the checkpoint in the background.
         """

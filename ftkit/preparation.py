@@ -103,8 +103,7 @@ def prepare(
       several loaders, that copy can share a step with real batches. It then counts, as padding does under
       DDP. With lanes, it counts only if the script draws it ahead, or together with another loader's batch.
       If optimizers take turns, the copy counts in all updates but the first.
-    * If optimizers take turns and a replica dies between two updates, the survivors may complete the
-      iteration. That replica's batch then counts only in the earlier updates.
+    * If a replica dies between two updates on its batch, the survivors undo and repeat the iteration.
     * If a stream without lanes has changed, a resume warns. It refuses the stream if several replicas had
       read the same first epoch.
 

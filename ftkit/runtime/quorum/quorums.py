@@ -637,7 +637,8 @@ class Quorums:
         if self.rank.loop.place and why != FINISHED and not self.finished:
             logger.warning(
                 "%s leaves after update %d of an iteration that may have more. A leaving replica gets at "
-                "most %g s to complete its iteration, and a job that resumes from this step skips the rest",
+                "most %g s to complete its iteration. A job that resumes from this step repeats the "
+                "iteration, but skips its rest under Lightning or without a savepoint",
                 self.settings.replica_id,
                 self.rank.loop.place,
                 ITERATION_S,

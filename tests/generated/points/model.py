@@ -1,0 +1,50 @@
+"""The model, its optimizer and its trace, in plain torch. The script and the oracle share them."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+from tests.generated.points.shape import Shape
+
+SEED, SHRINK = 7, 0.9
+_MOST_UPDATES = 64
+
+
+class Net(nn.Module):
+    """A regression. The gradient of `tally` is the weight of each sample, and the mean of `drawn`."""
+
+    def __init__(self, shape: Shape) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.ones(2))
+        self.tally = nn.Parameter(torch.zeros(shape.samples + 1))
+
+    def losses(self, rows: torch.Tensor) -> torch.Tensor:
+        return (self.weight[0] * rows.sin() + self.weight[1] - rows.cos()).square()
+
+    def forward(self, rows: torch.Tensor, drawn: float) -> torch.Tensor:
+        return (self.losses(rows) + self.tally[rows]).mean() + self.tally[-1] * drawn
+
+    def shrink(self) -> None:
+        self.weight.data.mul_(SHRINK)
+
+
+def optimizer_of(net: Net) -> torch.optim.Optimizer:
+    return torch.optim.SGD(net.parameters(), lr=rate(0), momentum=0.5)
+
+
+def rate(num_calls: int) -> float:
+    return 0.1 / (1 + num_calls)
+
+
+def extend_trace(net: Net, optimizer: torch.optim.Optimizer, epoch: int) -> None:
+    """Add a row with the rate, the epoch and the gradient of `tally`."""
+    if net.tally.grad is not None and net.tally.grad.any():  # A joiner creates its state with zeros.
+        trace = optimizer.state[net.tally].setdefault("trace", torch.zeros(_MOST_UPDATES, len(net.tally) + 2))
+        row = trace[trace[:, 0].count_nonzero()]
+        row[0], row[1], row[2:] = optimizer.param_groups[0]["lr"], epoch, net.tally.grad
+
+
+def result_of(net: Net, optimizer: torch.optim.Optimizer) -> dict:
+    trace = optimizer.state[net.tally]["trace"]
+    return {"weight": net.weight.tolist(), "trace": trace[trace[:, 0] > 0].tolist()}

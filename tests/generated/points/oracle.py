@@ -1,0 +1,116 @@
+"""Judge the traces of a job: count the samples that have reached a gradient, and replay them in plain torch.
+
+No verdict depends on when a replica has returned, or on the order of a pass.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import Counter
+from typing import NamedTuple
+
+import torch
+
+from tests.generated.job import Broken
+from tests.generated.points import model
+from tests.generated.points.shape import BATCH, EPOCHS, POISON, Shape
+
+
+class Update(NamedTuple):
+    """A row of a trace."""
+
+    rate: float
+    epoch: int
+    weights: dict[int, float]
+    drawn: float
+
+    @classmethod
+    def read(cls, row: list[float]) -> Update:
+        rate, epoch, *weights, drawn = row
+        return cls(rate, int(epoch), {n: one for n, one in enumerate(weights) if one}, drawn / sum(weights))
+
+
+def _require(condition: object, otherwise: str) -> None:
+    if not condition:
+        raise Broken(otherwise)
+
+
+def judge(shape: Shape, results: list[list[dict]], log: list[str]) -> None:
+    """Raise `Broken` unless each replica that has reached its end holds a model that plain torch trains."""
+    _require(results, "end: no replica has reached the end of its script")
+    _require(not any("diverged from" in line for line in log), "drift: the replicas have diverged")
+    for result in results:
+        first, *others = traces = [[*map(Update.read, one["trace"])] for one in result]
+        log.append(
+            f"epochs and samples: {[[(one.epoch, *one.weights) for one in trace] for trace in traces]}"
+        )
+        for other in others:
+            is_equal = [one.weights for one in other] == [one.weights for one in first]
+            _require(is_equal, "turns: the optimizers have trained on different samples")
+        size = BATCH if shape.body == "round" else 1
+        _require(len(first) % size == 0, "rounds: a round is incomplete")
+        iterations = [first[start : start + size] for start in range(0, len(first), size)]
+        _check_samples(shape, iterations)
+        _check_rates(shape, [one[0].rate for one in iterations])
+        for turn, (trace, found) in enumerate(zip(traces, result, strict=True)):
+            expected = _replay(shape, trace, has_ends=shape.loop == "epochs" and not turn)
+            is_close = all(map(math.isclose, found["weight"], expected))
+            _require(is_close, f"weights: they are {found['weight']}, not {expected}")
+
+
+def _has_fixed_length(shape: Shape) -> bool:
+    return shape.planned or shape.loop == "iterations" or shape.front == "trainer"
+
+
+def _check_samples(shape: Shape, iterations: list[list[Update]]) -> None:
+    """Require that no sample gets ahead of another by more than one pass, and that each epoch is complete."""
+    wanted = [n for n in range(shape.samples) if not (shape.poisoned and n // BATCH == POISON // BATCH)]
+    uses = Counter(dict.fromkeys(wanted, 0))
+    for number, updates in enumerate(iterations):
+        for update in updates:
+            uses.update([*update.weights])
+            is_mean = all(math.isclose(one * len(update.weights), 1) for one in update.weights.values())
+            _require(
+                is_mean or shape.body == "accumulate", f"mean: an update has the weights {update.weights}"
+            )
+        least, most, epoch = min(uses.values()), max(uses.values()), updates[0].epoch
+        _require(most - least <= 1, f"samples: after iteration {number}, their uses are {[*uses.values()]}")
+        is_last = number + 1 == len(iterations) or iterations[number + 1][0].epoch != epoch
+        if is_last and not _has_fixed_length(shape):
+            if shape.loader == "ftkit":  # A step may span two passes, and returns a lost batch to the next.
+                is_whole = abs(uses.total() - (epoch + 1) * len(wanted)) < 4 * BATCH
+            else:
+                is_whole = least == most == epoch + 1
+            _require(is_whole, f"samples: after epoch {epoch}, their uses are {[*uses.values()]}")
+    epochs = [updates[0].epoch for updates in iterations]
+    planned = [n * EPOCHS // shape.iterations * (shape.loop == "epochs") for n in range(shape.iterations)]
+    is_right = epochs == planned if _has_fixed_length(shape) else set(epochs) == set(planned)
+    _require(is_right and epochs == sorted(epochs), f"epochs: the iterations are in the epochs {epochs}")
+
+
+def _check_rates(shape: Shape, rates: list[float]) -> None:
+    """Require that the schedule advances once per iteration, and waits only at the end of its plan."""
+    calls = [round(model.rate(0) / rate) - 1 for rate in rates]
+    last = math.inf if shape.loader == "lanes" else shape.iterations - 1  # Lanes have no plan.
+    _require(calls == [min(n, last) for n in range(len(calls))], f"rate: the schedule has taken {calls}")
+
+
+def _replay(shape: Shape, trace: list[Update], *, has_ends: bool) -> list[float]:
+    """Return the weights after these updates. With `has_ends`, each head and each tail shrinks them."""
+    net, dice = model.Net(shape).double(), random.Random(model.SEED)
+    optimizer = model.optimizer_of(net)
+    for epoch in range(EPOCHS):
+        drawn = dice.random() * (shape.loop == "epochs")
+        if has_ends:
+            net.shrink()
+        for update in (one for one in trace if one.epoch == epoch):
+            _require(math.isclose(update.drawn, drawn), f"draws: a head has other numbers in epoch {epoch}")
+            rows, weights = torch.tensor([*update.weights.items()], dtype=torch.float64).T
+            optimizer.param_groups[0]["lr"] = update.rate
+            optimizer.zero_grad()
+            net.losses(rows).dot(weights).backward()
+            optimizer.step()
+        if has_ends:
+            net.shrink()
+    return net.weight.tolist()

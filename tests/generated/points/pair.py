@@ -1,0 +1,248 @@
+"""Run a script on two workers through one fault. This takes the place of etcd, the keepers and a launcher."""
+
+from __future__ import annotations
+
+import faulthandler
+import gc
+import importlib
+import multiprocessing
+import os
+import shutil
+import signal
+import uuid
+from collections.abc import Iterable
+from multiprocessing.connection import Connection, wait
+from pathlib import Path
+
+from ftkit.core import events as ev
+from ftkit.core.model import Quorum, QuorumMember, Record
+from ftkit.keeper import messages as msg
+from ftkit.launcher.guardian import die_with_parent
+from tests.generated.job import IMPORTS, PATIENCE_S, Broken
+from tests.generated.points.shape import Shape
+from tests.generated.points.worker import Order, Worker
+from tests.runtime.warm import TORCH
+
+NAMES = ("trainer-0", "trainer-1")
+_RESUMES = ("preemption", "save", "loss")
+
+
+class Pair:
+    """Two forked workers for one front end. Create it in a process without threads."""
+
+    def __init__(self, front: str, folder: Path) -> None:
+        for name in (*TORCH, *IMPORTS[front]):
+            importlib.import_module(name)
+        gc.freeze()
+        self.folder = folder
+        self.pipes: list[Connection] = []
+        self._processes = []
+        for index in range(2):
+            ours, theirs = multiprocessing.Pipe()
+            arguments = index, theirs, die_with_parent()
+            self._processes.append(
+                multiprocessing.get_context("fork").Process(None, self._serve, args=arguments)
+            )
+            self._processes[-1].start()
+            self.pipes.append(ours)
+            theirs.close()
+
+    def _serve(self, index: int, pipe: Connection, follow_parent) -> None:
+        follow_parent()
+        os.setsid()  # as under the launcher
+        os.chdir(self.folder)
+        with Path(f"{NAMES[index]}.log").open("w") as log:
+            os.dup2(log.fileno(), 1)
+            os.dup2(log.fileno(), 2)
+        faulthandler.register(signal.SIGQUIT, chain=False)
+        Worker(index, pipe).serve()
+
+    def describe(self) -> list[str]:
+        """Return the end of each worker's output, with the stacks of its threads."""
+        for process in self._processes:
+            if process.is_alive():
+                os.kill(process.pid, signal.SIGQUIT)
+                process.join(0.3)
+        return [(self.folder / f"{name}.log").read_text()[-3000:] for name in NAMES]
+
+    def close(self) -> None:
+        for process in self._processes:
+            process.kill()
+            process.join()
+
+
+class Run:
+    """One job. Its `_on_` methods handle the messages of the workers."""
+
+    def __init__(self, pair: Pair, shape: Shape, fault: str = "", at: int = -1) -> None:
+        self._pair, self._shape, self._fault, self._at = pair, shape, fault, at
+        self._least = 2 if fault in ("replacement", "loss") else 1
+        self._settings = {"job": uuid.uuid4().hex, "bind": "127.0.0.1", "handle_sigterm": False}
+        self._settings |= {"expected_replicas": 2, "min_replicas": self._least}
+        self._settings |= {"rehearse": False, "copy_ahead": False, "check_gradients": shape.poisoned}
+        if shape.planned:
+            self._settings["planned_epochs"] = True
+        if fault in _RESUMES:
+            self._settings["checkpoint_dir"] = str(pair.folder / "checkpoints")
+        self.results: list[list[dict]] = []
+        self.points: list[str] = []
+        self.log: list[str] = []
+        self._running: set[int] = set()
+        self._records: dict[int, Record] = {}
+        """The replicas that are in the job."""
+        self._wants: dict[int, ev.Want] = {}
+        self._members: set[int] = set()
+        self._quorum: Quorum | None = None
+        self._planned: Quorum | None = None
+        self._number = self._num_starts = self._num_arrived = 0
+        self._frozen: Record | None = None
+        self._is_due = self._is_over = False
+
+    def run(self) -> None:
+        shutil.rmtree(self._pair.folder / "checkpoints", ignore_errors=True)
+        self._run_both(self._fault, self._at)
+        if self._fault and self._num_arrived < 2:
+            raise Broken("void: the fault has not struck")
+        if self._fault in _RESUMES:
+            self._fault, self._quorum, self._is_over = "", None, False
+            self._run_both("", -1)
+
+    def _run_both(self, fault: str, at: int) -> None:
+        pipes = self._pair.pipes
+        for index in range(2):
+            self._start(index, fault, at)
+        while self._running:
+            if not (ready := wait(pipes, PATIENCE_S)):
+                raise Broken("hang: the job makes no progress")
+            try:
+                kind, value = ready[0].recv()
+            except EOFError:
+                raise Broken("crash: a worker has died") from None
+            getattr(self, f"_on_{kind}")(pipes.index(ready[0]), value)
+            self._bring_back()
+            self._decide()
+
+    def _send(self, indices: Iterable[int], message: object) -> None:
+        for index in indices:
+            self._pair.pipes[index].send(message)
+
+    def _start(self, index: int, fault: str = "", at: int = -1) -> None:
+        self._running.add(index)
+        self._num_starts += 1
+        settings = self._settings | {"replica_id": NAMES[index]}
+        self._send([index], Order(self._shape, settings, self._num_starts, fault, at))
+
+    # -- the launcher's part -----------------------------------------------------------------------------
+
+    def _on_log(self, index: int, text: str) -> None:
+        self.log.append(f"{NAMES[index]}: {text}")
+
+    def _on_points(self, index: int, points: list[str]) -> None:
+        self.points = points
+
+    def _on_strikes(self, *_: object) -> None:
+        self._num_arrived += 1
+        if self._num_arrived == 2:
+            self._send(range(2), "go")
+
+    def _on_frozen(self, index: int, _: None) -> None:
+        self._frozen = self._records[index]
+        self._remove(index)
+
+    def _on_due(self, *_: object) -> None:
+        self._is_due = True
+
+    def _on_exit(self, index: int, result: list[dict] | str | None) -> None:
+        if isinstance(result, str):
+            self.log.append(result)
+            raise Broken(f"crash: {result.splitlines()[-1]}")
+        self._running.remove(index)
+        self._remove(index)
+        if result:
+            self.results.append(result)
+            self._is_over = True
+
+    def _bring_back(self) -> None:
+        victim = self._shape.victim
+        is_gone = victim not in self._running and self._num_starts == 2
+        if self._frozen and (self._is_due or self._is_over):
+            self._send([victim] * self._is_over, "kill")
+            self._send([victim], "go")
+            self._records[victim], self._frozen = self._frozen, None
+        elif is_gone and (self._is_due or self._fault == "replacement"):
+            self._start(victim)
+
+    # -- the keepers' part -------------------------------------------------------------------------------
+
+    def _on_record(self, index: int, record: Record) -> None:
+        self._records[index] = record
+
+    def _on_whoremains(self, index: int, question: msg.WhoRemains) -> None:
+        self._send(
+            [index], msg.Remaining(question.number, tuple(NAMES[i] for i in sorted(self._members)), 0.0)
+        )
+
+    def _on_goodbye(self, index: int, _: ev.Goodbye) -> None:
+        self._remove(index)
+        self._send([index], msg.Gone())
+
+    def _on_entered(self, index: int, message: ev.Entered) -> None:
+        if self._planned and message.quorum_id == self._planned.id:
+            self._quorum, self._planned, self._members = self._planned, None, set(self._records)
+
+    def _on_want(self, index: int, want: ev.Want) -> None:
+        self._wants[index] = want
+        self._abort(index)
+
+    def _remove(self, index: int) -> None:
+        self._records.pop(index, None)
+        self._wants.pop(index, None)
+        self._abort(index)
+        self._members.discard(index)
+
+    def _abort(self, index: int) -> None:
+        """End the quorums that count on a replica."""
+        for quorum in filter(None, [self._planned, index in self._members and self._quorum]):
+            self._send(self._records.keys() - {index}, ev.AbortWork(quorum.id, f"{NAMES[index]} has left it"))
+        self._planned = None
+
+    def _decide(self) -> None:
+        wants = self._wants
+        if self._is_due and self._shape.victim in wants.keys() - self._members:
+            self._plan()
+            self._is_due = False
+            self._send([1 - self._shape.victim], "planned")
+        if not wants or (self._quorum is None and len(wants) < 2):
+            return
+        if not self._members <= wants.keys():
+            self._plan()
+            return
+        chosen = self._members if any(wants[index].shrink_only for index in self._members) else set(wants)
+        is_enough = len(chosen) >= self._least or all(wants[index].few_will_do for index in chosen)
+        if self._quorum is not None and not self._members:  # It has come too late.
+            self._send([wants.popitem()[0]], "kill")
+        elif is_enough or any(wants[index].salvages for index in chosen):
+            self._members = set(chosen)
+            self._quorum = self._offer(chosen)
+            self._plan()
+        elif self._fault == "loss" or self._is_over:
+            self._send([wants.popitem()[0]], "kill")
+
+    def _plan(self) -> None:
+        """Offer a waiting replica a quorum that follows the one in which its peer trains alone."""
+        is_alone = len(self._quorum.members) == self._least == 1
+        if is_alone and self._wants and self._members.isdisjoint(self._wants):
+            self._planned = self._offer({0, 1}, after=self._quorum.id)
+
+    def _offer(self, indices: set[int], after: int = 0) -> Quorum:
+        self._number += 1
+        members = tuple(
+            QuorumMember(NAMES[index], self._records[index].incarnation, self._wants.pop(index).version)
+            if index in self._wants
+            else self._quorum.members[0]
+            for index in sorted(indices)
+        )
+        quorum = Quorum(id=self._number, members=members, after=after)
+        self.log.append(f"quorum {quorum.id} after {after}: {[(m.replica_id, *m.version) for m in members]}")
+        self._send(indices, ev.Offer(quorum=quorum, records={NAMES[i]: self._records[i] for i in indices}))
+        return quorum

@@ -1,0 +1,89 @@
+"""Describe a short script and its faults, and draw such a script from a seed."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, fields
+
+from tests.generated.spec import FRONTS, OWN_LOOP
+
+EPOCHS, BATCH, POISON = 3, 2, 4
+FAULTS = {
+    "error": "the victim reports an error",
+    "death": "the victim dies, and stays away",
+    "restart": "the victim dies, and receives the state some points later",
+    "replacement": "the victim dies, and its peer waits for it",
+    "freeze": "the victim is left out for some points, and then receives the state",
+    "preemption": "both replicas leave, and resume from their checkpoint",
+    "save": "the victim reports an error; both save after that iteration, die and resume",
+    "loss": "the victim dies; its peer saves while it waits and dies too, and both resume",
+}
+
+
+@dataclass(frozen=True)
+class Shape:
+    """A script. The default of each field is its simplest value."""
+
+    front: str = "plain"
+    loader: str = "sequential"
+    """Also "shuffle", a "sampler", a "stream", "lanes", that of "ftkit", or one "renewed" in each head."""
+    loop: str = "epochs"
+    """Also counted "iterations" over an endless loader."""
+    body: str = "update"
+    """A step may also "accumulate" two batches. Two optimizers take "turns" on a batch, and a "round" makes
+    one update for each of its samples."""
+    batches: int = 4
+    """The number of batches in a pass. With an odd number, one replica runs out first."""
+    planned: bool = False
+    poisoned: bool = False
+    """Whether one sample has no finite gradient in the first turn, so that `check_gradients` skips it."""
+    victim: int = 1
+    absence: int = 3
+    """How many points the peer passes before the victim returns."""
+
+    @property
+    def samples(self) -> int:
+        return self.batches * BATCH
+
+    @property
+    def iterations(self) -> int:
+        """The planned number of iterations in all epochs."""
+        return EPOCHS * -(-self.batches // (4 if self.body == "accumulate" else 2))
+
+    @property
+    def faults(self) -> list[str]:
+        return [kind for kind in FAULTS if kind != "save" or self.front in OWN_LOOP]
+
+    def protected(self, points: list[str]) -> range:
+        """Return the points at which a fault must do no harm, given those of a job without faults.
+
+        Unless a loop counts its rounds, ftkit learns only from the first one that they need a savepoint.
+        """
+        is_learned = (self.body, self.loop) == ("round", "epochs")
+        return range(points.index("end of an iteration") if is_learned else 0, len(points))
+
+    def __repr__(self) -> str:
+        changed = (field.name for field in fields(self) if getattr(self, field.name) != field.default)
+        return f"Shape({', '.join(f'{name}={getattr(self, name)!r}' for name in changed)})"
+
+
+def draw(seed: int) -> Shape:
+    """Return the script of a seed. The frameworks get only the loaders that they divide among the ranks."""
+    dice = random.Random(seed)
+    front = dice.choices(FRONTS, (8, 2, 2, 2, 1))[0]
+    loop = dice.choice(["epochs", "epochs", "iterations" if front == "plain" else "epochs"])
+    body = dice.choice(["update", "accumulate", *["turns", "turns", "round"] * (front != "trainer")])
+    loaders = ["sequential", "shuffle"] + ["lanes"] * (front != "trainer")
+    loaders += ["renewed"] * (front in OWN_LOOP and loop == "epochs")
+    loader = dice.choice(loaders + ["sampler", "stream", "ftkit", "lanes"] * (front == "plain"))
+    is_padded = loader != "lanes" and (front != "plain" or loader in ("sampler", "ftkit"))
+    batches = dice.choice((4, 6) if is_padded else (4, 5))
+    if body == "accumulate":
+        batches = 6 if loop == "epochs" and loader != "ftkit" else 8
+    has_plan = loop == "epochs" and front != "trainer" and loader not in ("lanes", "stream", "renewed")
+    planned = has_plan and dice.random() < 0.4
+    may_skip = front == "plain" and loader in ("sequential", "lanes", "stream", "ftkit")
+    poisoned = may_skip and body in ("update", "turns") and dice.random() < 0.25
+    return Shape(
+        front, loader, loop, body, batches, planned, poisoned, dice.randrange(2), dice.randint(1, 16)
+    )

@@ -1,0 +1,52 @@
+"""A fault at any point of a short script leaves the model of plain torch."""
+
+import random
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.generated.job import Broken
+from tests.generated.points.oracle import judge
+from tests.generated.points.shape import Shape
+from tests.simulation.seeds import commit
+
+
+def try_points(*arguments):
+    command = [sys.executable, Path(__file__).parents[3] / "scripts/fault_points.py", "--verbose", *arguments]
+    done = subprocess.run([*map(str, command)], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_minute_of_fresh_fault_points_finds_no_difference():
+    try_points("--start", random.Random(commit()).randrange(10**9), "--sample", 8, "--seconds", 60)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_round_and_a_tail_survive_the_loss_of_a_replica():
+    """Point 9 is within the second round, and point 13 is the first validation of the loop over epochs."""
+    shapes = Shape(body="round", absence=10), Shape(loader="lanes", loop="iterations", body="round")
+    try_points("--shape", *shapes, "--point", 9, 13, "--fault", "restart", "freeze")
+
+
+@pytest.mark.parametrize(
+    ("batches", "calls", "kind"),
+    [
+        ("01 23 01 23 01 23", "012345", "weights"),
+        ("01 2 01 23 01 23", "012345", "samples"),
+        ("01 01 23 23 01 23", "012345", "samples"),
+        ("01 23 01 23 01", "01234", "epochs"),
+        ("01 23 01 23 01 23", "012344", "rate"),
+    ],
+)
+def test_the_oracle_refuses_a_wrong_trace(batches, calls, kind):
+    trace = [
+        [0.1 / (1 + int(call)), 0, *((str(n // 2) in step) / 2 / len(step) for n in range(8)), 0.0]
+        for step, call in zip(batches.split(), calls, strict=True)
+    ]
+    with pytest.raises(Broken, match=f"^{kind}"):
+        judge(Shape(loop="iterations"), [[{"weight": [1.0, 1.0], "trace": trace}]], [])

@@ -1,0 +1,187 @@
+"""Run one replica after another in this process, and cause the planned fault at its point."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import queue
+import threading
+import time
+import traceback
+import warnings
+from dataclasses import dataclass
+from multiprocessing.connection import Connection
+
+import torch
+
+import ftkit
+from ftkit.core import events as ev
+from ftkit.core.goodput import Totals
+from ftkit.core.model import Record
+from ftkit.errors import AlreadyFinished, FtkitError, Left
+from ftkit.keeper import messages as msg
+from ftkit.runtime import bootstrap
+from ftkit.runtime.alone import LoneKeeper
+from tests.generated.points.script import Script
+from tests.generated.points.shape import Shape
+
+_MOST_POINTS = 1000
+
+
+@dataclass(frozen=True)
+class Order:
+    """One start of a replica."""
+
+    shape: Shape
+    settings: dict
+    seed: int
+    fault: str = ""
+    at: int = -1
+
+
+class Killed(BaseException):
+    """It unwinds a replica whose connections are closed already."""
+
+
+class Worker(logging.Handler):
+    """The process of one replica. It sends `(kind, value)` to its `Pair`, which includes the warnings."""
+
+    def __init__(self, index: int, pipe: Connection) -> None:
+        super().__init__(logging.WARNING)
+        self.index, self._pipe = index, pipe
+        self._orders: queue.Queue[Order] = queue.Queue()
+        self._answers: queue.Queue[str] = queue.Queue()
+
+    def tell(self, kind: str, value: object = None) -> None:
+        with self.lock:
+            self._pipe.send((kind, value))
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.tell("log", record.getMessage())
+
+    def serve(self) -> None:
+        warnings.simplefilter("ignore")
+        torch.set_default_dtype(torch.float64)
+        torch.set_num_threads(1)
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # gloo's thread spins if it preempts.
+        logging.getLogger("ftkit").addHandler(self)
+        create = ftkit.Manager.__init__
+
+        def create_and_keep(manager, *arguments, **settings):
+            create(manager, *arguments, **settings)
+            self.manager, self.engine = manager, manager._engine
+
+        ftkit.Manager.__init__ = create_and_keep
+        bootstrap.KeeperClient, PipeKeeper.worker = PipeKeeper, self
+        bootstrap._look_for_local_etcd = lambda urls: None
+        threading.Thread(target=self._listen, daemon=True).start()
+        while True:
+            self._order = self._orders.get()
+            self.tell("exit", self._run())
+
+    def _listen(self) -> None:
+        while True:
+            message = self._pipe.recv()
+            if isinstance(message, Order):
+                self._orders.put(message)
+            elif message == "kill":
+                self._disconnect()
+            elif isinstance(message, str):
+                self._answers.put(message)
+            else:
+                self.engine.mailbox.deliver(message)
+
+    def _run(self) -> list[dict] | str | None:
+        """Return the script's result, the traceback of its error, or None after a planned exit."""
+        self._points: list[str] = []
+        self._is_dead, self.manager = False, None
+        bootstrap._trainings.clear()
+        torch.manual_seed(self._order.seed)
+        try:
+            try:
+                found = Script(self._order.shape, self._point, self._order.settings).run()
+            finally:
+                if self.manager is not None:
+                    self.manager.shutdown()
+        except BaseException as error:
+            is_planned = self._is_dead or isinstance(error, Left | AlreadyFinished)
+            return None if is_planned else traceback.format_exc()
+        self.tell("points", self._points)
+        return None if self._is_dead else found
+
+    def _disconnect(self) -> None:
+        """End the replica as SIGKILL would: it closes its sockets, and neither saves nor says goodbye."""
+        self._is_dead = True
+        self.engine.mailbox.fail(FtkitError("killed"))
+        self.engine.step.abort(0, "killed", left_out=True)
+
+    def _ask(self, kind: str) -> str:
+        self.tell(kind)
+        return self._answers.get()
+
+    def _point(self, name: str) -> None:
+        order, past = self._order, len(self._points) - self._order.at
+        self._points.append(name)
+        assert len(self._points) < _MOST_POINTS, "the script repeats an iteration forever"
+        is_victim = self.index == order.shape.victim
+        if past == 0 and order.fault:
+            self._ask("strikes")  # Both replicas are at this point when the fault strikes.
+            if order.fault == "preemption":
+                self.engine.step.leave("a planned fault")
+            elif is_victim:
+                self._suffer(order.fault)
+        if order.fault == "save" and past >= 0 and name == "end of an iteration":
+            if self.manager.save_checkpoint():
+                self._disconnect()
+        elif order.fault in ("restart", "freeze") and past == order.shape.absence and not is_victim:
+            self._await_victim()
+        if self._is_dead:
+            raise Killed
+
+    def _suffer(self, fault: str) -> None:
+        if fault in ("error", "save"):
+            self.manager.report_error(RuntimeError("a planned fault"))
+        elif fault == "freeze":
+            self.engine.step.abort(0, "frozen", left_out=True)
+            self._ask("frozen")
+        else:
+            self._disconnect()
+
+    def _await_victim(self) -> None:
+        """Wait until the victim is ready to join, or this short job would end before its return."""
+        quorums = self.engine.step.quorums
+        if self._ask("due") == "planned":
+            while quorums.rank.following is not None and not (quorums.rank.error or quorums.enterable()):
+                time.sleep(0.001)
+
+
+class PipeKeeper(LoneKeeper):
+    """Takes the place of the connection to the keeper, and leaves the membership to the `Pair`."""
+
+    worker: Worker
+
+    def start(self) -> None:
+        pass
+
+    def connect(self, address: object) -> None:
+        hello, name = self._hello(), self._settings.replica_id
+        places = {"rendezvous": hello.rendezvous, "transports": (hello.transport,)}
+        self.worker.tell("record", Record(replica_id=name, incarnation=self._incarnation, **places))
+        self._on_message(msg.Welcome(job_token=self._settings.job))
+        self._on_message(msg.Stored(Totals(), run=""))
+        self._on_message(msg.Heartbeat(etcd_age_s=-math.inf))
+
+    def ask_size(self, address: object) -> int:
+        return 2
+
+    def ask_setup(self, address: object, question: msg.AskSetup) -> msg.SetupStatus:
+        return msg.SetupStatus(writes=self.worker.index == 0, value=question.value)
+
+    def send(self, message: msg.ToKeeper) -> None:
+        if isinstance(message, ev.Want | ev.Entered | ev.Goodbye | msg.WhoRemains):
+            self.worker.tell(type(message).__name__.lower(), message)
+        elif isinstance(message, msg.AskRenewal):
+            self._on_message(msg.Renewal())
+        elif isinstance(message, msg.AskSources):
+            self._on_message(msg.Sources(0, ()))
