@@ -1,10 +1,14 @@
 """Check that a ported script trains as planned through faults, before the real run.
 
-The unchanged script runs four times on this machine: undisturbed, with a replica that is killed in mid-epoch
-and rejoins, from a checkpoint after a total loss, and with a writer that is absent for a while and at the
-end. The command compares the learning rates, the batches, the gradients, the number of steps and the
-registered state. It controls the random seeds, so that dropout and augmentations are equal in the runs. If a
-run differs, a second undisturbed run measures how much of that is noise.
+The unchanged script runs five times on this machine: undisturbed, with a replica that is killed in mid-epoch
+and rejoins, from a checkpoint after a total loss, with a writer that is absent for a while and at the end,
+and with a replica that is lost early and stays away. The command compares the learning rates, the batches,
+the gradients, the number of steps and the registered state. It controls the random seeds, so that dropout and
+augmentations are equal in the runs. If a run differs, a second undisturbed run measures how much of that is
+noise. ftkit's warnings are printed before each run's result, and a fix only if the runs show the cause.
+
+Without the lost replica, the survivors must reach its data, and must not repeat their own while over a
+quarter of a rank's is untrained. A script that has no loader and seeds each step does not need that run.
 
 The runs have their own etcd, job and checkpoint directory, whatever the script or the environment names. The
 files that the script writes are put back after each run, but its loggers still reach their servers. Give it
@@ -111,6 +115,7 @@ def run(args: argparse.Namespace) -> int:
         flush=True,
     )
     findings: list[Finding] = []
+    warned: set[str] = set()
     folder = Path(tempfile.mkdtemp(prefix="ftkit-check-port-"))
     with contextlib.ExitStack() as stack:
         for number in (signal.SIGTERM, signal.SIGHUP):  # These must put the script's files back too.
@@ -132,7 +137,9 @@ def run(args: argparse.Namespace) -> int:
         )
         stack.callback(check.delete_checkpoints)
         for result, found in check.results(args.steps):
-            _report(check, result, found, as_json=args.json)
+            warnings = [text for kind, text in result.warnings.items() if kind not in warned]
+            warned.update(result.warnings)
+            _report(check, result, found, warnings, as_json=args.json)
             findings += found
             if any(finding.fix for finding in found):  # The cause is known, so no further run is needed.
                 break
@@ -178,8 +185,8 @@ def _texts(findings: list[Finding], *verdicts: Verdict) -> list[str]:
     return [*dict.fromkeys(plain(one.text) for one in findings if one.verdict in verdicts)]
 
 
-def _report(check: Check, run: Run, findings: list[Finding], *, as_json: bool) -> None:
-    """Print the line of a run."""
+def _report(check: Check, run: Run, findings: list[Finding], warnings: list[str], *, as_json: bool) -> None:
+    """Print the new warnings of a run, and then its line."""
     if sys.stderr.isatty():
         print("\r\x1b[K", end="", file=sys.stderr, flush=True)
     name, (word, code) = run.plan.kind.value, _outcome(findings)
@@ -195,12 +202,14 @@ def _report(check: Check, run: Run, findings: list[Finding], *, as_json: bool) -
         "ok": not code,
         "verdict": word,
         "steps": run.length,
+        "warnings": warnings,
         "findings": [
             {"text": one.text, "fix": one.fix} for one in findings if one.verdict < Verdict.COMPARED
         ],
         "compared": _texts(findings, Verdict.COMPARED),
     }
-    print(json.dumps(result) if as_json else f"{name:<16} {word:<7} {text}", flush=True)
+    lines = [*(f"warning: {one}" for one in warnings), f"{name:<16} {word:<7} {text}"]
+    print(json.dumps(result) if as_json else "\n".join(lines), flush=True)
 
 
 def _summarize(findings: list[Finding], word: str) -> None:

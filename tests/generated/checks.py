@@ -67,6 +67,8 @@ def grade(port: Port, result: Result) -> str:
         return "FALSE ALARM" if result.code else "passed"
     if not result.code:
         return "MISSED"
+    if not result.advice:
+        return "found, without advice"
     return "found" if re.search(port.mistake.advice, result.advice) else "found, with other advice"
 
 
@@ -81,6 +83,7 @@ def figures(graded: list[tuple[Port, str]]) -> list[str]:
         "wrong ports with noisy gradients that are found": (sum(g.startswith("found") for g in noisy), noisy),
         "right ports that fail": (right.count("FALSE ALARM"), right),
         "failures whose advice names the real mistake": (found.count("found"), found),
+        "failures whose advice names another mistake": (found.count("found, with other advice"), found),
         "right ports that are inconclusive": (right.count("inconclusive"), right),
         "ports that could not be checked": ([*wrong, *right].count("NOT CHECKED"), graded),
     }

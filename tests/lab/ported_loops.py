@@ -134,6 +134,28 @@ def streamed():
         train(model, optimizer, next(loader))
 
 
+def cycled():
+    """Let each replica cycle through its own half of the data, at a position that survives a fault."""
+    manager, model, optimizer = set_up()
+    batches = points[int(manager.replica_id[-1]) :: 2].split(4)
+    for step in manager.steps(24):
+        train(model, optimizer, batches[step % len(batches)])
+
+
+def clipped():
+    """Clip the gradients, and compute the rate from the batch's index."""
+    manager, model, optimizer = set_up()
+    own = loader_of(points)
+    loader = prepared(manager, own)
+    for _ in manager.epochs(3) if manager else range(3):
+        for index, batch in ftkit.enumerate(own if has("unread-loader") else loader):
+            optimizer.param_groups[0]["lr"] = 0.1 / (1 + index)
+            optimizer.zero_grad()
+            (net if has("bypass") else model)(batch).square().mean().backward()
+            nn.utils.clip_grad_norm_(net.parameters(), 0.1)
+            optimizer.step()
+
+
 class SummingSGD(torch.optim.Optimizer):
     """Leaves the sum of the ranks' gradients in `.grad`."""
 

@@ -51,7 +51,7 @@ if has("split-stream"):
 
 if has("original"):
     torch.distributed.init_process_group("gloo")
-    model = nn.parallel.DistributedDataParallel(model)
+    model = nn.parallel.DistributedDataParallel(model, broadcast_buffers=not has("own-buffers"))
     torch.manual_seed(1 + int(os.environ["RANK"]))
 else:
     manager = ftkit.Manager(
@@ -61,7 +61,7 @@ else:
         job="users-job",
         checkpoint_dir="users-checkpoints",
     )
-    model, optimizer = ftkit.prepare(manager, model, optimizer)
+    model, optimizer = ftkit.prepare(manager, model, optimizer, broadcast_buffers=not has("own-buffers"))
     if not (has("steps") or has("unprepared-loader")):
         loader = ftkit.prepare(manager, loader)
     if not has("steps"):

@@ -47,6 +47,7 @@ def check(tmp_path, monkeypatch, capsys, fork_server):
         pytest.param(REFERENCE, "", marks=slow, id="epochs"),
         pytest.param(REFERENCE, "workers", marks=extended, id="workers"),
         pytest.param((), "no-deterministic-kernel", marks=extended, id="no-deterministic-kernel"),
+        pytest.param((), "own-buffers", marks=extended, id="own-buffers"),
         pytest.param((), "steps", marks=extended, id="steps"),
         pytest.param((), "steps numpy", marks=extended, id="numpy"),
         pytest.param((), "steps lazy-log", marks=slow, id="lazy-log"),
@@ -58,7 +59,10 @@ def check(tmp_path, monkeypatch, capsys, fork_server):
 def test_a_correct_port_passes_although_it_draws_random_numbers(check, tmp_path, flags, variant):
     code, output = check(*flags, "--", SCRIPT, *variant.split())
     assert code == 0, output
-    assert len(re.findall(r" ok +\d+ steps", output)) == 4 + ("--reference" in flags)
+    assert len(re.findall(r" ok +\d+ steps", output)) == 4 + ("--reference" in flags) + (
+        "steps" not in variant
+    )
+    assert ("lost replica: the survivors have trained on" in output) == ("steps" not in variant)
     assert "total loss: the rates, batches, gradients, state and hidden EMAs, exactly" in output
     assert "a survivor as the writer at the end" in output
     assert not [*tmp_path.iterdir()]
@@ -147,6 +151,9 @@ def test_a_planted_mistake_is_reported_with_its_step_value_and_fix(check, mistak
 LOOP_MISTAKES = {
     "validated prepared-validation": "undisturbed .* a pass without training.*validation loader unprepared",
     "validated first-writers-log": "absent replica +FAILED .* has not continued log.txt.*become the writer",
+    "clipped bypass compared": "warning: .* not averaged until.*reference +FAILED.*fix: .*the wrapper",
+    "clipped unread-loader": "FAILED.*fix: the loop reads a loader that is not prepared",
+    "cycled": "lost replica +FAILED .* only 9 of the 16 samples.*fix: let ftkit divide",
     "scaled unprepared-scaler": "undisturbed +FAILED .* GradScaler is not in the state.*ftkit.prepare",
     "scaled own-loss": "undisturbed +FAILED .* differ without a fault.*average_metrics",
     "rounds counts-updates": 'kill and rejoin +FAILED.*fix: .*count="iterations" to',

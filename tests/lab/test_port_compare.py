@@ -77,6 +77,14 @@ def fix(base, run):
     return finding.fix
 
 
+def lose(base, run, name="count", value=lambda s: s):
+    """Give both runs a variable, which the fault sets to zero."""
+    for one in (base, run):
+        for update in one.updates.values():
+            update.variables[name] = str(0 if one is run and update.step >= FAULT else value(update.step))
+    return base, run
+
+
 def test_the_fault_is_inside_a_later_epoch_and_in_the_first_update_of_a_gan():
     fault = choose_fault(make(length=36, epoch=lambda s: s // 12, rates=lambda s: {"DG"[s % 2]: "1"}))
     assert fault.step in range(14, 23, 2)
@@ -116,14 +124,16 @@ def test_the_cause_in_the_restarted_replica_is_reported_before_its_effect_on_the
         each=lambda s, p: {"state": {"a": "1", "b": "1", "count": "0" if p and s >= FAULT else "1"}},
     )
     assert alarms(base, run) == ["step 9: count is 0 instead of 1"]
-    assert "a restart resets" in fix(base, run)
+    assert not fix(base, run)
+    assert "a restart resets" in fix(*lose(base, run))
 
 
 @pytest.mark.parametrize(("name", "is_named"), [("criterion.centre", True), ("norm.running_mean", False)])
 @pytest.mark.parametrize("kind", [Kind.KILL, Kind.REFERENCE])
 def test_a_value_that_differs_between_the_replicas_is_blamed_for_another_gradient(name, is_named, kind):
     base = make(each=lambda s, p: {"state": {name: tensor(p)}}, trained=lambda s: {GRADIENTS: tensor()})
-    (finding,) = judge(base, make(kind, trained=lambda s: {GRADIENTS: tensor(s >= FAULT)}))
+    run = make(kind, trained=lambda s: {GRADIENTS: tensor(s >= FAULT)}, num_collectives=lambda s: 1)
+    (finding,) = judge(base, run)
     assert (name in finding.text, "all_reduce" in finding.fix) == (is_named, is_named)
 
 
@@ -478,17 +488,22 @@ def test_a_best_score_is_untested_if_the_first_evaluation_after_the_fault_saves_
 
 @pytest.mark.parametrize(
     ("usual", "resumed", "words"),
-    [((4,), (4, 12), "best metric"), ((6, 12), (6, 15), "counters"), ((1,), (1, 10), "counters")],
+    [((4,), (4, 12), "best metric"), ((6, 12), (6, 15), "variables"), ((1,), (1, 10), "variables")],
 )
 def test_only_a_further_save_after_an_evaluation_is_blamed_on_a_best_score(usual, resumed, words):
-    assert words in fix(with_writer(saving(*usual)), with_writer(saving(*resumed), Kind.LOSS))
+    runs = with_writer(saving(*usual)), with_writer(saving(*resumed), Kind.LOSS)
+    assert not fix(*runs)
+    assert "counters" in fix(*lose(*runs))
+    assert words in fix(*lose(*runs, "lowest", lambda s: 0.5))
 
 
 @pytest.mark.parametrize(("epoch_length", "words"), [(8, "counters"), (10, "patience")])
 def test_a_missed_stop_within_an_epoch_is_blamed_on_a_counter(epoch_length, words):
     base = make(epoch=lambda s: s // epoch_length)
     base.signals.remove(COMPLETE)
-    assert words in fix(base, make(Kind.LOSS, length=30))
+    run = make(Kind.LOSS, length=30)
+    assert not fix(base, run)
+    assert words in fix(*lose(*lose(base, run), "bad_epochs", lambda s: 1))
 
 
 @pytest.mark.parametrize("error", ["", "no optimizer has stepped"])
@@ -496,7 +511,7 @@ def test_a_survivor_that_ends_one_step_early_has_counted_the_failed_step(error):
     run = make(Kind.KILL, length=19)
     run.add(Update(index=19, is_end=True))
     run.error = error
-    assert "counters" in fix(make(), run)
+    assert "counters" in fix(*lose(make(), run))
 
 
 @pytest.mark.parametrize("has_other_loader", [False, True])
@@ -533,7 +548,7 @@ def test_an_unprepared_scheduler_is_not_ok_because_its_period_divides_the_faults
 def test_a_registered_dict_that_never_changes_may_have_been_replaced(changes):
     base = make(own=lambda s: {"stats.mean": str(s * changes)}, trained=lambda s: {GRADIENTS: tensor()})
     run = make(Kind.KILL, trained=lambda s: {GRADIENTS: tensor(s >= FAULT)})
-    assert ("in place" in fix(base, run)) != changes
+    assert ("in place" in fix(*lose(base, run, "stats.mean"))) != changes
 
 
 @pytest.mark.parametrize(("name", "fails"), [("model.bias", True), ("scaler._growth_tracker", False)])
@@ -545,7 +560,7 @@ def test_torchs_scaler_must_be_in_the_state_although_its_scale_has_not_changed(n
 @pytest.mark.parametrize(("name", "is_counted"), [("step-16.pt", True), ("last-model.pt", False)])
 def test_a_missing_file_is_blamed_on_a_counter_only_if_its_name_has_a_number(name, is_counted):
     base = with_writer(lambda s: {"written": {name: False} if s == 16 else {}})
-    assert ("counters" in fix(base, make(Kind.LOSS))) == is_counted
+    assert ("counters" in fix(*lose(base, make(Kind.LOSS)))) == is_counted
 
 
 def test_a_replicas_own_statistic_is_not_blamed_for_another_result_from_the_same_gradient():
@@ -560,6 +575,48 @@ def test_a_log_of_all_replicas_does_not_hide_a_survivor_that_saves_nothing(saves
     run = make(Kind.ABSENCE, written=lambda s: {"main.log": True})
     run.ends[1] = Update(index=20, written={"final.pt": False} if saves else {})
     assert bool(alarms(base, run)) != saves
+
+
+DIFFERENCES = {
+    "rate": lambda on: {"rates": {"lr": "3" if on else "1"}},
+    "gradient": lambda on: {"trained": {GRADIENTS: tensor(on), WEIGHTS: tensor()}},
+    "factor": lambda on: {"trained": {GRADIENTS: Fingerprint(str(on), (1 + 2 * on,)), WEIGHTS: tensor()}},
+    "weights": lambda on: {"trained": {WEIGHTS: tensor(on)}, "state": {"adam.state.0.step": "1"}},
+}
+
+
+@pytest.mark.parametrize("what", DIFFERENCES)
+@pytest.mark.parametrize(("kind", "since"), [(Kind.REFERENCE, 0), (Kind.REFERENCE, 5), (Kind.KILL, FAULT)])
+def test_a_difference_without_evidence_of_its_cause_gets_no_advice(what, kind, since):
+    """The reference reduces a loss for its log, which is no reason to blame a collective."""
+    run = make(kind, each=lambda s, p: DIFFERENCES[what](s >= since), num_collectives=lambda s: 1)
+    (finding,) = judge(make(each=lambda s, p: DIFFERENCES[what](False)), run)
+    assert (finding.verdict, finding.fix) == (Verdict.FAILED, "")
+
+
+def test_a_variable_that_varies_without_a_fault_is_no_evidence():
+    base, run = (make(kind, rates=lambda s: {"lr": "1"}) for kind in (Kind.UNDISTURBED, Kind.KILL))
+    run.updates[12, 1].rates["lr"] = "3"
+    lose(*lose(base, run), "seconds", lambda s: 0.5)
+    (finding,) = judge(base, run, make(Kind.REPEATED, variables=lambda s: {"seconds": "0.6"}))
+    assert finding.text.endswith("the fault has changed the script's count")
+
+
+@pytest.mark.parametrize(
+    ("sample", "expected"),
+    [
+        (lambda s: s % 8, Verdict.COMPARED),
+        (lambda s: 2 * s % 8 + 1, Verdict.FAILED),
+        (lambda s: 2 * s % 8 + 1 if s < 4 else 100 + s, Verdict.INCONCLUSIVE),
+        (lambda s: 100 + s, Verdict.NOT_COMPARED),
+    ],
+    ids=["takes over", "repeats its own", "has not come to it", "augmented"],
+)
+def test_a_survivor_must_train_on_the_data_of_a_replica_that_stays_away(sample, expected):
+    base = make(each=lambda s, p: {"dealt": [(2 * s + p) % 8]})
+    run = make(Kind.AWAY, dealt=lambda s: [sample(s)])
+    run.updates = {key: update for key, update in run.updates.items() if update.process}
+    assert [finding.verdict for finding in judge(base, run)] == [expected]
 
 
 def test_forced_settings_override_arguments_and_variables():

@@ -23,22 +23,31 @@ QUEUE = (
     "the global batch shrinks while a replica is absent, so take sizes from the gathered tensors, and let "
     "a queue wrap around (docs/porting.md)"
 )
-LOADER = "pass the loader to {loader}, and use the loader that it returns"
-SAMPLER = "keep the original's sampler, seed and set_epoch call, and give the prepared loader all data"
+LOADER = (
+    "the loop reads a loader that is not prepared; pass it to {loader}, and read the one that is returned"
+)
+SAMPLER = "the samples have another order, so keep the original's sampler with its seed"
+SET_EPOCH = "each epoch begins with the same batch, so keep the original's set_epoch call"
+ALL_DATA = "give the prepared loader all data, because ftkit divides it"
+DIVIDE = "let ftkit divide the data: pass {loader} a loader over all of it, or over ftkit.Lanes"
+INTERLEAVE = "pass interleave=True to ftkit.Lanes, or let each lane end"
+WRAPPER = (
+    "the script clips gradients that are not averaged yet, so run the forward pass by calling the wrapper "
+    "that {prepare} returns, and keep all trained parameters in that model"
+)
 SAME_DATA = "build the dataset and the sampler from the same seed on all replicas"
 SEED = "replace `seed + rank` with {manager}.seed(seed), after the model is built"
 STEP_SEED = "call {manager}.seed(base + step) in each step before drawing data"
 ITERATOR = "a restart resets your own iterator, so pass DataLoader(ftkit.Lanes(...)) to {loader}"
+ITERATOR_OR_SEED = f"if the batches are random, {STEP_SEED}; otherwise {ITERATOR}"
 EVALUATION = "evaluate all data on every replica"
 MODEL_SEED = "build the model from the seed that rank 0 had, and call {manager}.seed() after that"
 COMMITTED = "change it only {committed}"
 AVERAGE = "put the EMA into {state}"
 BEST = "keep the best metric in {state}"
 PATIENCE = "keep what decides about an early stop, such as a patience counter, in {state}"
-HIDDEN = "a variable that a restart resets has changed it; put that into {state}, or count with {counters}"
-IN_PLACE = (
-    f"{HIDDEN}. If that variable is in a registered dict, update the dict in place instead of replacing it"
-)
+HIDDEN = "a restart resets your own variables; put those that matter into {state}, or count with {counters}"
+IN_PLACE = "update the registered dict in place instead of replacing it"
 ALIKE = (
     "make each change of a rate or a weight on every replica, from values that have passed through "
     "{manager}.average_metrics; torch.distributed covers only one replica"
@@ -47,7 +56,7 @@ METRIC = "update it on every replica, from values that have passed through {mana
 ALL_REDUCE = "replace the original's all_reduce or all_gather with {collectives}"
 PLANNED = "set planned_epochs=True"
 WORLD_SIZE = "take the world size from {manager}.planned_replicas()"
-SIZE = "take len(loader) from the prepared loader, and the world size from {manager}.planned_replicas()"
+LENGTH = "take len(loader) from the prepared loader"
 
 _PLAIN = {
     "manager": "manager",

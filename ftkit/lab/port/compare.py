@@ -12,6 +12,8 @@ from collections.abc import Iterator
 
 from ftkit.lab.port import advice
 from ftkit.lab.port.comparisons.absence import check_absence
+from ftkit.lab.port.comparisons.common import lacks_scheduler
+from ftkit.lab.port.comparisons.coverage import check_coverage
 from ftkit.lab.port.comparisons.recovery import check_recovery
 from ftkit.lab.port.comparisons.reference import check_reference
 from ftkit.lab.port.comparisons.undisturbed import check_alone, check_repeat
@@ -63,6 +65,7 @@ def judge(base: Run, run: Run, repeated: Run | None = None) -> list[Finding]:
         Kind.REPEATED: check_repeat(base, run),
         Kind.REFERENCE: check_reference(base, run, repeated),
         Kind.ABSENCE: check_absence(base, run),
+        Kind.AWAY: check_coverage(base, run),
     }
     found = []
     for finding in (*checks.get(kind, check_recovery(base, run, repeated)), *_crash(base, run)):
@@ -79,10 +82,12 @@ def _crash(base: Run, run: Run) -> Iterator[Finding]:
     step = max((update.step + 1 for update in run.updates.values()), default=max(run.plan.fault_step, 0))
     fix = next((fix for pattern, fix in _CRASHES.items() if re.search(pattern, run.error)), "")
     gathers = any(update.num_gathered for update in base.updates.values())
-    if not fix and run.plan.kind is Kind.ABSENCE and gathers and _MISFIT.search(run.error):
+    if not fix and run.plan.kind in (Kind.ABSENCE, Kind.AWAY) and gathers and _MISFIT.search(run.error):
         fix = advice.QUEUE
     if run.plan.kind is Kind.UNDISTURBED and "StateDiffers" in run.error:
         fix = advice.ALIKE
+    elif "difference is in lr" in run.error and any(map(lacks_scheduler, base.of_process(0))):
+        fix = advice.SCHEDULER
     if not fix and _MISSING.search(run.error):
         # Only the run with an absence changes the writer, and the earlier runs have tested a restart.
         if run.plan.kind is Kind.ABSENCE:

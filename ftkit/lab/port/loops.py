@@ -1,4 +1,4 @@
-"""Observe two mistakes in the loops of an undisturbed script, whose effects do not reveal their cause."""
+"""Observe the mistakes in the loops of an undisturbed script, whose effects do not reveal their cause."""
 
 from __future__ import annotations
 
@@ -8,10 +8,13 @@ from typing import Any
 
 import torch
 
+from ftkit.data.lanes.table import LaneTable
 from ftkit.frameworks.prepared import PreparedLoader
 from ftkit.lab.port.recorder import Recorder
 from ftkit.lab.port.torch_inside import surround
+from ftkit.lab.port.variables import callers, is_script
 from ftkit.loop.driver import Loops
+from ftkit.manager import Manager
 
 
 def watch_loops(recorder: Recorder) -> None:
@@ -42,3 +45,38 @@ def watch_loops(recorder: Recorder) -> None:
     surround(PreparedLoader, "__iter__", batches)
     for name in ("backward", "grad"):
         recorder.count(torch.autograd, name, "num_backwards")
+
+
+def watch_calls(recorder: Recorder) -> None:
+    """Note the calls that are no mistakes by themselves, but may explain a difference."""
+    measured: set[int] = set()
+    prepared: set[int] = set()
+
+    def note(datasets: set[int], loader: object) -> None:
+        datasets.add(id(getattr(loader, "dataset", loader)))  # A framework may have copied the loader.
+        recorder.update.has_old_length = bool(measured & prepared)
+
+    def length(original: Callable[..., int], loader: object) -> int:
+        if is_script(callers()[0]):
+            note(measured, loader)
+        return original(loader)
+
+    def prepare(original: Callable[..., None], loader: PreparedLoader, *args: Any, **kwargs: Any) -> None:
+        original(loader, *args, **kwargs)
+        note(prepared, loader)
+
+    def live_size(original: Callable[..., int], manager: Manager) -> int:
+        recorder.update.has_live_size |= is_script(callers()[0])
+        return original(manager)
+
+    def assign(original: Callable[..., Any], table: LaneTable, *args: Any) -> Any:
+        recorder.update.reads_lanes_in_order |= not table.interleaves
+        return original(table, *args)
+
+    surround(torch.utils.data.DataLoader, "__len__", length)
+    surround(PreparedLoader, "__init__", prepare)
+    surround(LaneTable, "assign", assign)
+    for name in ("data_parallel_size", "num_participants"):
+        surround(Manager, name, live_size)
+    for name in ("clip_grad_norm_", "clip_grad_value_"):
+        recorder.count(torch.nn.utils, name, "num_clips")

@@ -8,8 +8,8 @@ from __future__ import annotations
 import builtins
 import gc
 import io
+import logging
 import os
-import re
 import signal
 import sys
 import textwrap
@@ -29,12 +29,13 @@ from ftkit.config import REPLICA_INDEX, child_environment
 from ftkit.core.script import Exit
 from ftkit.data.batches import Batches
 from ftkit.data.lanes.workers import Pool
-from ftkit.data.loader import DataLoader
-from ftkit.errors import ConfigError, FtkitError
+from ftkit.data.loader import DataLoader, DistributedSampler
+from ftkit.errors import USE_THE_STEP, ConfigError, FtkitError
 from ftkit.lab.port import files
-from ftkit.lab.port.loops import watch_loops
+from ftkit.lab.port.buffers import has_own_buffers, keep_buffers
+from ftkit.lab.port.loops import watch_calls, watch_loops
 from ftkit.lab.port.queues import watch_queues
-from ftkit.lab.port.recorder import Recorder
+from ftkit.lab.port.recorder import Recorder, samples_of
 from ftkit.lab.port.records import (
     AGAIN,
     COMPLETE,
@@ -51,6 +52,7 @@ from ftkit.lab.port.records import (
 )
 from ftkit.lab.port.state import Averages, describe, summarize
 from ftkit.lab.port.torch_inside import surround
+from ftkit.lab.port.variables import LIBRARY
 from ftkit.launcher.standby_rank import run_script, use_script_path
 from ftkit.manager import (
     Manager,
@@ -65,13 +67,13 @@ from ftkit.runtime.drivers.driver import StepDriver
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.library_check import LibraryCheck
 from ftkit.runtime.telemetry import TimelineEvent
+from ftkit.telemetry.logs import plain
 
 _ADAPTERS = ("transformers", "accelerate", "lightning/fabric", "lightning")
 """The paths of the adapters, each before those that it calls."""
 _STAY = 3
 """How many updates a restarted replica makes before it leaves for good, if the job is long enough."""
 _LONGEST_PAUSE_S = 4.0
-_LIBRARY = re.compile(rf"^<|/lib/python\d|^{re.escape(str(Path(__file__).parents[2]))}/")
 
 
 class Probe(Recorder, Feature):
@@ -81,7 +83,7 @@ class Probe(Recorder, Feature):
         super().__init__(plan, process, log)
         self._folder = log.parent
         # The first replica is the writer, but its buffers are needed for an exact comparison.
-        victims = {Kind.KILL: 1, Kind.ABSENCE: 0} if plan.groups > 1 else {Kind.LOSS: 0}
+        victims = {Kind.KILL: 1, Kind.ABSENCE: 0, Kind.AWAY: 0} if plan.groups > 1 else {Kind.LOSS: 0}
         self._is_victim = process // plan.ranks == victims.get(plan.kind)
         self._is_restart = (self._folder / "killed").exists()
         self._averages = Averages()
@@ -98,9 +100,11 @@ class Probe(Recorder, Feature):
         self._averages.__enter__()  # type: ignore[no-untyped-call]
         surround(Manager, "__init__", self._create)
         surround(StepDriver, "join_job", self._join)
+        surround(Batches, "__next__", self._draw)
+        surround(DataLoader, "__next__", self._draw)
+        surround(logging.Logger, "warning", self._warn)
         for owner, name, field in (
-            (Batches, "__next__", "num_draws"),
-            (DataLoader, "__next__", "num_draws"),
+            (DistributedSampler, "__next__", "num_draws"),
             (Manager, "allreduce", "num_collectives"),
             (StepDriver, "channel", "num_collectives"),
             (Manager, "is_checkpoint_writer", "num_writer_queries"),
@@ -111,8 +115,9 @@ class Probe(Recorder, Feature):
             surround(LibraryCheck, "harmful", self._check_all_objects)
             surround(torch.amp.GradScaler, "scale", self._scale)
             watch_loops(self)
+            watch_calls(self)
             watch_queues(self)
-        if self.plan.kind in (Kind.KILL, Kind.LOSS):
+        if self.plan.kind in (Kind.KILL, Kind.LOSS, Kind.AWAY):
             surround(Pool, "ready", _finish_replays)
 
     def _create(self, original: Callable[..., None], manager: Manager, *args: Any, **kwargs: Any) -> None:
@@ -137,6 +142,22 @@ class Probe(Recorder, Feature):
                 _wait((self._folder / "return").exists)
         original(driver)
 
+    def _draw(self, original: Callable[..., Any], loader: object) -> Any:
+        self.update.num_draws += 1
+        batch = original(loader)
+        if self.plan.kind in (Kind.UNDISTURBED, Kind.AWAY):
+            self.update.dealt += samples_of(batch)
+        return batch
+
+    def _warn(
+        self, original: Callable[..., None], logger: logging.Logger, msg: Any, *args: Any, **kwargs: Any
+    ) -> None:
+        """Record a warning of ftkit, even if the script has turned the logs off."""
+        if logger.name.startswith("ftkit."):
+            with self._log.with_suffix(".warnings").open("a") as file:
+                file.write(plain(msg % args if args else str(msg)) + "\n")
+        original(logger, msg, *args, **kwargs)
+
     def _check_all_objects(self, original: Callable[..., list[str]], check: object, _: object) -> list[str]:
         """Search the heap, because a loss without the peers' negatives is equally wrong in all runs."""
         self.update.harmful = original(check, gc.get_objects())
@@ -151,10 +172,15 @@ class Probe(Recorder, Feature):
 
     def on_begin(self) -> None:
         """Summarize the state."""
+        plan, step = self.plan, loader_interface(self._manager).current_step()
+        self.update.has_own_buffers = plan.groups > 1 and has_own_buffers(self._manager)
+        if self.update.has_own_buffers and step == plan.fault_step and plan.kind in (Kind.KILL, Kind.LOSS):
+            path = self._folder.with_name(Kind.KILL.name.lower()) / f"{self.update.process}.buffers"
+            keep_buffers(self._manager, path, is_restart=self._is_restart or plan.kind is Kind.LOSS)
         self._summary = summarize(
             state_of(self._manager), has_framework=passes_of(self._manager).has_framework
         )
-        self._summary.step = loader_interface(self._manager).current_step()
+        self._summary.step = step
         self._summary.is_within_iteration = adapter_interface(self._manager).awaits_optimizer
         self._summary.own[UNREGISTERED] = describe(self._averages.tensors())
 
@@ -172,7 +198,8 @@ class Probe(Recorder, Feature):
         plan, step = self.plan, self._summary.step
         if not self._is_victim or step < plan.fault_step:
             return
-        if 0 <= plan.leave_step <= step and (self._num_updates >= _STAY or step >= max(plan.updates_before)):
+        has_stayed = self._num_updates >= _STAY or step >= max(plan.updates_before)
+        if plan.kind is Kind.AWAY or (0 <= plan.leave_step <= step and has_stayed):
             self._tell(LEFT)
             os._exit(0)  # The peers see a death, but the launcher restarts nothing.
         if not self._is_restart:
@@ -295,10 +322,11 @@ def _describe(error: BaseException) -> str:
     while isinstance(error, SystemExit) and error.__context__:
         error = error.__context__
     frames = traceback.extract_tb(error.__traceback__)
-    own = [frame for frame in frames if not _LIBRARY.search(frame.filename)]
+    own = [frame for frame in frames if not LIBRARY.search(frame.filename)]
     place = f" in {Path(own[-1].filename).name}, line {own[-1].lineno}" if own else ""
     kind = "ftkit's " * isinstance(error, FtkitError) + type(error).__name__
-    return f"has failed{place} with {kind}: {textwrap.shorten(str(error), 600)}"
+    text = str(error).replace(USE_THE_STEP, "")  # That advice names only the most common cause.
+    return f"has failed{place} with {kind}: {textwrap.shorten(text, 600)}"
 
 
 def main() -> None:

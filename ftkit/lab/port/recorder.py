@@ -20,7 +20,10 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
-from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.nn.modules.module import (
+    register_module_forward_pre_hook,
+    register_module_parameter_registration_hook,
+)
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from ftkit.lab.port.generators import GENERATORS
@@ -28,12 +31,15 @@ from ftkit.lab.port.logs import OpenFiles
 from ftkit.lab.port.records import GRADIENTS, WEIGHTS, Fingerprint, Kind, Plan, Update
 from ftkit.lab.port.state import describe
 from ftkit.lab.port.torch_inside import control_loaders, surround
+from ftkit.lab.port.variables import script_variables
 from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.tree import tensors_in
 
 _COLLECTIVES = ("all_reduce", "all_gather", "reduce")
 """The beginnings of the names of torch's collectives that combine the values of all ranks."""
+_LOGGED = 8
+"""How many numbers a collective may combine only for a log."""
 
 
 class Recorder:
@@ -50,6 +56,8 @@ class Recorder:
         self._delivered: list[torch.Tensor] = []
         """The latest batch of any loader, until a training forward pass follows."""
         self._first_evaluated: torch.nn.Module | None = None
+        self._lasting: set[str] = set()
+        """The variables from before the first forward pass. Later ones hold only a step's results."""
         self._has_optimizer = self._has_scheduler = False
         self._group: object = None
         """Keeps the process group alive. DDP can deadlock if it drops the last reference to a gloo group."""
@@ -60,6 +68,7 @@ class Recorder:
         """Add the hooks, which are never removed."""
         torch.compiler.set_stance("force_eager")  # The hooks cannot be compiled.
         register_module_forward_pre_hook(self._before_forward)
+        register_module_parameter_registration_hook(self._create_parameter)
         register_optimizer_step_pre_hook(self._before_update)
         register_optimizer_step_post_hook(self._after_update)
         surround(torch.optim.lr_scheduler.LRScheduler, "__init__", self._create_scheduler)
@@ -92,7 +101,12 @@ class Recorder:
     def _communicate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self.update.reduces_in_optimizer |= self._depth > 0
         self.update.num_collectives += 1
+        self.update.combines_tensors |= any(one.ndim > 1 or one.numel() > _LOGGED for one in tensors_in(args))
         return original(*args, **kwargs)
+
+    def _create_parameter(self, *_: object) -> None:
+        if self.update.model_seed is None:
+            self.update.model_seed = torch.initial_seed()
 
     def _create_scheduler(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         self._has_scheduler = True
@@ -146,7 +160,7 @@ class Recorder:
 
     def _on_batch(self, batch: object, is_indexed: bool) -> None:
         if batch is not None:
-            self._delivered = [one for one in plain_tensors(tensors_in(batch)) if one.ndim]
+            self._delivered = [*tensors_in(batch)]
         if is_indexed:
             self.update.is_indexed |= torch.is_grad_enabled()
             self._seed()
@@ -164,8 +178,9 @@ class Recorder:
             # The script or its framework may have changed these since the start.
             torch.use_deterministic_algorithms(True, warn_only=not self.plan.is_strict)
             torch.backends.cudnn.benchmark = False
-            for rows in zip(*(tensor.cpu() for tensor in self._delivered), strict=False):
-                self.update.samples.append(hash(tuple(map(_hash, rows))))
+            if not self.update.variables and self.plan.kind not in (Kind.REFERENCE, Kind.ABSENCE, Kind.AWAY):
+                self._note_variables()
+            self.update.samples += samples_of(self._delivered)
             self._delivered = []
             for tensor in plain_tensors(one for one in tensors_in(args) if not one.requires_grad):
                 self.update.batch.append(_hash(tensor))
@@ -173,6 +188,11 @@ class Recorder:
                     self.update.seed = GENERATORS.seed_of_script()
                     if weights[0].requires_grad:
                         self._seed()
+
+    def _note_variables(self) -> None:
+        found = script_variables()
+        self._lasting = self._lasting or {*found}
+        self.update.variables = {name: found[name] for name in self._lasting & found.keys()}
 
     def _before_update(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         self._depth += 1
@@ -207,6 +227,12 @@ class Recorder:
                 if state is not None:
                     module.seed(zlib.crc32(str(state).encode()))
         self.begin(update.index + 1)
+
+
+def samples_of(batch: object) -> list[int]:
+    """Return a hash of each row of a batch."""
+    columns = (one.cpu() for one in plain_tensors(tensors_in(batch)) if one.ndim)
+    return [hash(tuple(map(_hash, row))) for row in zip(*columns, strict=False)]
 
 
 def _gradients(optimizer: torch.optim.Optimizer) -> Fingerprint:

@@ -51,6 +51,7 @@ class Kind(enum.Enum):
     KILL = "kill and rejoin"
     LOSS = "total loss"
     ABSENCE = "absent replica"
+    AWAY = "lost replica"
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,6 +97,10 @@ class Update(msgspec.Struct, kw_only=True):
     """The hashes of the data that has entered the layers."""
     samples: list[int] = []
     """The hash of each sample that a loader has delivered for training."""
+    dealt: list[int] = []
+    """The same for the samples that the script has taken from ftkit's loaders."""
+    variables: Values = {}
+    """The script's variables at its first forward pass."""
     evaluated: set[int] = set()
     """The hashes of the inputs of the first layer that has run without gradients."""
     state: Values = {}
@@ -113,6 +118,15 @@ class Update(msgspec.Struct, kw_only=True):
     num_layers: int = 0
     """How many forward passes of layers it has run."""
     num_backwards: int = 0
+    num_clips: int = 0
+    has_old_length: bool = False
+    """Whether the script has asked for the length of a loader from which it has made a prepared one."""
+    has_live_size: bool = False
+    """Whether it has asked how many replicas are alive."""
+    has_own_buffers: bool = False
+    reads_lanes_in_order: bool = False
+    model_seed: int | None = None
+    """torch's seed when the script has created its first parameter."""
     miscounts: bool = False
     """Whether `manager.steps` has skipped or repeated a number, unlike `range`."""
     divides_evaluation: bool = False
@@ -134,6 +148,8 @@ class Update(msgspec.Struct, kw_only=True):
     """The seed that the script has given torch before the forward pass."""
     num_collectives: int = 0
     """How often the script has communicated, apart from the averaging of gradients."""
+    combines_tensors: bool = False
+    """Whether the reference has communicated more than the few numbers of a log."""
     num_gathered: int = 0
     """The number of rows in the result of its latest `all_gather`."""
     queue_places: set[int] = set()
@@ -175,6 +191,8 @@ class Run(msgspec.Struct, kw_only=True):
     ends: dict[int, Update] = {}
     """What each process has observed after its last update."""
     error: str = ""
+    warnings: dict[str, str] = {}
+    """The first of ftkit's warnings of each kind, by its text without the numbers."""
     has_ended: bool = False
     """Whether the script has ended by itself."""
     signals: set[str] = set()

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import cycle, islice
+from itertools import cycle, filterfalse, islice
 from pathlib import Path
 from typing import TypeAlias
 
@@ -28,6 +28,8 @@ from ftkit.lab.job import END_S, Command, environment
 from ftkit.lab.port import files
 from ftkit.lab.port.compare import MIN_UPDATES, choose_fault, judge
 from ftkit.lab.port.comparisons.absence import survivor_has_ended
+from ftkit.lab.port.comparisons.common import NUMBER
+from ftkit.lab.port.comparisons.coverage import draws_at_random
 from ftkit.lab.port.findings import Finding, Verdict
 from ftkit.lab.port.records import CHECKPOINTS, PLAN, STOP, Kind, Plan, Run, Update, checkpoint_of
 from ftkit.launcher.gpus import visible_gpus
@@ -40,6 +42,10 @@ _NO_CHECKPOINT = "the previous run has left no checkpoint"
 _VARIABLES = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "OMP_NUM_THREADS": "1"}
 """These variables make the arithmetic repeatable."""
 _NO_KERNEL = re.compile("not have a deterministic implementation|use_deterministic_algorithms")
+_EXPECTED = re.compile(
+    "resumed at step|still waiting|the checkpoint was written at|the script's setup has waited"
+)
+"""The warnings that the check's own faults cause."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,6 +105,10 @@ class Check:
         if run.has_ended and not survivor_has_ended(run):  # The script has stopped earlier this time.
             run = self._run(replace(plan, leave_step=step), min_replicas=self.groups - 1)
         yield run, judge(base, run)
+        if not (run.error or draws_at_random(base)):
+            plan = replace(plan, kind=Kind.AWAY, fault_step=base.updates[1, 0].step or 1)
+            run = self._run(plan, min_replicas=self.groups - 1)
+            yield run, judge(base, run)
 
     def _judged(self, base: Run, run: Run) -> Iterator[Result]:
         """Yield the result of a run. If it is not ok, first measure the noise in a second undisturbed run."""
@@ -201,6 +211,9 @@ class Check:
             stack.callback(_stop, command, folder)
             run.error = self._follow(run, command, folder)
         run.signals = {path.name for path in folder.iterdir()}
+        for path in sorted(folder.glob("*.warnings")):
+            for line in filterfalse(_EXPECTED.match, path.read_text().splitlines()):
+                run.warnings.setdefault(NUMBER.sub("", line), line)
         if plan.is_strict and _NO_KERNEL.search(run.error):
             return self._run(replace(plan, is_strict=False), variables, **forced)
         return run
@@ -208,7 +221,7 @@ class Check:
     def _follow(self, run: Run, command: Command, folder: Path) -> str:
         """Collect the updates of a run until it ends, and return its error or an empty string."""
         plan = run.plan
-        processes = range(plan.ranks * (plan.kind is Kind.ABSENCE), self.groups * plan.ranks)
+        processes = range(plan.ranks * (plan.kind in (Kind.ABSENCE, Kind.AWAY)), self.groups * plan.ranks)
         offsets: dict[Path, int] = {}
         deadline = time.monotonic() + self.patience_s
         while time.monotonic() < deadline:

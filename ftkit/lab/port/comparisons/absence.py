@@ -13,6 +13,7 @@ from ftkit.lab.port.comparisons.common import (
     data_fix,
     files_of,
 )
+from ftkit.lab.port.comparisons.evidence import size_fix
 from ftkit.lab.port.findings import Finding, Verdict, difference, failure, listed
 from ftkit.lab.port.records import (
     COMPLETE,
@@ -40,11 +41,13 @@ def check_absence(base: Run, run: Run) -> Iterator[Finding]:
     if has_new_batches and len({tuple(update.batch) for update in repeats}) > 1:
         yield failure(repeats[0], "the restarted replica repeats its earlier batches", data_fix(first))
     is_planned = first.has_planned_epochs or not first.has_loader
-    fix = advice.WORLD_SIZE if is_planned else advice.PLANNED
+    fix = advice.WORLD_SIZE if any(update.has_live_size for update in usual) else ""
+    if not is_planned and run.length > base.length:
+        fix = advice.PLANNED
     if any("num_bad_epochs" in name for name in usual[-1].state):
         yield Finding(Verdict.NOT_COMPARED, "the rates without a replica, because they follow the loss")
     else:
-        yield from _schedules(usual, survivor, fix)
+        yield from _schedules(usual, survivor, fix, 1 - 1 / run.plan.groups)
         yield Finding(Verdict.COMPARED, "absent replica: the rates")
     may_stop_early = not (COMPLETE in base.signals and (COMPLETE in run.signals or run.length > base.length))
     # If an iteration has several updates, ftkit undoes and repeats those of an interrupted one.
@@ -159,8 +162,11 @@ def survivor_has_ended(run: Run) -> bool:
     return run.has_ended and "killed" in run.signals and (LEFT in run.signals or not has_returned)
 
 
-def _schedules(usual: list[Update], updates: list[Update], fix: str) -> Iterator[Finding]:
-    """Check that the rates take the planned values in order. A longer epoch may keep one for longer."""
+def _schedules(usual: list[Update], updates: list[Update], fix: str, alive: float) -> Iterator[Finding]:
+    """Check that the rates take the planned values in order. A longer epoch may keep one for longer.
+
+    `alive` is the share of the replicas that have survived.
+    """
     for name in dict.fromkeys(name for update in usual for name in update.rates):
         planned = [rate for rate, _ in groupby(one.rates[name] for one in usual if name in one.rates)]
         rates = [(one.rates[name], one) for one in updates if name in one.rates]
@@ -170,4 +176,6 @@ def _schedules(usual: list[Update], updates: list[Update], fix: str) -> Iterator
             # A scheduler sets one more rate after the last planned step.
             is_final = number == len(planned) and update.step > usual[-1].step and float(rate) >= 0
             if rate != expected and not is_final:
-                yield failure(update, difference(name, expected, rate), fix)
+                is_early = update.step <= usual[-1].step  # A schedule that runs on may halve the rate too.
+                scaled = size_fix(float(rate), float(expected), alive) if is_early else ""
+                yield failure(update, difference(name, expected, rate), scaled or fix)

@@ -130,8 +130,12 @@ def lacks_scheduler(update: Update) -> bool:
 
 
 def data_fix(update: Update) -> str:
-    """Return the fix for the batches of a script that has no prepared loader."""
-    return advice.LOADER if update.is_indexed else advice.STEP_SEED if update.drawn else advice.ITERATOR
+    """Return the fix for repeated batches, unless they come from a prepared loader."""
+    if update.num_draws:
+        return ""
+    return (
+        advice.LOADER if update.is_indexed else advice.ITERATOR_OR_SEED if update.drawn else advice.ITERATOR
+    )
 
 
 def miscounts(base: Run) -> bool:

@@ -23,6 +23,7 @@ from ftkit.lab.port.comparisons.common import (
     values_of,
     walk,
 )
+from ftkit.lab.port.comparisons.evidence import Lost, lost_variables, reads_unprepared_loader
 from ftkit.lab.port.findings import Finding, Verdict, difference, failure, listed, percent
 from ftkit.lab.port.noise import Noise, error
 from ftkit.lab.port.records import (
@@ -75,17 +76,22 @@ def check_recovery(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
         ):
             text = f"step {update.step}: {text}, which the noise of the gradients may have caused"
         else:
-            if name in (*update.trained, LATER):
+            lost = lost_variables(base, run, repeated, update.index)
+            if name in (*update.trained, LATER) and not (lost.names or usual.has_own_buffers):
                 yield from lost_average(base, update, text, noise)
             # In a run with survivors, their values show whether the failed step has changed this one.
             in_survivor = run.plan.kind is Kind.KILL and any(
                 one[1] == name and not one[3].is_restart for one in found
             )
-            yield failure(update, text, _cause(base, name, usual, update, in_survivor, name in private))
+            fix = _cause(base, name, usual, update, in_survivor, name in private)
+            if not fix:
+                text += lost.note
+                fix = _variable_fix(base, name, usual, update, lost)
+            yield failure(update, text, fix)
             return
         only_rates = True
         yield Finding(Verdict.INCONCLUSIVE, text)
-    yield from _end(base, run, Verdict.FAILED if repeated.length == base.length else Verdict.INCONCLUSIVE)
+    yield from _end(base, run, repeated)
     yield from _too_noisy(noise)
     last = base.of_process(0)[-1]
     if lacks_scheduler(last) and last.framework not in TRAINERS:
@@ -106,18 +112,20 @@ def check_recovery(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
         yield Finding(Verdict.COMPARED, text)
 
 
-def _end(base: Run, run: Run, verdict: Verdict) -> Iterator[Finding]:
+def _end(base: Run, run: Run, repeated: Run) -> Iterator[Finding]:
     """Check that the run has ended after the usual number of updates."""
+    verdict = Verdict.FAILED if repeated.length == base.length else Verdict.INCONCLUSIVE
+    lost = lost_variables(base, run, repeated)
     *_, last, end = base.with_end(0)
     lengths = [*Counter(update.epoch for update in base.of_process(0)).values()]
     stops_in_epoch = base.has_ended and lengths[-1] < lengths[0] and not end.evaluated
     # A survivor's own counter includes the failed step. Its peer may then train on, or wait for it in vain.
     is_one_short = run.plan.kind is Kind.KILL and 0 in run.ends and run.ends[0].index == last.index
     causes = (
-        (_is_uncounted(last), advice.LOOP),
+        (_is_uncounted(last) and lost.names, advice.LOOP),
         (miscounts(base), advice.ITERATIONS),
-        (is_one_short or stops_in_epoch, advice.COUNTER),
-        (COMPLETE not in base.signals, advice.PATIENCE),
+        ((is_one_short or stops_in_epoch) and lost.counters, advice.COUNTER),
+        (COMPLETE not in base.signals and lost.others, advice.PATIENCE),
     )
     fix = next((fix for applies, fix in causes if applies), "")
     yield from compare_lengths(base, run, fix, verdict)
@@ -182,7 +190,8 @@ def _missing_files(base: Run, run: Run, repeated: Run, fault: int) -> Iterator[F
         renumbered = re.compile("^" + re.sub(r"\d+", r"\\d+", re.escape(folder)) + "/")
         missing -= {folder + path[same.end() - 1 :] for path in found if (same := renumbered.match(path))}
     if missing:
-        fix = advice.COUNTER if any(re.search(r"\d", path) for path in missing) else ""
+        is_numbered = any(re.search(r"\d", path) for path in missing)
+        fix = lost_variables(base, run, repeated).fix if is_numbered else ""
         yield Finding(Verdict.FAILED, f"the resumed job has not written {listed(missing)}", fix)
 
 
@@ -199,28 +208,35 @@ def _is_uncounted(update: Update) -> bool:
     return not update.is_counted and update.framework not in TRAINERS
 
 
-def _has_constant_value(base: Run) -> bool:
-    """Return whether a value in a registered dict never changes, as in one that the script has replaced."""
+def _constant_values(base: Run) -> set[str]:
+    """Return the values in registered dicts that never change, as in one that the script has replaced."""
     counts = Counter(name for name, _ in {item for one in base.of_process(0) for item in one.own.items()})
-    return any(count == 1 for name, count in counts.items() if name not in (SAVES, UNREGISTERED))
+    return {name for name, count in counts.items() if count == 1}
 
 
 def _cause(base: Run, name: str, usual: Update, update: Update, in_survivor: bool, is_private: bool) -> str:
-    """Return the fix for the value that has differed first after a fault."""
+    """Return the fix for the value that has differed first after a fault, if the records show its cause."""
     is_rate = name in update.rates
-    # A lost best score only adds saves, whereas a counter also moves them.
-    saves_best = update.num_saves > usual.num_saves and usual in _evaluations(base)
     causes = (
+        (update.samples != usual.samples and reads_unprepared_loader(base), advice.LOADER),
         (is_rate and lacks_scheduler(update), advice.SCHEDULER),
         (miscounts(base) and (is_rate or name in (BATCH, LATER)), advice.ITERATIONS),
-        (name == BATCH and not update.has_loader, data_fix(usual)),
+        (name == BATCH and not update.has_loader and update.seed == usual.seed, data_fix(usual)),
         (name == UNREGISTERED, advice.AVERAGE),
         (is_private, advice.METRIC),
-        (_is_uncounted(update), advice.LOOP),
-        (name in update.state and in_survivor, advice.COMMITTED),
-        (is_rate, advice.COUNTER),
-        (name == SAVES, advice.BEST if saves_best else advice.COUNTER),
+        (name in update.state and in_survivor and not _is_uncounted(update), advice.COMMITTED),
         (name == WEIGHTS and not any(".state." in one for one in update.state), advice.OPTIMIZER),
-        (_has_constant_value(base), advice.IN_PLACE),
     )
-    return next((fix for applies, fix in causes if applies), advice.HIDDEN)
+    return next((fix for applies, fix in causes if applies), "")
+
+
+def _variable_fix(base: Run, name: str, usual: Update, update: Update, lost: Lost) -> str:
+    """Return the fix for the variables that the fault has changed, if there are any."""
+    # A lost best score only adds saves, whereas a counter also moves them.
+    saves_best = name == SAVES and update.num_saves > usual.num_saves and usual in _evaluations(base)
+    causes = (
+        (_is_uncounted(update) and lost.names, advice.LOOP),
+        (_constant_values(base) & lost.names, advice.IN_PLACE),
+        (saves_best and lost.others, advice.BEST),
+    )
+    return next((fix for applies, fix in causes if applies), lost.fix)

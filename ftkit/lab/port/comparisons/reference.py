@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from statistics import fmean
 
@@ -20,6 +21,7 @@ from ftkit.lab.port.comparisons.common import (
     shared_samples,
     walk,
 )
+from ftkit.lab.port.comparisons.evidence import length_fix, reads_unprepared_loader, size_fix
 from ftkit.lab.port.findings import Finding, Verdict, difference, failure, listed, percent
 from ftkit.lab.port.noise import LIMIT, Noise, distance, error, size
 from ftkit.lab.port.records import (
@@ -35,6 +37,8 @@ _ROUNDING = 1e-3
 """The tolerance against the reference, whose sums may have another order even if both scripts are exact."""
 _LEAST_CHANGE = 3e-4
 """Below this relative change of the weights, the rounding of float32 would exceed that tolerance."""
+_AVERAGES_LATE = re.compile(r"not averaged until step\(\)|step\(\) averages its gradients")
+"""ftkit's warnings about gradients that bypass the model's wrapper."""
 
 
 def check_reference(base: Run, reference: Run, repeated: Run) -> Iterator[Finding]:
@@ -73,7 +77,7 @@ def _training(base: Run, reference: Run, repeated: Run) -> Iterator[Finding]:
     leading = GRADIENTS if has_gradients else WEIGHTS
     for pairs in walk(base, reference, repeated, noise):
         for update, usual in pairs:
-            yield from _inputs(base, usual, update, noise)
+            yield from _inputs(base, reference, usual, update, noise)
             if is_comparable and update.batch[:1] != usual.batch[:1]:
                 is_comparable = False
                 yield Finding(
@@ -98,8 +102,7 @@ def _training(base: Run, reference: Run, repeated: Run) -> Iterator[Finding]:
                     text = f"step {update.step}: {difference(name, usual.trained[name], value)}"
                     yield Finding(Verdict.INCONCLUSIVE, f"{text}, which rounding errors may have caused")
     verdict = Verdict.FAILED if repeated.length == base.length else Verdict.INCONCLUSIVE
-    fix = advice.SIZE if base.updates[0, 0].has_loader else advice.LOADER
-    yield from compare_lengths(reference, base, fix, verdict)
+    yield from compare_lengths(reference, base, length_fix(base), verdict)
     if not has_gradients:
         text = f"differences below {percent(GROSS)} in the updates from equal gradients"
         yield Finding(Verdict.NOT_COMPARED, f"{text}, because the reference's optimizer averages them")
@@ -149,21 +152,61 @@ def _evaluation(base: Run, reference: Run) -> Iterator[Finding]:
             yield failure(ours, text, advice.EVALUATION)
 
 
-def _inputs(base: Run, usual: Update, update: Update, noise: Noise) -> Iterator[Finding]:
+def _size_fix(base: Run, ours: float, theirs: float) -> str:
+    """Blame the world size for a factor. That of torch.distributed is right for one group."""
+    groups = base.plan.groups
+    return size_fix(ours, theirs, groups, groups * base.plan.ranks) if groups > 1 else ""
+
+
+def _other_batch(base: Run, reference: Run, usual: Update, update: Update) -> Finding:
+    """Explain why the port has another batch than the reference."""
+    text, sizes = f"{BATCH} differs", (len(update.dealt or update.samples), len(usual.samples))
+    ours, theirs = ({s for one in run.updates.values() for s in one.samples} for run in (base, reference))
+    if update.index and update.batch[:1] == base.updates[0, update.process].batch[:1]:
+        return failure(update, text, advice.SET_EPOCH)
+    if base.plan.groups > 1 and reads_unprepared_loader(base):
+        return failure(update, text, advice.LOADER)
+    if not update.index and all(sizes) and sizes[0] != sizes[1]:
+        return failure(
+            update, f"{text}, with {sizes[0]} samples instead of {sizes[1]}", _size_fix(base, *sizes)
+        )
+    if base.has_ended and ours < theirs and 0 < len(ours) < 0.75 * len(theirs):
+        text += f", and the port trains on {len(ours)} of the reference's {len(theirs)} samples"
+        return failure(update, text, advice.ALL_DATA)
+    return failure(update, text, advice.SAMPLER if ours == theirs and update.samples != usual.samples else "")
+
+
+def _lacks_collectives(base: Run, reference: Run) -> bool:
+    """Return whether the reference communicates more often in some update. The first includes the setup."""
+    pairs = zip(base.of_process(0)[1:], reference.of_process(0)[1:], strict=False)
+    return base.plan.groups > 1 and any(ours.num_collectives < one.num_collectives for ours, one in pairs)
+
+
+def _inputs(base: Run, reference: Run, usual: Update, update: Update, noise: Noise) -> Iterator[Finding]:
     """Compare the rates and batches of the reference's update `usual` with the port's."""
     if update.batch[:1] != usual.batch[:1] and update.is_indexed and BATCH not in noise.too_large:
-        yield failure(update, f"{BATCH} differs", advice.SAMPLER if update.has_loader else advice.LOADER)
+        yield _other_batch(base, reference, usual, update)
     # The port may use another class of optimizer, if that of the reference communicates.
     planned = {name.rpartition("'s ")[2]: rate for name, rate in usual.rates.items()}
     for name, rate in update.rates.items():
         if (expected := planned.get(name.rpartition("'s ")[2], "absent")) != rate:
-            yield from lost_average(base, update, text := difference(name, expected, rate), noise)
-            other = advice.ITERATIONS if update.miscounts else advice.SIZE
-            fix = advice.SCHEDULER if update.index and lacks_scheduler(update) else other
-            yield failure(update, text, "" if expected == "absent" else fix)
+            text = difference(name, expected, rate)
+            if _lacks_collectives(base, reference):
+                yield from lost_average(base, update, text, noise)
+            fix = "" if expected == "absent" else _rate_fix(base, update, float(rate), float(expected))
+            yield failure(update, text, fix)
     if len(update.batch) != len(usual.batch) and update.index == 0:
         text = f"the number of inputs is {len(update.batch)} instead of {len(usual.batch)}"
-        yield failure(update, text, advice.WORLD_SIZE)
+        yield failure(update, text, _size_fix(base, len(update.batch), len(usual.batch)))
+
+
+def _rate_fix(base: Run, update: Update, ours: float, theirs: float) -> str:
+    if update.miscounts:
+        return advice.ITERATIONS
+    # Only Accelerate changes the pace of a prepared scheduler.
+    if update.index and update.framework == "accelerate" and lacks_scheduler(update):
+        return advice.SCHEDULER
+    return length_fix(base) if update.index else _size_fix(base, ours, theirs)
 
 
 def _other_gradient(
@@ -173,21 +216,23 @@ def _other_gradient(
     ours, theirs = update.trained[name], usual.trained[name]
     text = difference(name, theirs, ours)
     if update.index == 0 and error(usual.trained[WEIGHTS], update.trained[WEIGHTS]) > 5 * GROSS:
-        yield failure(update, "the initial weights differ", advice.MODEL_SEED)
-    if name == GRADIENTS:
+        yield failure(
+            update,
+            "the initial weights differ",
+            advice.MODEL_SEED if update.model_seed != usual.model_seed else "",
+        )
+    if update.num_clips and any(map(_AVERAGES_LATE.search, base.warnings)):
+        yield failure(update, text, advice.WRAPPER)
+    is_local = name == GRADIENTS and _lacks_collectives(base, reference)
+    if is_local:
         yield from lost_average(base, update, text, noise)
     is_multiple = abs(size(ours) - size(theirs)) > 0.9999 * distance(ours, theirs)
     if is_multiple and name == GRADIENTS and update.index == 0:
         yield failure(
             update,
             f"{name} is {size(ours) / (size(theirs) or 1):.3g} times the reference's",
-            advice.WORLD_SIZE,
+            _size_fix(base, size(ours), size(theirs)),
         )
-    # The first update includes the collectives of the setup.
-    in_reference, in_port = (
-        any(one.num_collectives for one in run.of_process(0)[1:3]) for run in (reference, base)
-    )
-    if name != GRADIENTS or (in_reference and in_port):
-        yield failure(update, text)
-    else:
-        yield failure(update, text, advice.ALL_REDUCE if in_reference else advice.SIZE)
+    combines = any(one.combines_tensors for one in reference.of_process(0)[1:3])
+    is_replaced = any(one.num_gathered for one in base.updates.values())
+    yield failure(update, text, advice.ALL_REDUCE if is_local and combines and not is_replaced else "")

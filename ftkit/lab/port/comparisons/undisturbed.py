@@ -17,6 +17,7 @@ from ftkit.lab.port.findings import Finding, Verdict, failure, listed
 from ftkit.lab.port.noise import distance
 from ftkit.lab.port.records import (
     AGAIN,
+    GRADIENTS,
     WEIGHTS,
     Run,
     Update,
@@ -36,7 +37,9 @@ def check_alone(base: Run) -> Iterator[Finding]:
                 yield failure(one, f"several replicas write {path}", advice.WRITER)
         differs = distance(one.trained.get(WEIGHTS, ""), other.trained.get(WEIGHTS, ""))
         if is_shared and differs and one.trained and other.trained:
-            yield failure(one, "the weights begin to differ between the replicas", advice.ALL_CHANGE)
+            is_averaged = one.trained.get(GRADIENTS) == other.trained.get(GRADIENTS)
+            fix = advice.ALL_CHANGE if one.num_writer_queries or one.framework else advice.ALIKE
+            yield failure(one, "the weights begin to differ between the replicas", fix if is_averaged else "")
         is_shared = not differs
         if one.num_plateau_steps and one.state and not any("num_bad_epochs" in name for name in one.state):
             yield failure(one, "a ReduceLROnPlateau is not in the state", advice.SCHEDULER)
@@ -55,6 +58,11 @@ def check_alone(base: Run) -> Iterator[Finding]:
         yield Finding(Verdict.INCONCLUSIVE, text)
     if names := ", ".join(sorted({name for update in first for name in update.harmful})):
         text = f"if you train with {names}, see 'Data and loss libraries' in docs/porting.md"
+        yield Finding(Verdict.NOT_COMPARED, text)
+    if any(update.has_own_buffers for update in first):
+        text = (
+            "the loss of a replica's own buffers: the check restores them, but a real restart takes a peer's"
+        )
         yield Finding(Verdict.NOT_COMPARED, text)
     if AGAIN in base.signals:
         yield Finding(Verdict.NOT_COMPARED, "the trainings after the first one")

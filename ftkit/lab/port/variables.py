@@ -1,0 +1,70 @@
+"""Read the script's own variables, so that the check can name those that a fault has changed."""
+
+from __future__ import annotations
+
+import itertools
+import re
+import sys
+import traceback
+from argparse import Namespace
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from types import FrameType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+
+from ftkit.lab.port.records import Value, Values
+from ftkit.lab.port.state import describe
+
+LIBRARY = re.compile(rf"^<|/lib/python\d|^{re.escape(str(Path(__file__).parents[2]))}/")
+"""The paths of the code that is not the user's."""
+_DEPTH, _MOST_ITEMS, _MOST_ELEMENTS = 2, 500, 4096
+"""What lies beyond these limits is still found by its effects, but gets no advice."""
+
+
+def callers() -> list[FrameType]:
+    """Return the running frames, from the innermost one that is not the check's."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    return [frame for frame in frames if frame.f_globals.get("__package__") != __package__]
+
+
+def is_script(frame: FrameType) -> bool:
+    """Return whether a frame runs the user's code."""
+    return not LIBRARY.search(frame.f_code.co_filename)
+
+
+def script_variables() -> Values:
+    """Return the numbers, small tensors and modules that the script's running functions can reach."""
+    scopes = (scope for one in filter(is_script, callers()) for scope in (one.f_locals, one.f_globals))
+    seen: dict[int, object] = {}
+    return dict(pair for scope in scopes for pair in _values(scope, "", seen))
+
+
+def _values(scope: Mapping[Any, Any], path: str, seen: dict[int, object]) -> Iterator[tuple[str, Value]]:
+    if id(scope) in seen or path.count(".") > _DEPTH:
+        return
+    seen[id(scope)] = scope
+    for key, value in [*itertools.islice(scope.items(), _MOST_ITEMS)]:
+        name, kind = f"{path}{key}", type(value)
+        if issubclass(kind, int | np.integer | float | np.floating):
+            yield name, str(float(value) if issubclass(kind, float | np.floating) else int(value))
+        elif value is None:
+            yield name, "nan"
+        elif kind is list:
+            yield f"len({name})", str(len(value))
+        elif kind is torch.Tensor and value.numel() <= _MOST_ELEMENTS and not value.requires_grad:
+            yield name, describe([value])
+        elif kind is dict and not str(key).startswith("_"):
+            yield from _values(value, f"{name}.", seen)
+        elif kind in (Namespace, SimpleNamespace) or _is_of_script(kind):
+            yield from _values(vars(value), f"{name}.", seen)
+        if issubclass(kind, torch.nn.Module):
+            weights = [one for one in value.parameters() if type(one) is torch.nn.Parameter]
+            yield name, describe(one.detach().flatten()[:_MOST_ELEMENTS] for one in weights[-1:])
+
+
+def _is_of_script(kind: type) -> bool:
+    path = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    return bool(path and kind.__dictoffset__ and not LIBRARY.search(path))
