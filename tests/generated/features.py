@@ -40,6 +40,7 @@ GUIDES: dict[str, dict[str, tuple]] = {
         "has_values": _ON,
         "ema": _ON,
         "objects": _ON,
+        "per_rank": _ON,
         "scales_rate": _ON,
         "logger": ("file", "best", "tracker"),
         "validates": _ON,
@@ -60,7 +61,7 @@ DIMENSIONS = {name: values for group in GUIDES.values() for name, values in grou
 SIMPLEST = {name: DIMENSIONS[name][0] for name in ("front", "loader", "seeding", "optimizer", "fault")}
 """The dimensions that every script has. Leaving out another one is not a feature."""
 FURTHER_FAULTS = ("error", "total loss", "preemption")
-ONE_GROUP = {"divides"}
+ONE_GROUP = {"divides", "per_rank"}
 """The dimensions that make the job one group of two ranks."""
 OF_PEERS = {"fault", "join", "waits", "transport"}
 """The dimensions that have no meaning in such a job."""

@@ -50,7 +50,7 @@ class Host:
         torch.set_default_dtype(torch.float64)
         path = str(Path(self.order["script"]).resolve())
         exec(compile(Path(path).read_text(), path, "exec", dont_inherit=True), self.script)
-        found = {name: self.script.get(name, {}) for name in ("ema", "stats", "smoothing", "scaler")}
+        found = {name: self.script.get(name, {}) for name in ("ema", "stats", "own", "smoothing", "scaler")}
         found["net"] = {name: self.part_of(value) for name, value in self.script["net"].state_dict().items()}
         self.note("end", values=dict(_flatten(found, "")))
 

@@ -338,6 +338,9 @@ def _check_ends(job: Job, oracle: list[Process]) -> None:
         if not (process.notes("commit") or job.spec.checkpoint_every) and process.order["after"] >= 0:
             continue
         expected = oracle[process.order["rank"] if job.spec.shards else 0].notes("end")[0]["values"]
+        if job.spec.per_rank:
+            of_rank = oracle[process.order["rank"]].notes("end")[0]["values"]
+            expected = of_rank | {name: value for name, value in expected.items() if name.startswith("net.")}
         found, who = process.notes("end")[0]["values"], process.order["name"]
         for name in sorted(found.keys() | expected.keys()):
             ours, theirs = found.get(name), expected.get(name)

@@ -81,6 +81,8 @@ class Spec:
     ema: bool = False
     objects: bool = False
     """Whether the loss depends on an object with a `state_dict`, which changes after each update."""
+    per_rank: bool = False
+    """Whether each rank keeps sums of its own batches in the state, and only the first has the EMA."""
     buffers: str = "none"
     """Also "batchnorm", or a "counter" that a hook of the optimizer reads."""
     hooks: tuple[str, ...] = ()
@@ -207,6 +209,10 @@ def objections(spec: Spec) -> list[str]:
             or spec.samples % (spec.world * BATCH)
         ),
         "shares need one group of several ranks": spec.divides and not spec.replicas == 1 < spec.ranks,
+        "state per rank needs one group of several ranks": spec.per_rank
+        and not spec.replicas == 1 < spec.ranks,
+        "the template for state per rank is a loop over epochs that ftkit saves": spec.per_rank
+        and (not has_loop or is_local or spec.loader == "none" or spec.own_resume),
         "one group has no peer that survives or waits": spec.replicas == 1
         and (kinds - {"error", "total loss", "preemption"} or not spec.has_default_settings),
         "ftkit's loader is for plain loops, and is created once": spec.loader == "ftkit"

@@ -31,7 +31,7 @@ def test_the_seeds_vary_every_field_and_mostly_keep_the_default_settings():
         "own_resume",
         "notices",
     }
-    of_pairs |= {"checks_gradients", "transport", "divides"}
+    of_pairs |= {"checks_gradients", "transport", "divides", "per_rank"}
     assert fixed - of_pairs == {"augments", "noisy"}, "only the ports for the check have these"
     assert sum(spec.has_default_settings for spec in SPECS) >= len(SPECS) / 2
     assert len({(spec.front, fault.kind) for spec in SPECS for fault in spec.faults}) == len(FRONTS) * 6

@@ -11,6 +11,15 @@ from tests.generated.judge import Verdict, judge
 from tests.generated.spec import Fault, Spec, objection
 
 ROWS = {
+    "state-per-rank-and-a-snapshot": Spec(
+        per_rank=True,
+        ema=True,
+        replicas=1,
+        ranks=2,
+        epochs=5,
+        snapshots=True,
+        faults=(Fault("total loss", 14),),
+    ),
     "a-sampler-that-the-script-divides": Spec(
         divides=True,
         replicas=1,
