@@ -3,15 +3,18 @@
 The programs must not be adapted to later changes of ftkit: they stand for the scripts that users have.
 """
 
+import random
 from functools import partial
 from unittest.mock import patch
 
+import numpy as np
 import torch
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
     DistributedSampler,
     IterableDataset,
+    Sampler,
     WeightedRandomSampler,
 )
 
@@ -46,6 +49,58 @@ def with_batch_sampler():
 
 def with_stream(shuffles=True):
     return DataLoader(Stream(shuffles), BATCH)
+
+
+class CountingSampler(Sampler):
+    """Chooses each epoch's order from a counter, a seed and generators that it does not declare."""
+
+    def __init__(self):
+        self.passes = 0
+        self.seed = 11
+        self.python = random.Random(1)
+        self.generator = torch.Generator().manual_seed(2)
+
+    def __len__(self):
+        return SIZE
+
+    def __iter__(self):
+        self.passes += 1
+        rows = torch.randperm(SIZE, generator=self.generator).tolist()
+        random.Random(self.seed + self.passes + self.python.random()).shuffle(rows)
+        return iter(rows)
+
+
+class Shuffler:
+    def __init__(self):
+        self.generator = np.random.default_rng(5)
+
+    def shuffle(self, rows):
+        return self.generator.permutation(rows).tolist()
+
+
+class CountingStream(IterableDataset):
+    """Hides a counter, and a generator in a helper. With `set_epoch`, no resume repeats the missed epochs."""
+
+    passes = 0
+
+    def __init__(self):
+        self.transforms = [{"shuffle": partial(Shuffler().shuffle)}]
+
+    def set_epoch(self, epoch):
+        pass
+
+    def __iter__(self):
+        self.passes += 1
+        rows = [(row + self.passes) % SIZE for row in range(SIZE)]
+        return iter(self.transforms[0]["shuffle"](rows))
+
+
+def with_counting_sampler():
+    return DataLoader(range(SIZE), BATCH, sampler=CountingSampler())
+
+
+def with_counting_stream():
+    return DataLoader(CountingStream(), BATCH)
 
 
 class Lane:
@@ -133,6 +188,8 @@ KINDS = {
     "prepared_shuffle": partial(in_epochs, with_global_generator),
     "prepared_batch_sampler": partial(in_epochs, with_batch_sampler),
     "prepared_stream": partial(in_epochs, with_stream),
+    "counting_sampler": partial(in_epochs, with_counting_sampler),
+    "counting_stream": partial(in_epochs, with_counting_stream),
     "lanes": partial(in_epochs, partial(with_lanes, Lane)),
     "replayed_lanes": partial(in_epochs, partial(with_lanes, replayed_lane)),
     "planned_epochs": partial(in_epochs, with_sampler, planned_epochs=True),

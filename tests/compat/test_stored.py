@@ -10,14 +10,25 @@ from safetensors.torch import load_file
 
 from ftkit.checkpoint.parts import Parts
 from ftkit.cli.main import main
+from ftkit.errors import JobMismatch
 from ftkit.etcd.client import Etcd, EtcdSettings
-from tests.compat import directories
+from tests.compat import directories, loaders
 from tests.compat.programs import KINDS
 
 RELEASES = sorted((Path(__file__).parent / "released").iterdir())
 CHECKPOINTS = sorted(path.parent for release in RELEASES for path in release.glob("*/resumed.json"))
 DIRECTORIES = sorted(path for release in RELEASES for path in release.glob("directories/*"))
 CRASHES = sorted(path for release in RELEASES for path in release.glob("crashes"))
+
+
+def enter_copy(stored, folder, monkeypatch, etcd_url):
+    """Let the next program resume from a copy of a stored directory."""
+    shutil.copytree(stored, folder, dirs_exist_ok=True)
+    monkeypatch.chdir(folder)
+    for name, value in (
+        directories.settings(stored) | {"FTKIT_ETCD": etcd_url, "FTKIT_REPLICA_ID": "a"}
+    ).items():
+        monkeypatch.setenv(name, value)
 
 
 def require_recorded_result(found, stored):
@@ -41,16 +52,29 @@ def test_a_checkpoint_resumes_as_in_the_release_that_wrote_it(stored, tmp_path, 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("stored", DIRECTORIES, ids=lambda path: f"{path.parents[1].name}-{path.name}")
-def test_a_checkpoint_dir_resumes_as_in_the_release_that_wrote_it(stored, tmp_path, monkeypatch, etcd_url):
+def test_a_checkpoint_dir_resumes_as_in_the_release_that_wrote_it(
+    stored, tmp_path, monkeypatch, etcd_url, caplog
+):
     """The run ends with a checkpoint of today's code in the same directory, which must be valid too."""
-    shutil.copytree(stored, tmp_path, dirs_exist_ok=True)
-    monkeypatch.chdir(tmp_path)
-    for name, value in (
-        directories.settings(stored) | {"FTKIT_ETCD": etcd_url, "FTKIT_REPLICA_ID": "a"}
-    ).items():
-        monkeypatch.setenv(name, value)
+    enter_copy(stored, tmp_path, monkeypatch, etcd_url)
     require_recorded_result(directories.run(stored.name), stored)
+    assert "yields other batches" not in caplog.text
     assert main(["checkpoint", "verify", "checkpoints"]) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "stored",
+    [path for path in DIRECTORIES if path.name == "counting_stream"],
+    ids=lambda path: path.parents[1].name,
+)
+def test_a_stored_fingerprint_still_reveals_another_order(stored, tmp_path, monkeypatch, etcd_url, job):
+    """A fingerprint that is no longer understood would let every resume pass."""
+    enter_copy(stored, tmp_path, monkeypatch, etcd_url)
+    monkeypatch.setenv("FTKIT_JOB", job)  # With the stored name, this could be the process's second training.
+    monkeypatch.setattr(loaders.Shuffler, "shuffle", lambda self, rows: rows)
+    with pytest.raises(JobMismatch, match="yields other batches"):
+        directories.run(stored.name)
 
 
 @pytest.mark.parametrize("stored", DIRECTORIES, ids=lambda path: f"{path.parents[1].name}-{path.name}")

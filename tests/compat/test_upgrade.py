@@ -20,7 +20,7 @@ from tests.transport.test_pg import make_groups, member_of, size_of, state
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASES = {"e9cf8c2": 1, "9f824d5": 2, "bb7f926": 3, "ed0db5e": 4, "c038b4f": 5}
+RELEASES = {"e9cf8c2": 1, "9f824d5": 2, "bb7f926": 3, "ed0db5e": 4, "c038b4f": 5, "69c09069": 5}
 """The releases that are tested, with their protocol versions."""
 *OLDER, LAST = RELEASES
 
@@ -226,7 +226,9 @@ def upgrade_with_a_full_restart(release, start):
     assert new.poll() is None
 
 
-@pytest.mark.parametrize("release", ["c038b4f"], indirect=True)
+@pytest.mark.parametrize(
+    "release", [pytest.param("c038b4f", marks=pytest.mark.extended), LAST], indirect=True
+)
 def test_a_release_reads_the_records_of_a_failure_of_this_checkout(release, start, etcd_url, job):
     """Its replicas need the proof of death, and its commands may watch a newer job."""
     start("a", ROOT, TRAINER.replace("time.sleep(0.05)", "raise KeyError")).communicate()
