@@ -1,6 +1,7 @@
 """The recipes of docs/porting.md do what that page says."""
 
 import copy
+import logging
 
 import pytest
 import torch
@@ -54,6 +55,46 @@ def test_a_generator_resumes_without_reading_its_finished_files(tmp_path, stop):
     whole = train(stop + 4, "whole")
     assert train(stop, "cut") + train(stop + 4, "cut") == whole
     assert len(opened) <= 4
+
+
+def test_a_resume_restores_a_reference_that_was_copied_from_random_weights(tmp_path):
+    def train(steps):
+        policy = nn.Linear(4, 1)
+        initial = policy.weight.tolist()
+        with ftkit.Manager(alone=True, checkpoint_dir=str(tmp_path)) as manager:
+            optimizer = torch.optim.SGD(policy.parameters(), 0.1)
+            found = follow("deepcopy(policy)", manager=manager, policy=policy, optimizer=optimizer, copy=copy)
+            for _ in manager.steps(steps):
+                found["policy"](torch.ones(4)).backward()
+                found["optimizer"].step()
+        return initial, found["reference"].weight.tolist()
+
+    first, _ = train(1)
+    second, reference = train(2)
+    assert reference == first != second
+
+
+def test_a_framework_recognizes_the_prepared_model_as_its_own_wrapper():
+    net = nn.Linear(1, 1)
+    with ftkit.Manager(alone=True) as manager:
+        model = follow("wrap_model", manager=manager, Trainer=object)["PortedTrainer"]().wrap_model(net)
+    assert isinstance(model, nn.parallel.DistributedDataParallel)
+    assert model.module is net
+    assert model.find_unused_parameters
+
+
+def test_the_writers_handler_logs_before_in_and_after_the_loop(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    logger = logging.getLogger(tmp_path.name)
+    with ftkit.Manager(alone=True) as manager:
+        handler = follow("writer.handler", manager=manager, logging=logging, logger=logger)["handler"]
+        logger.error("before")
+        for _ in manager.steps(2):
+            logger.error("in")
+            manager.should_commit()
+    logger.error("after")
+    handler.close()
+    assert (tmp_path / "train.log").read_text() == "ERROR before\nERROR in\nERROR in\nERROR after\n"
 
 
 class Contrast(nn.Linear):
