@@ -1,4 +1,4 @@
-"""Search the objects that a script's loader holds, nearest first."""
+"""Tell the search for hidden state how to reach all objects that a script's loader holds."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from functools import partial
 from itertools import islice
 from types import MethodType, ModuleType
 from typing import Any
+
+from ftkit.runtime.state import hidden
 
 Members = Callable[[Any], Iterable[tuple[object, Any]]]
 """A function that returns the names and values of those members of an object that a search follows."""
@@ -30,18 +32,16 @@ def members(holder: Any) -> Iterator[tuple[object, Any]]:
     elif isinstance(holder, MethodType):
         yield "self", holder.__self__
     elif not type(holder).__module__.startswith("ftkit."):
-        yield from [*getattr(holder, "__dict__", {}).items()]
+        yield from hidden.attributes_of(holder).items()
 
 
 def walk(roots: Mapping[str, Any], follow: Members = members) -> list[tuple[str, Any]]:
     """Return the roots and the objects that they reach, each once and with its path."""
-    found = [*roots.items()]
-    seen = {id(root) for root in roots.values()}
-    for path, holder in islice(found, _OBJECTS):
+
+    def held(path: str, holder: Any) -> Iterator[tuple[str, Any]]:
         with suppress(Exception):  # A proxy may raise anything when it is inspected.
             for name, value in follow(holder):
-                is_skipped = isinstance(value, int | float | str | bytes | type | ModuleType)
-                if not is_skipped and id(value) not in seen:
-                    seen.add(id(value))
-                    found.append((f"{path}/{name}", value))
-    return found
+                if not isinstance(value, int | float | str | bytes | type | ModuleType):
+                    yield f"{path}/{name}", value
+
+    return [*hidden.walk(roots, held, limit=_OBJECTS).items()]

@@ -4,6 +4,7 @@ All such searches use this module, and each decides only what it looks for:
 
 * `data/positions.py`: the streams and samplers of a loader;
 * `data/counters.py`, `data/helper_generators.py` and `data/randomness.py`: what determines their order;
+* `data/probe.py`: what a trial reading of the data may change, so that it can be undone;
 * `lightning/attributes.py` and `transformers/state.py`: the attributes that hooks change.
 
 A search is a guess, so `report` logs its findings, and a script can end it by declaring an object's state in
@@ -53,13 +54,19 @@ def walk(
     seen = {id(one) for one in declared if not isinstance(one, nn.Module)}
     found = [(path, root) for path, root in roots.items() if id(root) not in seen]
     seen.update(map(id, roots.values()))
+    paths = set(roots)
     for holder in islice(found, limit):
         for path, value in members(*holder):
             if id(value) not in seen:
                 seen.add(id(value))
-                found.append((path, value))
+                # Two keys of a dict, such as 1 and "1", can have the same text.
+                unique = f"{path}#{len(found)}" if path in paths else path
+                paths.add(unique)
+                found.append((unique, value))
     if limit is not None and len(found) > limit:
-        report(f"searched only the nearest {limit} objects of", roots)
+        report(
+            f"searched only the nearest {limit} objects of", (type(one).__name__ for one in roots.values())
+        )
     return dict(found)
 
 

@@ -35,6 +35,12 @@ def test_the_walk_finds_each_object_once_by_its_shortest_path_and_ends_at_a_decl
     assert "searched only the nearest 1 objects" in findings()
 
 
+def test_objects_with_the_same_path_are_all_found():
+    held = {1: object(), "1": object()}
+    found = hidden.walk({"r": held}, lambda *_: [(str(key), one) for key, one in held.items()])
+    assert [*found.values()] == [held, *held.values()]
+
+
 class Stream(IterableDataset):
     def __init__(self):
         self.passes, self.size = 0, 4
