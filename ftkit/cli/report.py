@@ -29,6 +29,7 @@ from ftkit.config.values import read_location
 from ftkit.dashboard.account import account
 from ftkit.dashboard.report_views import as_html, as_text
 from ftkit.errors import FtkitError
+from ftkit.telemetry.clock import in_order
 from ftkit.telemetry.event_log import Event, read
 
 EXAMPLES = """\
@@ -86,4 +87,4 @@ def _read(args: argparse.Namespace) -> tuple[list[Event], list[str]]:
         missing = f"etcd has no event log of job {settings.job}; pass the job's checkpoint_dir, or see --job"
     if not events:
         raise FtkitError("; ".join(warnings) or missing)
-    return events, warnings
+    return [*in_order(events)], warnings

@@ -50,6 +50,7 @@ from ftkit.etcd.jobs import job_names
 from ftkit.etcd.keys import JobKeys
 from ftkit.etcd.space import WATCH_S, SpaceGauge
 from ftkit.telemetry import event_log
+from ftkit.telemetry.clock import in_order
 
 EXAMPLES = """\
 examples:
@@ -84,7 +85,8 @@ def run(args: argparse.Namespace) -> int:
             with suppress(EtcdAuthError):  # The user may have access to only one job.
                 job.others = [name for name in islice(job_names(etcd), _FEW) if name != settings.job]
         space = gauge.read()
-        faults = account(*event_log.read(EtcdFolder(etcd, JobKeys(settings.job)))).faults[-_NUM_FAULTS:]
+        events, _ = event_log.read(EtcdFolder(etcd, JobKeys(settings.job)))
+        faults = account(in_order(events)).faults[-_NUM_FAULTS:]
         found = report(
             job,
             settings.policy(),

@@ -24,6 +24,7 @@ from ftkit.dashboard.job import decode, parse
 from ftkit.dashboard.text import clip, count
 from ftkit.etcd.keys import KINDS, JobKeys
 from ftkit.telemetry import event_log
+from ftkit.telemetry.clock import in_order
 from ftkit.telemetry.event_log import ID_LENGTH, Event
 
 NUM_SPANS = 60
@@ -231,7 +232,7 @@ class Timeline:
         self._log_has_grown = False
         self._files = {key: events for key, events in self._files.items() if key in self.known}
         unique = {msgspec.json.encode(e): e for file in self._files.values() for e in file}
-        events = sorted(unique.values(), key=lambda event: event.time)
+        events = in_order(sorted(unique.values(), key=lambda event: event.time))
         told, before = account(events), self._logged
         moments = logged_moments(events, told, _MOST_LOGGED)
         self._logged = {(m.id, m.text, None if m.id else m.time): m for m in moments}

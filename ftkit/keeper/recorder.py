@@ -30,6 +30,7 @@ from ftkit.core.seen import Seen
 from ftkit.errors import FtkitError, StorageError
 from ftkit.etcd.folder import EtcdFolder
 from ftkit.keeper import messages as msg
+from ftkit.telemetry.clock import STEP_S, own_boot
 from ftkit.telemetry.event_log import DIRECTORY_BYTES, ETCD_BYTES, ID_LENGTH, Event, LogWriter, read
 from transport.threads import start_daemon
 
@@ -42,6 +43,8 @@ _CALM_S = 1.0
 """How long no symptom must appear before a trouble is over. One fault often has several symptoms."""
 _DISRUPTIONS, _NOTABLE_S = ("failures", "joins", "quorum"), 0.1
 _LAST_WRITE_S = 3.0
+_SAME_CLOCK_S = 3.0
+"""A new quorum whose time is further from this host's was timed by another clock."""
 _OF_LAUNCHERS = ("verdict", "health", "retired")
 
 
@@ -73,7 +76,7 @@ class Recorder:
         self._fsspec_conf = fsspec_conf or {}
         self._settings, self._incarnation, self._seen = settings, incarnation, seen
         self._in_etcd = in_etcd
-        self._uses_directory = self._copies_at_close = False
+        self._uses_directory = self._copies_at_close = self._owes_refill = False
         self._etcd = LogWriter(lambda: in_etcd, ETCD_BYTES)
         self._directory = LogWriter(self._open_directory, DIRECTORY_BYTES, warns=True)
         self._writers = (self._etcd,) if settings.checkpoint_dir is None else (self._etcd, self._directory)
@@ -81,6 +84,8 @@ class Recorder:
         self._quorum: Quorum | None = None
         """The last quorum that the ranks were offered."""
         self._quorum_at = self._asked_at = 0.0
+        self._booted_at = 0.0
+        """When this host has booted, according to its clock at the last quorum."""
         self._totals = Totals()
         self._leads = self._is_registered = self._has_exited = False
         self._host = socket.gethostname()
@@ -114,6 +119,8 @@ class Recorder:
             self._uses_directory = True
             self._directory.start()
             start_daemon("keeper log", self._copy_from_launchers)
+            if self._owes_refill:
+                self._refill_etcd()
 
     def _copy_from_launchers(self) -> None:
         """Store what launchers could write only to etcd, because they did not know or see the directory."""
@@ -129,6 +136,7 @@ class Recorder:
         return text and scrub(text, (self._settings.token, self._settings.etcd_password))
 
     def _add(self, kind: str, text: str = "", *, at: float = 0.0, **fields: Any) -> None:
+        fields.setdefault("boot", own_boot())
         event = Event(time=round(at or time.time(), 3), kind=kind, text=self._scrub(text), **fields)
         for writer in self._writers:
             writer.add(event)
@@ -171,16 +179,22 @@ class Recorder:
     def progress(self, totals: Totals | None, *, is_due: bool) -> None:
         """Record the job's goodput when it is due, and after a disruption, to tell that one's cost."""
         last = self._totals
-        if totals is None or not (totals.time > last.time or totals.end):
+        if totals is None or (last.time - STEP_S < totals.time <= last.time and not totals.end):
             return
         lost_s = sum(totals.lost_s.get(cause, 0.0) - last.lost_s.get(cause, 0.0) for cause in _DISRUPTIONS)
         if is_due or lost_s > _NOTABLE_S:
             self._totals = totals
+            if totals.time > time.time() + STEP_S:  # The clock has stepped back since that step.
+                totals = msgspec.structs.replace(totals, time=time.time())
             self._add("progress", at=totals.time, totals=totals)
 
     def offered(self, offer: ev.Offer) -> None:
         """Record a quorum."""
         quorum, before, led = offer.quorum, self._quorum, self._leads
+        boot = own_boot()
+        if boot[1] < self._booted_at - STEP_S:
+            self._quorum_at -= self._booted_at - boot[1]
+        self._booted_at = boot[1]
         # The proposers' clocks may differ, but readers order the quorums by their times.
         self._quorum, self._quorum_at = quorum, max(quorum.time, self._quorum_at + 0.001)
         self._leads = any(member.replica_id == self._settings.replica_id for member in quorum.members[:2])
@@ -196,6 +210,7 @@ class Recorder:
             "quorum",
             quorum.reason,
             at=self._quorum_at,
+            boot=boot if abs(self._quorum_at - time.time()) < _SAME_CLOCK_S else None,
             job=self._settings.job,
             quorum=quorum.id,
             step=quorum.newest().step if quorum.newest() > FRESH else None,
@@ -310,7 +325,8 @@ class Recorder:
             with suppress(FtkitError, RuntimeError):  # The latter is raised while the interpreter exits.
                 self._etcd.add(*read(self._storage, ETCD_BYTES // 8)[0])
 
-        if self._settings.checkpoint_dir is not None:
+        self._owes_refill = not self._uses_directory  # The directory may turn out to be another job's.
+        if self._uses_directory:
             start_daemon("keeper log", refill)
 
     def close(self) -> None:

@@ -21,6 +21,7 @@ from ftkit.errors import FtkitError, StorageError
 from ftkit.etcd.keys import JobKeys, decode, encode, read
 from ftkit.etcd.settings import etcd_settings
 from ftkit.launcher.outcome import StartOutcome, shell_code
+from ftkit.telemetry.clock import own_boot
 from ftkit.telemetry.event_log import (
     DIRECTORY_BYTES,
     ETCD_BYTES,
@@ -85,6 +86,7 @@ class Records:
     def log(self, event: Event, directory: str | None) -> None:
         """Write an event with a monotonic time to etcd, and to the job's `checkpoint_dir` if it is known."""
         at = event.time + time.time() - time.monotonic()
+        boot = own_boot()
         self._directory = directory or self._directory
         for writer, is_known in ((self._in_etcd, self._has_etcd), (self._in_directory, directory)):
             if is_known:
@@ -92,6 +94,7 @@ class Records:
                     replace(
                         event,
                         time=at,
+                        boot=boot,
                         error=scrub(event.error, (self._settings.token, self._settings.etcd_password)),
                     )
                 )

@@ -92,6 +92,8 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fa
     """How long the members had waited for the quorum."""
     totals: Totals | None = None
     failure: Failure | None = None
+    boot: tuple[str, float] | None = None
+    """The id and the Unix time of the boot of the host whose clock has timed the event (see `clock.py`)."""
 
 
 _ENCODER, _DECODER = msgspec.json.Encoder(), msgspec.json.Decoder(Event)
