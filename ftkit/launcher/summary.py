@@ -83,6 +83,16 @@ class Summary:
                 return [f"the last exception of {name} was:", *lines]
         return []
 
+    def _hidden_failures(self) -> list[str]:
+        """Name the groups that have exited with 0 after a failure, which may have been an early stop."""
+        views = {name: self._status.view(name) for name, end in self.exits.items() if not end.code}
+        return [
+            f"{name}: its script has exited with 0, but its training has ended with a failure "
+            f"({view.failure.error or view.failure.kind.value}) at step {view.position[1]}"
+            for name, view in views.items()
+            if view.failure is not None and not self._signals
+        ]
+
     def of_run(self) -> tuple[int, list[str]]:
         """Return the exit code and the last lines of `ftkit run`."""
         views = {name: self._status.view(name) for name in self._status.groups}
@@ -99,7 +109,12 @@ class Summary:
         of_host = {name: (end.code, end.why) for name, end in self.exits.items() if end.ends_host}
         code, why = combine(of_host or verdicts)
         saved = self._status.saved(is_complete=not code)
-        return code, [*saved, *self._last_exception(), f"{why}; exiting with code {code}"]
+        return code, [
+            *saved,
+            *self._hidden_failures(),
+            *self._last_exception(),
+            f"{why}; exiting with code {code}",
+        ]
 
     def of_launch(self) -> tuple[int, list[str]]:
         """Return the exit code and the last lines of `ftkit launch`."""
@@ -133,4 +148,6 @@ class Summary:
                 *lines,
                 f"{len(absent)} of {num} replica groups exited without {ever}joining job {self._job}",
             ]
-        return 0, [f"{f'all {num} replica groups' if num > 1 else 'the replica group'} ended well"]
+        return 0, self._hidden_failures() or [
+            f"{f'all {num} replica groups' if num > 1 else 'the replica group'} ended well"
+        ]

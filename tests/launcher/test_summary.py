@@ -4,6 +4,7 @@ import signal
 
 import pytest
 
+from ftkit.core.exits import Failure, Kind
 from ftkit.launcher.messages import Exit
 from ftkit.launcher.outcome import StartOutcome
 from ftkit.launcher.restarts import DECLINED
@@ -40,3 +41,12 @@ def test_a_restart_need_not_resume_a_training_that_another_group_finishes(order,
         summary.exits[name], outcome = ends[name]
         summary.start_ended(name, outcome)
     assert (summary.of_launch()[0], summary.of_run()[0]) == (code, code)
+
+
+def test_a_script_that_swallows_its_exception_is_not_said_to_have_ended_well():
+    status = StatusTracker("job", "a", 0.0)
+    status.groups["a"].view = trained_to(8, failure=Failure(Kind.SCRIPT, error="KeyError"))
+    summary = Summary("job", status, [])
+    summary.exits["a"] = Exit(0, "")
+    for line in (summary.of_launch()[1][-1], summary.of_run()[1][-2]):
+        assert line.endswith("a failure (KeyError) at step 8")
