@@ -2,7 +2,7 @@
 
 The first member writes the job's `config` key, and all other members must match it. If no member is live, a
 group with different settings restarts the job with those settings. If two live processes use the same replica
-id, the second one is refused.
+id, the second one is refused, unless the first is about to leave.
 """
 
 from __future__ import annotations
@@ -136,6 +136,7 @@ class Admission:
         *,
         training: int | None = None,
         takeover: str | None = None,
+        notice_s: float = 0.0,
     ) -> None:
         self._etcd = etcd
         self._keys = keys
@@ -143,6 +144,8 @@ class Admission:
         self._config = config
         self._training = training
         self._takeover = takeover
+        self.notice_s = notice_s
+        """The setting `sigterm_notice`. A predecessor of an earlier release does not say that it has one."""
         self.is_member = False
         """Whether this group has already registered itself in etcd as a member of the job.
 

@@ -22,9 +22,10 @@ from ftkit.core.model import Abort, Quorum, Record, number_by_time
 from ftkit.errors import EtcdError, EtcdNoSpace, EtcdUnavailable, FtkitError, NameInUse
 from ftkit.etcd.channel import LeaseLost
 from ftkit.etcd.client import KV, Delete, Etcd, Op, Put, Unchanged
-from ftkit.etcd.keys import JobKeys, NewestCheckpoint, Stats, decode, encode, is_delta, timeline_kept
+from ftkit.etcd.keys import JobKeys, NewestCheckpoint, Stats, decode, encode, is_delta, read, timeline_kept
 from ftkit.etcd.lease import LeaseKeeper
 from ftkit.keeper.admission import Admission, Admitted
+from ftkit.keeper.messages import NAME_WILL_BE_FREE
 from ftkit.keeper.records import decode_record, encode_record
 
 logger = logging.getLogger(__name__)
@@ -253,7 +254,10 @@ class EtcdWriter:
             return True
         assert holder is not None, "another process holds this replica id"
         self._wait_for_name(holder)
-        return False
+        return self._is_exiting()
+
+    def _is_exiting(self) -> bool:
+        return self._closed or isinstance(self._pending.get("keys"), ev.Depart)
 
     def _learn(self, member: KV | None) -> bool:
         """Remember what etcd holds in the key that registers this group as a member.
@@ -273,10 +277,11 @@ class EtcdWriter:
     def _wait_for_name(self, holder: KV) -> None:
         """Wait until the member key of an earlier process with the same replica id expires.
 
-        Such a key is left behind, for example, when a machine reboots.
+        Such a key is left behind, for example, when a machine reboots. A scheduler may also start a
+        replacement while its predecessor uses a preemption notice.
 
         Raises:
-            NameInUse: the other process is alive, because its lease is being renewed.
+            NameInUse: the other process is alive, because its lease is being renewed, and it is not leaving.
         """
         record = decode("members", holder.key, holder.value) or Record(replica_id="", incarnation="")
         name, who = self._replica_id, f"{record.host or 'an unknown host'}, pid {record.pid}"
@@ -284,7 +289,8 @@ class EtcdWriter:
             ev.Waiting(f"waiting for the etcd lease of an earlier process of {name} ({who}) to expire")
         )
         last, deadline, renewals = float("inf"), float("inf"), 0
-        while not self._closed:
+        patient_until = time.monotonic() + (0.0 if self._admission is None else self._admission.notice_s)
+        while not self._is_exiting():
             now = self._etcd.get(holder.key)
             if now is None or now.create_revision != holder.create_revision:
                 return
@@ -293,8 +299,12 @@ class EtcdWriter:
             if left > last:  # The owner renewed the lease, or a new etcd leader did so once.
                 renewals, deadline = renewals + 1, float("inf")
             deadline = min(deadline, time.monotonic() + left + 2.5)
+            stats = read(self._etcd, "stats", self._keys.stats_of(name))
+            if (stats and stats.is_leaving) or (renewals and time.monotonic() < patient_until):
+                self._post(ev.Waiting(f"{NAME_WILL_BE_FREE} ({who}), which still has the name {name}"))
+                renewals, deadline = 0, float("inf")
             # A key without a lease never expires.
-            if renewals > 1 or left == float("inf") or time.monotonic() > deadline:
+            elif renewals > 1 or left == float("inf") or time.monotonic() > deadline:
                 raise NameInUse(
                     f"{name} is already running ({who}); give this replica a different replica_id "
                     "(`ftkit launch`: --first-index, or --prefix), or stop the other process first"

@@ -121,6 +121,7 @@ class Keeper:
         """
         self._told_to_leave = ""
         """Why the state machine has told the ranks to leave: `drain`, `evict` or `finished`."""
+        self._has_notice = False
         self._waiting = ""
         """The latest reason that the state machine gave for why no quorum has formed yet."""
         self._last_error = ("", 0.0)
@@ -344,6 +345,7 @@ class Keeper:
             config,
             training=first.run.training if first.may_skip_training else None,
             takeover=self._incarnation if self._request.takeover else None,
+            notice_s=settings.sigterm_notice,
         )
 
     def _on_admitted(self, admitted: Admitted) -> None:
@@ -388,6 +390,8 @@ class Keeper:
                 self._group.moved(rank, message)
                 if self._group.complete:
                     self._core.announce(self._group.ready().record)
+            case msg.HasNotice():
+                self._has_notice = True
             case msg.Timings():
                 self._times.hear(message)
             case msg.WhoRemains():
@@ -520,7 +524,8 @@ class Keeper:
             return
         # The metrics were deleted with the previous lease, so a new lease triggers a publication.
         lease = self._core.lease.id
-        urgent = (first.version.epoch if self._is_first else 0, bool(self._stopped), lease)
+        is_leaving = self._has_notice or bool(self._told_to_leave) or self._core.member.was_asked
+        urgent = (first.version.epoch if self._is_first else 0, bool(self._stopped), lease, is_leaving)
         stalled_s, hang = self._stall.read(first, now), self._hangs.describe() if self._hangs.hangs else ""
         # A short section is not worth a write.
         section = first.section_name if now - first.since >= HEARTBEAT_S else ""
@@ -543,6 +548,7 @@ class Keeper:
                     section=section,
                     stalled_s=stalled_s,
                     hang=hang,
+                    is_leaving=is_leaving,
                     transfer=transfer,
                     checkpoint_error=self._checkpoints.error,
                     snapshot=self._checkpoints.snapshot,
@@ -698,7 +704,9 @@ class Keeper:
         finished = isinstance(event, ev.Goodbye) and event.finished
         # The ranks answer `finished` like a request, and they do not answer a request between two quorums.
         asked = self._told_to_leave != "finished" if self._told_to_leave else self._core.member.was_asked
-        self._recorder.exiting(event, finished=finished, asked=asked)
+        holder = self._core.seen.members.get(self._name)  # A duplicate's exit is no fault of the job.
+        if self._is_member or holder is None or holder.incarnation == self._incarnation:
+            self._recorder.exiting(event, finished=finished, asked=asked)
         self._launcher.exiting(
             event.version.step,
             finished=finished,

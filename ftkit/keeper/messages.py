@@ -106,6 +106,14 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="hello"):
     """
 
 
+NAME_WILL_BE_FREE = "waiting for the exit of its predecessor"
+"""The start of the reason for which a group may wait longer than `timeout` to join."""
+
+
+class HasNotice(msgspec.Struct, frozen=True, tag="has_notice"):
+    """A rank's message that a signal has asked it to leave. It may train on until its deadline."""
+
+
 class Moved(msgspec.Struct, frozen=True, kw_only=True, tag="moved"):
     """A rank's notice that its host has a new network address.
 
@@ -337,6 +345,16 @@ class Note(msgspec.Struct, frozen=True, tag="note"):
 
 _AboutCheckpoints: TypeAlias = NewestSnapshot | CheckpointReport | AskRenewal | Renewal
 ToKeeper: TypeAlias = (
-    Hello | AskSetup | AskSources | Moved | Note | Size | Timings | WhoRemains | _AboutCheckpoints | RankEvent
+    Hello
+    | AskSetup
+    | AskSources
+    | HasNotice
+    | Moved
+    | Note
+    | Size
+    | Timings
+    | WhoRemains
+    | _AboutCheckpoints
+    | RankEvent
 )
 ToRank: TypeAlias = Welcome | Sources | Stored | RankEffect | Heartbeat | Remaining | Renewal | Refused | Gone

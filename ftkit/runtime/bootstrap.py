@@ -23,10 +23,10 @@ from torch.distributed.rendezvous import rendezvous
 from ftkit.config import Settings, agent_store, launch_pipe, own_run, restart_count
 from ftkit.config.addresses import Address
 from ftkit.config.private import host_secret
-from ftkit.errors import ConfigError, EtcdUnavailable, GroupOver, KeeperError, Left, Overtaken
+from ftkit.errors import ConfigError, EtcdUnavailable, GroupOver, KeeperError, Left, Overtaken, QuorumTimeout
 from ftkit.groups.store import RendezvousStore
 from ftkit.keeper.client import KeeperAddress, KeeperClient
-from ftkit.keeper.messages import AskSetup, Hello, Moved, SetupStatus, Welcome
+from ftkit.keeper.messages import NAME_WILL_BE_FREE, AskSetup, Hello, Moved, SetupStatus, Welcome
 from ftkit.keeper.processes import pid_space
 from ftkit.keeper.status_pipe import StatusWriter, Trainer
 from ftkit.runtime.alone import LoneKeeper
@@ -277,6 +277,7 @@ class Bootstrap:
             Overtaken: the other replicas have finished this training run and begun the script's next one.
             FtkitError: the keeper refused the group, for example for its name, its model or its settings.
             EtcdUnavailable: etcd did not answer within `timeout`.
+            QuorumTimeout: a predecessor that is leaving has kept the name for `quorum_timeout`.
         """
         try:
             return self._join(interrupted)
@@ -290,7 +291,15 @@ class Bootstrap:
             self.keeper.connect(self._address or self.keeper.address())
             self._joined = True
         mailbox = self._mailbox
-        mailbox.wait(lambda: mailbox.welcome or mailbox.fatal or interrupted(), self._settings.timeout)
+
+        def has_answer() -> object:
+            return mailbox.welcome or mailbox.fatal or interrupted()
+
+        mailbox.wait(has_answer, self._settings.timeout)
+        if mailbox.waiting.startswith(NAME_WILL_BE_FREE):
+            mailbox.wait(has_answer, self._settings.quorum_timeout)
+            if not has_answer():
+                raise QuorumTimeout(f"could not join within quorum_timeout: {mailbox.waiting}")
         if isinstance(mailbox.fatal, Overtaken):
             self.end_training()
         mailbox.check()

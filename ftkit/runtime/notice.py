@@ -10,6 +10,7 @@ from collections import deque
 from ftkit.config.deadline import read_deadline
 from ftkit.config.settings import launch_pipe
 from ftkit.core.notice import Act, Times, decide, handover_left_s
+from ftkit.keeper.messages import HasNotice
 from ftkit.runtime.checkpoints.checkpointer import Checkpointer
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.quorum.quorums import PREPARE_S
@@ -40,6 +41,7 @@ class Notice(Feature):
         known = filter(None, [self._length_s, told.usual_s])
         self._warns_above_s = min(known, default=math.inf)
         self._signal = ""
+        self._has_told_keeper = False
         self._heard_at = self._saves_since = math.inf
         self._number, self._stepped_at = 0, math.inf
         self._steps: deque[float] = deque(maxlen=16)
@@ -74,6 +76,9 @@ class Notice(Feature):
             self._warns_above_s = math.inf
         self._save_on_request(now)
         if self._signal:
+            if not self._has_told_keeper:
+                self._has_told_keeper = True
+                self._step.quorums.tell_keeper(HasNotice())
             discard_unread_output()
             self._act(now, step_s)
 

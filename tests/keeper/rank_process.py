@@ -111,6 +111,8 @@ def main() -> None:
         elif word == "raise":
             client.send(msg.Note(time.time(), "error", rest[1], version.step))
             client.send(ev.Goodbye(how="reworded", failure=Failure(Kind(rest[0]), rank=setup["rank"])))
+        elif word == "notice":
+            client.send(msg.HasNotice())
         elif word == "fork":
             if os.fork() == 0:
                 time.sleep(60)

@@ -15,8 +15,10 @@ import pytest
 from ftkit.config import STATUS_PIPE, Settings
 from ftkit.core.quorum import RETURN_S
 from ftkit.etcd.embedded import EtcdServer
+from ftkit.etcd.folder import EtcdFolder
 from ftkit.keeper.client import KeeperClient
 from ftkit.keeper.processes import process_state
+from ftkit.telemetry.event_log import read
 from tests.conftest import wait_until
 from tests.keeper.conftest import Rank, World, alive
 from tests.timing import limit
@@ -202,6 +204,24 @@ def test_a_second_process_of_the_same_name_is_refused(
     with open(pipe) as news:
         messages = [json.loads(line) for line in news]
     assert [line["why"] for line in messages][-1] == ""
+
+
+@pytest.mark.slow
+def test_a_replacement_waits_for_a_predecessor_that_has_a_notice(world: World):
+    """A refusal is final, so the job would lose this replica for good. A stopped replacement is no fault."""
+    (a,) = world.train("a", lease_ttl=4)
+    a.do("notice")
+    wait_until(lambda: (world.get(world.keys.stats_of("a")) or {}).get("is_leaving"))
+    stopped, second = (world.start("a", lease_ttl=4) for _ in range(2))
+    for one in (stopped, second):  # A duplicate is refused within three seconds, or 15 of these messages.
+        wait_until(lambda one=one: one.wait("Waiting") and str(one.seen).count("predecessor") > 20)
+    keeper = stopped.keeper_pid()
+    stopped.kill()
+    wait_until(lambda: not alive(keeper))
+    assert "exit" not in [event.kind for event in read(EtcdFolder(world.etcd, world.keys))[0]]
+    a.do("goodbye", True)
+    second.wait("Welcome")
+    assert world.member("a")["pid"] == second.process.pid
 
 
 @pytest.mark.slow
