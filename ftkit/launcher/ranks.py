@@ -86,6 +86,7 @@ class Ranks:
         log = None if spec.log_dir is None else spec.log_dir / f"{label.replace('/', '.rank')}.log"
         traceback = LastTraceback()
         if spec.logs is None:
+            assert process.stdout is not None, "it writes to a pipe"
             arguments = process.stdout, self._console, label, self._index, log, traceback.read
             threads = [start_daemon("ftkit-output", forward_output, *arguments)]
         else:
