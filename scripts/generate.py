@@ -138,9 +138,16 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
         spec = shrink(spec, fails)
         print(f"{name} shrunk: {describe(spec, *smallest)}", flush=True)
 
+    def count(spec: Spec, verdict: Verdict) -> None:
+        counts[verdict.outcome] += 1
+        counts.update(faults=len(verdict.struck), default=spec.has_default_settings)
+
     def try_spec(name: str) -> None:
         spec, begun = specs[name], time.monotonic()
-        if begun > deadline or spec in verdicts:
+        if spec in verdicts:  # The summary includes the earlier pieces of a run.
+            count(spec, verdicts[spec])
+            return
+        if begun > deadline:
             return
         if spec.device == "cuda" and spec.world > len(gpus()):
             counts["skipped"] += 1
@@ -152,7 +159,7 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
             with arguments.journal.open("a") as file:
                 file.write(json.dumps({"spec": repr(spec), **vars(verdict)}) + "\n")
         outcome = verdict.outcome
-        counts.update([outcome] + ["faults"] * len(verdict.struck) + ["default"] * spec.has_default_settings)
+        count(spec, verdict)
         text = describe(spec, verdict, folder) if verdict.reason else f"{len(verdict.struck)} faults"
         print(f"{name} ({spec.front}, {time.monotonic() - begun:.0f} s) {outcome}: {text}", flush=True)
         if outcome == "failed" and arguments.shrink:
@@ -168,7 +175,7 @@ def soak(specs: dict[str, Spec], etcd: str, arguments: argparse.Namespace) -> in
             specs = {f"extra-{attempt}-{number}": spec for number, spec in enumerate(rows)}
             list(pool.map(try_spec, specs))
     faults, default = counts.pop("faults", 0), counts.pop("default", 0)
-    outcomes = ", ".join(f"{count} {outcome}" for outcome, count in sorted(counts.items()))
+    outcomes = ", ".join(f"{number} {outcome}" for outcome, number in sorted(counts.items()))
     print(f"{counts.total()} scripts, {default} with default settings, {faults} faults: {outcomes}")
     if not any(output.iterdir()) and not arguments.output:
         output.rmdir()

@@ -18,7 +18,7 @@ import pytest
 
 from ftkit.etcd.embedded import EtcdServer
 from ftkit.launcher.guardian import die_with_parent
-from tests import quick, timing
+from tests import quick, results, timing
 from tests.runtime import warm
 from tests.simulation.seeds import fresh_seeds
 
@@ -58,6 +58,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--timing", action="store_true", help="check the exact latency bounds; needs an idle machine"
     )
+    results.pytest_addoption(parser)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -67,6 +68,7 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.register_profile("ftkit", deadline=None, suppress_health_check=[HealthCheck.too_slow])
     settings.load_profile("ftkit")
     timing.is_exact = config.getoption("--timing")
+    results.pytest_configure(config)
 
 
 def pytest_report_header() -> list[str]:
