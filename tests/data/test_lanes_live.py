@@ -168,7 +168,7 @@ def test_each_sample_is_trained_once_per_epoch_through_a_death_and_a_join(cluste
     ranks, kind, *words = CASES[case]
     scripts.lanes.write_files(tmp_path, kind, lanes_script.SIZES)
     job = cluster(etcd_url, min_replicas=2, lease_ttl=30)
-    job.trainer, job.loaded = lanes_script.__file__, (*job.loaded, "lightning")
+    job.trainer = lanes_script.__file__
 
     def start(name, *more):
         arguments = (name, *words, "--folder", tmp_path, *more)
@@ -191,7 +191,7 @@ def test_accumulated_steps_train_each_sample_once_through_a_total_loss_and_anoth
 ):
     scripts.lanes.write_files(tmp_path, kind, lanes_script.SIZES)
     job = cluster(etcd_url, lease_ttl=30, checkpoint_dir=tmp_path / "saved", checkpoint_every=2)
-    job.trainer, job.loaded = lanes_script.__file__, (*job.loaded, "lightning")
+    job.trainer = lanes_script.__file__
 
     def start(size, *more):
         words = framework, "--folder", tmp_path, "--accumulate", 3, *more

@@ -11,18 +11,14 @@ import pytest
 
 from tests.runtime.cluster import Cluster
 from tests.runtime.conftest import cluster as plain_cluster
+from tests.runtime.warm import FRAMEWORKS
 
 __all__ = ["cluster", "plain_cluster"]
-
-FRAMEWORKS = ("torchmetrics", "transformers.trainer")
 
 
 @pytest.fixture
 def cluster(plain_cluster: Callable[..., Cluster]) -> Callable[..., Cluster]:
-    """Import most of the frameworks in the fork server, which saves each trainer five seconds.
-
-    Lightning itself is not imported there, because it reads its rank from the environment at import.
-    """
+    """Import the frameworks in the fork server, which saves each trainer several seconds."""
 
     def make(etcd: str, **settings: object) -> Cluster:
         made = plain_cluster(etcd, **settings)

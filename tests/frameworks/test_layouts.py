@@ -35,7 +35,7 @@ def test_two_groups_of_two_ranks_survive_a_death_and_resume_their_own_checkpoint
     words = (*case, "--folder", tmp_path / "job")
     for resumes in (False, True):
         job = cluster(etcd_url, min_replicas=2, digest_every=2, lease_ttl=30)
-        job.trainer, job.loaded = layouts_script.__file__, (*job.loaded, "lightning")
+        job.trainer = layouts_script.__file__
         job.env["FTKIT_JOB"] += f"-{resumes}"
         if resumes:  # these ranks would die in a training that starts over
             ranks = [

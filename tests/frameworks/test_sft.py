@@ -22,7 +22,7 @@ from tests.deploy.recipes import RECIPES
 from tests.runtime import warm
 
 SCRIPT = str(Path(__file__).with_name("sft_script.py"))
-LOADED = ("tests.parity.situations.with_hugging_face",)
+LOADED = (*warm.FRAMEWORKS, "tests.parity.situations.with_hugging_face")
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PATIENCE_S = 600.0
 

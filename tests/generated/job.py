@@ -33,8 +33,8 @@ _OWN = (
     "ftkit.runtime.checkpoints.checkpointer",
     "fsspec.implementations.local",
 )
-_LIGHTNING = (*_OWN, "lightning", "ftkit.lightning.strategy", "ftkit.lightning.fabric")
-_HUGGING_FACE = (*_OWN, "transformers.trainer", "ftkit.accelerate", "ftkit.transformers")
+_LIGHTNING = (*warm.FRAMEWORKS, *_OWN, "ftkit.lightning.strategy", "ftkit.lightning.fabric")
+_HUGGING_FACE = (*warm.FRAMEWORKS, *_OWN, "ftkit.accelerate", "ftkit.transformers")
 IMPORTS = {
     "plain": _OWN,
     "accelerate": _HUGGING_FACE,

@@ -38,8 +38,10 @@ class Process:
         log = self._path.with_suffix(".log")
         # Each fork server takes seconds to start, so situations with the same imports share one.
         shared = module.replace("with_trainer_state", "with_hugging_face")
-        loaded = "tests.parity.loop" if situation.module.startswith("torch_") else shared
-        self.child = warm.start(words, env, log, log, (loaded,))
+        loaded = (
+            ("tests.parity.loop",) if situation.module.startswith("torch_") else (*warm.FRAMEWORKS, shared)
+        )
+        self.child = warm.start(words, env, log, log, loaded)
 
     def read(self, suffix: str) -> str:
         path = self._path.with_suffix(suffix)

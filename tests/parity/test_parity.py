@@ -1,17 +1,20 @@
 """Each situation gives the result of plain torch, without a fault and with a kill and a rejoin."""
 
 import json
+import os
+import platform
 import random
 from collections import Counter
 
 import pytest
 
+from tests import results
 from tests.parity import harness, layouts
 from tests.parity.catalog import KINDS, Situation, situations
 
 SITUATIONS = situations()
 PER_KIND = 3
-"""How many situations of each kind `make check` runs per framework. It runs all plain torch situations."""
+"""How many situations of each kind `make check` runs per framework."""
 SAMPLE = 3
 """How many situations `make check` runs in each layout with several ranks per group."""
 STEADY = ("with_lightning", "with_hugging_face")
@@ -46,15 +49,24 @@ def cases_with_several_ranks():
             yield pytest.param(one, killed, id=f"{one.module}-{one.name}-{layout}", marks=mark)
 
 
+@pytest.fixture(scope="module")
+def references(pytestconfig):
+    """Return the folder of plain torch's results, which serves until a script or a package changes."""
+    sources = results.fingerprint(pytestconfig.rootpath, "tests/parity", "tests/frameworks/layouts_script.py")
+    # Another machine may round differently.
+    folder = pytestconfig.rootpath / "build" / "references" / f"{platform.node()}-{sources}"
+    folder.mkdir(parents=True, exist_ok=True)
+    return folder
+
+
 @pytest.fixture
-def oracle(situation, tmp_path, tmp_path_factory, worker_id):
-    """Return the result of plain torch, which all workers of one test run share."""
-    base = tmp_path_factory.getbasetemp()
-    name = f"{situation.module}-{situation.name}-{situation.layout}.json"
-    path = (base if worker_id == "master" else base.parent) / name
+def oracle(situation, references, tmp_path):
+    """Return the result of plain torch."""
+    path = references / f"{situation.module}-{situation.name}-{situation.layout}.json"
     if not path.exists():
-        (tmp_path / name).write_text(json.dumps(harness.run_oracle(situation, tmp_path / "oracle")))
-        (tmp_path / name).replace(path)
+        partial = path.with_suffix(f".{os.getpid()}")
+        partial.write_text(json.dumps(harness.run_oracle(situation, tmp_path / "oracle")))
+        partial.replace(path)
     return json.loads(path.read_text())
 
 

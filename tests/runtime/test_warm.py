@@ -91,3 +91,11 @@ def test_only_the_first_keeper_of_a_trainer_is_forked_and_both_are_its_children(
     out = tmp_path / "out"
     assert warm.start(["-c", KEEPERS], dict(os.environ), out, out, ()).wait(60) == 0, out.read_text()
     assert out.read_text().splitlines() == ["True 0", "False 0"]
+
+
+@pytest.mark.slow
+def test_a_preloaded_lightning_has_the_rank_of_its_own_process(tmp_path):
+    code = "import lightning; raise SystemExit(lightning.pytorch.utilities.rank_zero_only.rank)"
+    out = tmp_path / "out"
+    child = warm.start(["-c", code], os.environ | {"RANK": "7"}, out, out, (*warm.FRAMEWORKS, "json"))
+    assert child.wait(100) == 7, out.read_text()

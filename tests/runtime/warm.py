@@ -43,6 +43,8 @@ _FIRST_USE = ("cryptography.hazmat.primitives.ciphers.aead", "encodings.ascii", 
 KEEPER = ("ftkit.keeper.keeper", "ftkit.etcd.embedded", "ftkit.etcd.settings", *_FIRST_USE)
 TORCH = ("numpy", "torch._dynamo", "torch.distributed.pipelining", "ftkit.preparation", *KEEPER)
 """Optimizers import `torch._dynamo`, and the first replicated model imports the pipeline schedules."""
+FRAMEWORKS = ("torchmetrics", "transformers.trainer", "lightning")
+"""What most tests of the adapters need. Name these first, so that all their servers share these imports."""
 LAUNCHERS = ("ftkit", "ftkit.cli.main", "torch.distributed.run", "chaos.py", "lives.py")
 """Programs that start trainers. Each of these gets a server of its own."""
 
@@ -69,12 +71,15 @@ class Server:
     def start(cls, modules: tuple[str, ...]) -> Server:
         """Start a server that imports these modules. It exits when this process does.
 
-        A server that needs more modules than `TORCH` is forked from a server that has imported those.
+        A server that needs more modules than `TORCH` is forked from a server that has imported those, and
+        likewise if it needs more than `FRAMEWORKS`.
         """
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         is_forked = set(modules) > set(TORCH)
         padding = "" if is_forked else _PADDING  # a forked server inherits the room
-        with theirs, forking() if is_forked else contextlib.nullcontext():
+        common = TORCH + FRAMEWORKS
+        shared = FRAMEWORKS if modules != common and modules[: len(common)] == common else ()
+        with theirs, forking(shared) if is_forked else contextlib.nullcontext():
             process = subprocess.Popen(
                 [sys.executable, __file__, padding, *modules],
                 stdin=theirs,
@@ -355,11 +360,20 @@ def _show_in_proc(command: list[str], env: dict[str, str]) -> None:
         ctypes.memmove(begin, data, len(data))
 
 
+def _read_ranks_again() -> None:
+    """Give the frameworks the rank that they would have read from the environment during their import."""
+    if lightning := sys.modules.get("lightning.fabric.utilities.rank_zero"):
+        lightning.rank_zero_only.rank = lightning._get_rank() or 0
+    if metrics := sys.modules.get("torchmetrics.utilities.prints"):
+        metrics.rank_zero_only.rank = int(os.environ.get("LOCAL_RANK", 0))
+
+
 def _run(command: list[str]) -> None:
     """Run a script, a module or a line of code in a new `__main__`, as the interpreter does."""
     if "torch" in sys.modules:  # otherwise all replicas would build the same model by accident
         sys.modules["torch"].seed()
         sys.modules["numpy"].random.seed()
+    _read_ranks_again()
     main = sys.modules["__main__"] = types.ModuleType("__main__")
     main.__builtins__ = builtins
     first, *rest = command[1:]

@@ -15,7 +15,7 @@ SCRIPT = Path(__file__).with_name("transformers_script.py")
 PATIENCE_S = 180.0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.timeout(400)
 def test_replicas_that_die_and_rejoin_match_a_single_process(
     cluster: Callable[..., Cluster], etcd_url: str, tmp_path: Path
