@@ -245,7 +245,7 @@ def test_one_source_of_another_version_does_not_spoil_the_fetch(make_transport: 
 def test_the_deadline_bounds_the_wait_and_names_what_each_source_did(make_transport: Make) -> None:
     source, joiner = make_transport(), make_transport()
     begun = time.monotonic()
-    with pytest.raises(TransportTimeout, match=f"{source.address}: .*published nothing|was asked"):
+    with pytest.raises(TransportTimeout, match=f"{source.address}: .*(published nothing|was asked)"):
         joiner.fetch([source.address], "v", {}, deadline_s=0.5)
     assert time.monotonic() - begun < limit(2)
 
