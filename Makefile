@@ -1,11 +1,12 @@
 # The targets work in a fresh clone. The first one that you run creates the virtual environment.
 #
-#   make quick   lint, types, the unit tests, fresh seeds, and one whole job for each main path
+#   make quick   lint, types, the fast unit tests, fresh seeds, and one whole job for each main path
 #   make quick-with  the same tests with TORCH=2.15.0 and no other pin, in a separate environment
 #   make test    run the unit tests         make demo    watch a job survive the loss of a replica
 #   make check   lint, types and tests      make clean   remove the environments and build output
 #   make check-all  the check, plus the tests that install packages or repeat a scenario, plus `make timing`
 #   make check-deploy  run the recipes on real schedulers, containers and hosts; needs root, installs programs
+#   make share   what CI runs after `make quick`: the other unit tests, and the whole jobs that SAMPLE chooses
 #   make sample  five minutes of the extended and long tests, chosen by SAMPLE (default: the commit's hash)
 #   make timing  the tests with latency bounds, one at a time and with exact bounds; needs an idle machine
 #   make docs    build the manual and the API reference into build/site
@@ -17,6 +18,7 @@
 #   make emulated run the GPU tests on an emulated device; downloads the CUDA build of TORCH=2.15.0 (gigabytes)
 #   make release build the package, test it in a clean environment, and leave it in dist/ for upload
 #
+# check-all, check-deploy, chaos, emulated and generated continue a stopped run on the same code (build/results).
 # PYTHON=python3.12 chooses the interpreter; ARGS="-k name" is passed to pytest, the demo or the chaos script.
 
 PYTHON ?= python3
@@ -29,26 +31,44 @@ SAMPLE ?= $(shell git rev-parse --short=12 HEAD 2>/dev/null)
 TORCH  ?= 2.15.0
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
+DEMO   := $(VENV)/.installed-demo
+RESUME  = --results=build/results/$@.jsonl --resume
 
-.PHONY: help venv venv-with quick quick-with test check check-all check-deploy sample timing demo docs chaos soak generated benchmarks newest emulated release clean
+# Without cached bytecode, each new process would compile torch again.
+unexport PYTHONDONTWRITEBYTECODE
+
+.PHONY: help venv venv-with quick quick-with test check check-all check-deploy share sample timing demo docs chaos soak generated benchmarks newest emulated release clean
 
 help:
-	@sed -n '3,20s/^# \{0,1\}//p' Makefile
+	@sed -n '3,/^$$/s/^# \{0,1\}//p' Makefile
 
 venv: $(STAMP)
 
+# Install ftkit with the extras $(1). $(2) holds further options for pip.
+define install
+@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and "ftkit needs Python 3.10 or newer; try: make PYTHON=python3.12")'
+@echo "Installing ftkit[$(1)] into $(VENV) with $$($(PYTHON) --version). torch is large, so its download may take minutes."
+@$(PYTHON) -m venv $(VENV)
+@$(BIN)/python -m pip install $(2) --no-compile --disable-pip-version-check -c $(PINS) -e '.[$(1)]'
+@echo "Compiling the packages ..."
+endef
+
 # The environment is rebuilt only when the dependencies change. A failed installation leaves no stamp, so it is retried.
 # Bytecode is compiled here because Python may be configured not to write it. compileall uses all cores, unlike pip,
-# and skips the packages' tests. Files that fail to compile target a newer Python and are never imported.
+# and skips large folders that are rarely imported. Files that fail to compile target a newer Python.
 $(STAMP): pyproject.toml constraints.txt
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and "ftkit needs Python 3.10 or newer; try: make PYTHON=python3.12")'
-	@echo "Setting up $(VENV) with $$($(PYTHON) --version); torch is large, so the first time takes minutes ..."
-	@$(PYTHON) -m venv $(VENV)
-	@$(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check -c $(PINS) -e '.[dev]'
-	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x /tests/ $(VENV)/lib || true
-	@$(BIN)/python -m compileall -q ftkit transport
-	@touch $(STAMP)
+	$(call install,dev,--quiet)
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests|testing|mypyc?|playwright|transformers/models(?!/auto))/' $(VENV)/lib || true
+	@$(BIN)/python -m compileall -q -j 0 ftkit transport
+	@touch $(STAMP) $(DEMO)
 	@echo "$(VENV) is ready."
+
+# The import compiles only the modules that a trainer needs, so that the replicas do not each compile them.
+$(DEMO): EXTRAS = local,dashboard
+$(DEMO): pyproject.toml constraints.txt
+	$(call install,$(EXTRAS))
+	@$(BIN)/python -c 'import torch._dynamo, ftkit.preparation'
+	@touch $(DEMO)
 
 test: $(STAMP)
 	@$(BIN)/python -m pytest -n 2 --dist loadfile $(ARGS)
@@ -69,7 +89,11 @@ check-all: $(STAMP)
 	@PYTHON=$(BIN)/python scripts/check --all $(ARGS)
 
 check-deploy: $(STAMP)
-	@$(BIN)/python -m pytest -m deploy --timeout 1200 $(ARGS)
+	@$(BIN)/python -m pytest -m deploy --timeout 1200 $(RESUME) $(ARGS)
+
+share: $(STAMP)
+	@$(BIN)/python -m pytest -p tests.share --share-seed=$(SAMPLE) -m '' -n 3 --dist worksteal --durations 10 \
+		--results=build/results/share.jsonl $(ARGS)
 
 sample: $(STAMP)
 	@$(BIN)/python -m pytest -p tests.sample --sample-seed=$(SAMPLE) -v -n 2 --maxschedchunk 1 \
@@ -78,7 +102,7 @@ sample: $(STAMP)
 timing: $(STAMP)
 	@$(BIN)/python -m pytest --timing -m 'timing and not long' $(ARGS)
 
-demo: $(STAMP)
+demo: $(DEMO)
 	@$(BIN)/ftkit demo $(ARGS)
 
 docs: $(STAMP)
@@ -86,15 +110,17 @@ docs: $(STAMP)
 	@echo "Open build/site/index.html"
 
 chaos: $(STAMP)
-	@$(BIN)/python -m pytest -m long -n 2 --maxschedchunk 1 $(ARGS)
+	@$(BIN)/python -m pytest -m long -n 2 --maxschedchunk 1 $(RESUME) $(ARGS)
 
 soak: $(STAMP)
 	@$(BIN)/python scripts/chaos.py --default-settings --audit --groups 3 --seconds $$(($(MINUTES) * 60)) --seed $(SEED) $(ARGS)
 
+generated: JOURNALS = build/results/generated-$(shell $(BIN)/python -m tests.results)
 generated: $(STAMP)
-	@$(BIN)/python scripts/generate.py --seeds 2000 --start $(SEED) --shrink $(ARGS)
-	@$(BIN)/python scripts/wrong_ports.py
-	@$(BIN)/python scripts/generate.py --pairs $(ARGS)
+	@mkdir -p $(JOURNALS)
+	@$(BIN)/python scripts/generate.py --seeds 2000 --start $(SEED) --shrink --journal $(JOURNALS)/seeds.jsonl $(ARGS)
+	@$(BIN)/python scripts/wrong_ports.py --output $(JOURNALS)/ports
+	@$(BIN)/python scripts/generate.py --pairs --journal $(JOURNALS)/pairs.jsonl $(ARGS)
 
 # The restarts would otherwise compile ftkit again and again if Python is configured not to write bytecode.
 benchmarks: $(STAMP)
@@ -111,7 +137,7 @@ venv-with:
 	@$(MAKE) venv VENV=.venv-$(TORCH) PINS=build/torch.txt
 
 emulated: venv-with
-	@$(PYTHON) tests/emulator/run.py .venv-$(TORCH)/bin/python -m pytest -m gpu $(ARGS)
+	@$(PYTHON) tests/emulator/run.py .venv-$(TORCH)/bin/python -m pytest -m gpu $(RESUME) $(ARGS)
 
 release: $(STAMP)
 	@$(BIN)/python scripts/package.py --release $(ARGS)

@@ -1,11 +1,15 @@
-"""Choose the tests of `make quick`: all unit tests, and one whole job for each main path.
+"""Choose the tests of `make quick`: the fast unit tests, and one whole job for each main path.
 
-Most jobs take under ten seconds. Those for a kill and for FSDP2 take longer, because they also check the
-samples and a change of the sharding. `make check ARGS=--durations=0` measures them.
+A unit test is fast if all cases of its function together cost less than `FAST_S` (`times.py`).
 """
 
 import pytest
 
+from tests import times
+
+FAST_S = 0.25
+STATIC_CHECKS = ("tests/test_layers.py", "tests/test_private_interfaces.py", "tests/test_docs.py")
+"""Any change may break the unit tests of these files, so they run whatever they cost."""
 LONGER_TIERS = {"slow", "extended", "long", "deploy"}
 _PARITY = "test_ftkit_trains_the_same_model_as_torch"
 MAIN_PATHS = {
@@ -32,8 +36,11 @@ def mark(items, *, is_whole_suite):
     """Add the marker `quick`. A renamed test must not drop its path silently."""
     for item in items:
         is_unit_test = LONGER_TIERS.isdisjoint(marker.name for marker in item.iter_markers())
-        if is_unit_test or item.name in MAIN_PATHS.values():
+        is_fast = times.of(item.nodeid).cost_s < FAST_S or item.nodeid.startswith(STATIC_CHECKS)
+        if (is_unit_test and is_fast) or item.name in MAIN_PATHS.values():
             item.add_marker("quick")
+    if is_whole_suite:  # One worker then runs most of the jobs, and the others need no fork servers for them.
+        items.sort(key=lambda item: item.name not in MAIN_PATHS.values())
     missing = set(MAIN_PATHS.values()) - {item.name for item in items}
     if missing and is_whole_suite:
         raise pytest.UsageError(f"tests/quick.py names tests that do not exist: {sorted(missing)}")

@@ -1,7 +1,7 @@
 """A pytest plugin that runs a few minutes' worth of the selected tests, in an order that a seed determines.
 
-CI uses it on the `extended` and `long` tests, with the commit's hash as the seed (`make sample`). A test of
-those tiers that has gone stale is thus noticed without running them whole.
+`make sample` uses it on the `extended` and `long` tests, with the commit's hash as the seed. CI runs the
+first few tests of the same order (`share.py`).
 
 The tests' time limits bound the duration. No test starts after `--sample-seconds`. Of the tests with a limit
 above `SHORT_S`, only one is chosen, and it starts first. Tests with a limit above `LONGEST_S` are left out.
@@ -35,18 +35,22 @@ def limit_s(item: pytest.Item) -> float:
     return float(marker.args[0] if marker else item.config.getini("timeout"))
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+def ordered(items: list[pytest.Item], seed: str) -> list[pytest.Item]:
     """Order the tests. A function with n cases is chosen as often as √n functions with one case."""
     cases = Counter(item.nodeid.partition("[")[0] for item in items)
 
     def position(item: pytest.Item) -> float:
-        chance = random.Random(f"{config.option.sample_seed} {item.nodeid}").random()
+        chance = random.Random(f"{seed} {item.nodeid}").random()
         return chance * math.sqrt(cases[item.nodeid.partition("[")[0]])
 
-    items.sort(key=position)
+    items = sorted(items, key=position)
     first = [item for item in items if SHORT_S < limit_s(item) <= LONGEST_S][:1]
-    items[:] = first + [item for item in items if limit_s(item) <= SHORT_S]
+    return first + [item for item in items if limit_s(item) <= SHORT_S]
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    items[:] = ordered(items, config.option.sample_seed)
 
 
 @pytest.hookimpl(tryfirst=True)

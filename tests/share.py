@@ -1,0 +1,79 @@
+"""A pytest plugin that chooses what CI runs after `make quick`, with the commit's hash as the seed.
+
+Every run has the remaining unit tests, the slow tests that are cheap or not measured yet (`times.py`), and
+those in `ALWAYS`. The other slow tests are dealt into `SHARES` shares, and the seed chooses one. It also
+chooses a few extended and long tests, so that a stale one is noticed without running those tiers whole.
+"""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from tests import sample, times
+
+SHARES = 8
+SAMPLED = 4
+CHEAP_S = 0.5
+_ROW = "test_a_fixed_row_equals_plain_torch"
+ALWAYS = {
+    # Each of these guards against a wrong training result that no cheap test would notice.
+    "test_a_head_that_only_one_replica_has_run_has_one_effect",
+    "test_a_join_trains_as_plain_torch_whenever_a_script_changes_the_memory_format",
+    "test_replicas_with_different_memory_formats_start_and_resume_as_plain_torch",
+    "test_a_job_that_is_preempted_in_each_tail_ends_like_plain_torch",
+    "test_an_optimizer_that_would_diverge_is_refused_at_setup",
+    f"{_ROW}[lanes-with-an-idle-rank-and-two-turns]",
+    f"{_ROW}[random-batches-and-a-snapshot-that-one-replica-lacks]",
+    f"{_ROW}[buffers-and-a-snapshot-that-one-replica-lacks]",
+}
+"""The functions and single cases that every share has."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--share-seed", default="", help="chooses the share of the slow tests")
+
+
+def pytest_report_header(config: pytest.Config) -> str:
+    return f"share: `make share SAMPLE={config.option.share_seed}` runs the same tests"
+
+
+def _has(item: pytest.Item, *markers: str) -> bool:
+    return any(map(item.get_closest_marker, markers))
+
+
+def _names(item: pytest.Item) -> set[str]:
+    return {item.name, times.function_of(item.name)}
+
+
+def choose(items: list[pytest.Item], seed: str) -> list[pytest.Item]:
+    """Return the tests for a seed. The sampled ones come first, because one of them may take minutes."""
+    longer = []
+    chosen = []
+    turn = random.Random(seed).randrange(SHARES)
+    for item in items:
+        if _has(item, "quick", "deploy"):
+            continue
+        if _names(item) & ALWAYS:
+            chosen.append(item)
+        elif _has(item, "extended", "long"):
+            if not _has(item, "gpu", "timing"):
+                longer.append(item)
+        elif not _has(item, "slow") or times.of(item.nodeid).cost_s < CHEAP_S:
+            chosen.append(item)
+        else:
+            turn += 1
+            if turn % SHARES == 0:
+                chosen.append(item)
+    return sample.ordered(longer, seed)[:SAMPLED] + chosen
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.Item]) -> None:
+    option = session.config.option
+    is_narrowed = option.file_or_dir or option.keyword or option.ignore or session.testsfailed
+    missing = ALWAYS.difference(*map(_names, items))
+    if missing and not is_narrowed:
+        raise pytest.UsageError(f"tests/share.py names tests that do not exist: {sorted(missing)}")
+    items[:] = choose(items, option.share_seed)
