@@ -15,13 +15,19 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing
+from functools import partial
+from itertools import chain
+from multiprocessing import get_context
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
+from ftkit.launcher.guardian import die_with_parent
 from tests.generated.job import Broken
 from tests.generated.points.oracle import judge
-from tests.generated.points.pair import Pair, Run
+from tests.generated.points.pair import Pair, Run, preload
 from tests.generated.points.shape import FAULTS, Shape, draw
 from tests.generated.spec import FRONTS
 
@@ -37,7 +43,7 @@ def read_shape(text: str) -> Shape:
 
 def outcomes(shape: Shape, folder: Path, arguments: argparse.Namespace) -> Iterator[tuple[str, str]]:
     """Run a script without a fault, and then with each one. Yield the fault and the kind of each verdict."""
-    pair, cases = Pair(shape.front, folder), [("", -1, "")]
+    pair, cases = Pair(folder), [("", -1, "")]
     try:
         for fault, at, place in cases:
             run, reason = Run(pair, shape, fault, at), "equal"
@@ -54,7 +60,7 @@ def outcomes(shape: Shape, folder: Path, arguments: argparse.Namespace) -> Itera
                 if arguments.verbose:
                     print(*pair.describe(), sep="\n")
                 pair.close()
-                pair = Pair(shape.front, folder)
+                pair = Pair(folder)
             yield fault, reason.partition(":")[0]
             if not fault and reason == "equal":
                 found = [
@@ -69,6 +75,15 @@ def outcomes(shape: Shape, folder: Path, arguments: argparse.Namespace) -> Itera
         pair.close()
 
 
+def try_script(arguments: argparse.Namespace, deadline: float, shape: Shape) -> list[tuple[str, str]]:
+    """Return the outcomes of a script up to the deadline. A script that has begun gets at least one fault."""
+    found: list[tuple[str, str]] = []
+    with tempfile.TemporaryDirectory() as folder, closing(outcomes(shape, Path(folder), arguments)) as jobs:
+        while (len(found) == 1 or time.monotonic() < deadline) and (outcome := next(jobs, None)):
+            found.append(outcome)
+    return found
+
+
 def main() -> int:
     """Print each failure and a summary. Return 1 if a job has failed, or if no fault was tried."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
@@ -80,17 +95,16 @@ def main() -> int:
     parser.add_argument("--point", type=int, nargs="+", help="skip other points")
     parser.add_argument("--sample", type=int, default=sys.maxsize, help="try so many points of each script")
     parser.add_argument("--seconds", type=float, default=float("inf"), help="start no job after this time")
+    parser.add_argument("--workers", type=int, default=2, help="how many scripts run at once")
     parser.add_argument("--verbose", action="store_true", help="print the log of each failure")
     arguments = parser.parse_args()
     shapes = arguments.shape or map(draw, range(arguments.start, arguments.start + arguments.seeds))
-    began, num_points, counts = time.monotonic(), 0, Counter()
-    with tempfile.TemporaryDirectory() as folder:
-        chosen = (shape for shape in shapes if shape.front in arguments.front)
-        for fault, kind in (one for shape in chosen for one in outcomes(shape, Path(folder), arguments)):
-            num_points += bool(fault)
-            counts[kind] += 1
-            if num_points and time.monotonic() > began + arguments.seconds:
-                break
+    chosen = [shape for shape in shapes if shape.front in arguments.front]
+    preload({shape.front for shape in chosen})
+    began = time.monotonic()
+    with ProcessPoolExecutor(arguments.workers, get_context("fork"), die_with_parent()) as pool:
+        found = [*chain(*pool.map(partial(try_script, arguments, began + arguments.seconds), chosen))]
+    num_points, counts = sum(bool(fault) for fault, _ in found), Counter(kind for _, kind in found)
     verdicts = ", ".join(f"{count} {kind}" for kind, count in counts.most_common())
     scripts, seconds = counts.total() - num_points, time.monotonic() - began
     print(f"{num_points} fault points of {scripts} scripts in {seconds:.0f} s; jobs: {verdicts}")

@@ -27,13 +27,17 @@ NAMES = ("trainer-0", "trainer-1")
 _RESUMES = ("preemption", "save", "loss")
 
 
-class Pair:
-    """Two forked workers for one front end. Create it in a process without threads."""
+def preload(fronts: Iterable[str]) -> None:
+    """Import what the workers need for these front ends, so that no fork has to."""
+    for name in (*TORCH, *(name for front in fronts for name in IMPORTS[front])):
+        importlib.import_module(name)
+    gc.freeze()
 
-    def __init__(self, front: str, folder: Path) -> None:
-        for name in (*TORCH, *IMPORTS[front]):
-            importlib.import_module(name)
-        gc.freeze()
+
+class Pair:
+    """Two forked workers. Create it in a process without threads."""
+
+    def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.pipes: list[Connection] = []
         self._processes = []

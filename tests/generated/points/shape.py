@@ -15,7 +15,7 @@ FAULTS = {
     "replacement": "the victim dies, and its peer waits for it",
     "freeze": "the victim is left out for some points, and then receives the state",
     "preemption": "both replicas leave, and resume from their checkpoint",
-    "save": "the victim reports an error; both save after that iteration, die and resume",
+    "save": "both report an error, save after that iteration, die and resume",
     "loss": "the victim dies; its peer saves while it waits and dies too, and both resume",
 }
 
@@ -52,7 +52,7 @@ class Shape:
 
     @property
     def faults(self) -> list[str]:
-        return [kind for kind in FAULTS if kind != "save" or self.front in OWN_LOOP]
+        return [kind for kind in FAULTS if kind != "save" or self.front != "trainer"]
 
     def protected(self, points: list[str]) -> range:
         """Return the points at which a fault must do no harm, given those of a job without faults.

@@ -14,8 +14,13 @@ from tests.simulation.seeds import commit
 
 
 def try_points(*arguments):
-    command = [sys.executable, Path(__file__).parents[3] / "scripts/fault_points.py", "--verbose", *arguments]
-    done = subprocess.run([*map(str, command)], capture_output=True, text=True, check=False)
+    command = [
+        sys.executable,
+        Path(__file__).parents[3] / "scripts/fault_points.py",
+        "--workers=1",
+        "--verbose",
+    ]
+    done = subprocess.run([*map(str, (*command, *arguments))], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

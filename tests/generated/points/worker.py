@@ -23,6 +23,7 @@ from ftkit.errors import AlreadyFinished, FtkitError, Left
 from ftkit.keeper import messages as msg
 from ftkit.runtime import bootstrap
 from ftkit.runtime.alone import LoneKeeper
+from ftkit.runtime.checkpoints import claim
 from tests.generated.points.script import Script
 from tests.generated.points.shape import Shape
 
@@ -75,6 +76,7 @@ class Worker(logging.Handler):
         ftkit.Manager.__init__ = create_and_keep
         bootstrap.KeeperClient, PipeKeeper.worker = PipeKeeper, self
         bootstrap._look_for_local_etcd = lambda urls: None
+        claim.is_ending = lambda pid: True  # The checkpoints' last owner is dead, although its process lives.
         threading.Thread(target=self._listen, daemon=True).start()
         while True:
             self._order = self._orders.get()
@@ -129,7 +131,7 @@ class Worker(logging.Handler):
             self._ask("strikes")  # Both replicas are at this point when the fault strikes.
             if order.fault == "preemption":
                 self.engine.step.leave("a planned fault")
-            elif is_victim:
+            elif is_victim or order.fault == "save":
                 self._suffer(order.fault)
         if order.fault == "save" and past >= 0 and name == "end of an iteration":
             if self.manager.save_checkpoint():
@@ -183,5 +185,3 @@ class PipeKeeper(LoneKeeper):
             self.worker.tell(type(message).__name__.lower(), message)
         elif isinstance(message, msg.AskRenewal):
             self._on_message(msg.Renewal())
-        elif isinstance(message, msg.AskSources):
-            self._on_message(msg.Sources(0, ()))
