@@ -500,8 +500,6 @@ class Rank:
         self.drift.found = bool(heard.states_differ)
         self.all_ask = heard.max_question == heard.min_question > 0
         self.loop.met(heard)
-        if len(self.quorum.members) < self._min_replicas:
-            self.loop.cut_short()
         epochs, steps, since = members[::3], members[1::3], members[2::3]
         versions = [Version(epochs[0], steps[0])] * len(since)
         if epochs[:-1] != epochs[1:] or steps[:-1] != steps[1:]:  # usually all are equal

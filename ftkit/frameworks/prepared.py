@@ -34,7 +34,7 @@ from ftkit.frameworks.torch_inside import device_of
 from ftkit.frameworks.unprepared import OptimizerCheck
 from ftkit.frameworks.unread import UnreadLoaders
 from ftkit.loop.iterations import part_of
-from ftkit.loop.pace import Batch
+from ftkit.loop.pace import Batch, Rest
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, state_of
 from ftkit.runtime.feature import Feature
 from ftkit.runtime.state.objects import PlainDict
@@ -437,7 +437,12 @@ class PreparedLoader(LoaderProxy):
 
     @property
     def is_at_end(self) -> bool:
-        """Whether the current training loop has drawn its last batch from this loader."""
+        """Whether the current training loop has drawn its last batch from this loader.
+
+        A script that accumulates gradients reads this on all replicas, to step after an epoch's last batch.
+        The schedulers' plan then includes that step.
+        """
+        self._loops.pace.declare(Rest.STEPPED)
         return self._prepared.is_training() and self._loops.is_at_end(self._source)
 
     def __len__(self) -> int:

@@ -16,9 +16,9 @@ from ftkit.data.proxy import length_of
 from ftkit.data.sharding import has_indices
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
-from ftkit.lightning.progress import set_num_batches
+from ftkit.lightning.progress import is_in_last_batch, set_num_batches
 from ftkit.loop.pace import Batch, Rest
-from ftkit.manager import Manager, loops_of
+from ftkit.manager import Manager, adapter_interface, loops_of
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +55,7 @@ class TrainingLoaders:
         A loader without a length has the value infinity.
         """
         self._next = 0
+        adapter_interface(manager).postpone_saves(partial(is_in_last_batch, trainer))
         if trainer.lightning_module.automatic_optimization:
             loops_of(manager).pace.declare(Rest.STEPPED)
         self.resumed: Sequence[Any] = ()

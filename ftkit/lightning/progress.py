@@ -32,6 +32,12 @@ def end_epoch(state: dict[str, Any]) -> None:
         _begin_next_epoch(state)
 
 
+def is_in_last_batch(trainer: Any) -> bool:
+    """Return whether an epoch's last batch is running. The loaders are then ahead of the counters."""
+    batches = trainer.fit_loop.epoch_loop.batch_progress
+    return bool(batches.is_last_batch and batches.current.completed < batches.current.ready)
+
+
 def open_epoch(trainer: Any) -> None:
     """Let the counters begin the next epoch if they stand between two, as those of a finished fit do."""
     counts = trainer.fit_loop.epoch_progress.current

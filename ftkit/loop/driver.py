@@ -510,11 +510,12 @@ class Loops(Feature):
     # -- the replicated state --------------------------------------------------------------------------
 
     def _position(self, *, is_replicated: bool = True) -> dict[str, Any]:
-        """Return the job's position. A framework's script repeats only a tail that a notice has interrupted.
+        """Return the job's position. A framework's script repeats a begun tail only after a notice.
 
         `is_replicated` is False for the script's own checkpoints, which hold its objects as they are.
         """
-        repeats = not self._step.passes.has_framework or (is_replicated and self._state.rewind.is_interrupted)
+        is_owed = self._state.rewind.is_interrupted or not self.script.has_tail_mark
+        repeats = not self._step.passes.has_framework or (is_replicated and is_owed)
         return self.script.position(has_finished=self._driver.has_finished, skips_tail=not repeats)
 
     def position_for_framework(self) -> dict[str, Any]:

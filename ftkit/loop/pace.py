@@ -30,11 +30,12 @@ def steps_left(scheduler: Any) -> float:
 class Rest(IntEnum):
     """What a script does with the last batches of an epoch, if they do not fill a step. This is stored."""
 
-    DROPPED = 0
-    """This gives the shortest plan, so it applies until an adapter or an epoch's end shows otherwise."""
+    UNKNOWN = 0
+    """It counts as dropped, because that gives the shortest plan."""
     STEPPED = 1
     CARRIED = 2
     """They share a step with the first batches of the next epoch."""
+    DROPPED = 3
 
 
 class Batch(NamedTuple):
@@ -59,7 +60,7 @@ class Pace:
         """How many more steps the schedulers have taken than the plan has up to this point."""
         self._per_step = 1
         """The largest number of batches that a step has accumulated."""
-        self._rest = Rest.DROPPED
+        self._rest = Rest.UNKNOWN
         self._num_doubted = 0
         """How many steps count as ahead only while the script is not known to step on the rest."""
         self._num_beyond = 0
@@ -80,7 +81,7 @@ class Pace:
         )
 
     def declare(self, rest: Rest) -> None:
-        """Record what a framework does with the rest of an epoch, unless the steps have shown it."""
+        """Record what the script does with the rest of an epoch, unless the steps have shown it."""
         self._rest = self._rest or rest
 
     def draw(self, batch: Batch) -> None:
@@ -90,6 +91,10 @@ class Pace:
             return
         if self._batches and self._batches[-1].planned < batch.planned:
             self.abort()
+        if self._rest is Rest.STEPPED and any(
+            one.is_last and one.number > batch.number for one in self._batches
+        ):
+            self._rest = Rest.DROPPED
         earlier = (one for one in self._batches if one.planned == batch.planned and one.number < batch.number)
         is_new = batch not in self._batches  # Two loaders may have the same length.
         self._num_beyond += is_new and 0 < batch.planned <= batch.number and not batch.is_last
@@ -125,7 +130,7 @@ class Pace:
 
     def _steps_in(self, num_batches: int) -> float:
         steps = num_batches / self._per_step
-        return {Rest.DROPPED: math.floor(steps), Rest.STEPPED: math.ceil(steps)}.get(self._rest, steps)
+        return {Rest.CARRIED: steps, Rest.STEPPED: math.ceil(steps)}.get(self._rest, math.floor(steps))
 
     def _count_step(self, last: Batch) -> float:
         """Count a step that has ended with the batch `last`, and return how many its epoch has left."""
@@ -135,7 +140,7 @@ class Pace:
             return 1 if last.number >= last.planned else left
         if left >= 0:  # An epoch is short if the job has further replicas.
             self._ahead -= left
-        elif self._rest is Rest.DROPPED and last.planned % self._per_step:
+        elif self._rest is not Rest.STEPPED and last.planned % self._per_step:
             self._ahead += 1
             self._num_doubted += 1
         return 0

@@ -208,7 +208,7 @@ def test_accumulation_that_does_not_divide_the_epoch_holds_no_schedule_within_it
     plan = len(waits_in_steps(Pace(), rest, per_step, planned, [planned] * 12))
     for first, last in itertools.combinations(range(0 if is_declared else 2, 12), 2):
         pace = Pace()
-        pace.declare(rest if is_declared else Rest.DROPPED)
+        pace.declare(rest if is_declared else Rest.UNKNOWN)
         lengths = [planned * (1 + (first <= epoch < last)) for epoch in range(12)]
         waits = waits_in_steps(pace, rest, per_step, planned, lengths)
         assert waits[:-1] == [False] * (plan - 1) + [True] * (len(waits) - plan), lengths

@@ -153,6 +153,8 @@ class RandomStreams(Feature):
     def _follow_heads(self) -> None:
         """Move the generators from which the heads draw to the job's epoch, after a heal or a resume."""
         received, self._received_heads = self._received_heads, {}
+        if not (received or self._rank.version.step):  # The job begins again, with the first head.
+            self._set(self._before_head)
         for name in received.keys() & self._state.generators().keys():
             start, now = received[name]
             if differs := self._differs(name):
