@@ -100,7 +100,8 @@ def find_blame(outcome: StartOutcome, nproc: int) -> Blame:
     key = max((key for key, one in outcome.symptoms.items() if may_be_cause(one)), key=weight, default=None)
     if key is None:
         host = "" if reported.kind is Kind.OUTSIDE else reported.host
-        cause = "the group has stopped making progress" if reported.kind is Kind.HANG else outcome.cause
+        hung = "the group" if reported.rank is None else f"rank {reported.rank} on {host}"
+        cause = f"{hung} has stopped making progress" if reported.kind is Kind.HANG else outcome.cause
         return Blame(replace(reported, host=host), f"{reported.kind.value} {reported.error}", cause)
     symptom = outcome.symptoms[key]
     # The keeper knows an exception even if the launcher does not read the rank's output.

@@ -289,7 +289,9 @@ class Review:
         may_be_link = kind is Kind.CRASH and self._blame.is_abort
         is_hidden = kind in (Kind.HANG, Kind.HARDWARE, Kind.OUTSIDE) or may_be_mount or may_be_link
         if is_hidden and (self._blame.node is None or kind is Kind.HARDWARE):
-            nodes += sorted({*range(len(self._hosts))} - {replacement.node for replacement in replacements})
+            untried = {*range(len(self._hosts))} - {replacement.node for replacement in replacements}
+            named = self._blame.failure.host if kind is Kind.HANG else None
+            nodes += sorted(untried, key=lambda node: (self._hosts[node].name != named, node))
         return [
             node
             for node in nodes

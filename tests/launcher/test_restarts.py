@@ -246,3 +246,17 @@ def test_the_watchdogs_message_tells_a_broken_device_from_a_bug():
     assert [*aborts("CUDA error: uncorrectable ECC error encountered", [1])][2].retired == 1
     decisions = aborts("CUDA error: device-side assert triggered", [0, 1])
     assert [(one.code, one.steps_aside) for one in decisions] == [(None, None)] * 3 + [(2, None)]
+
+
+@pytest.mark.parametrize(("failure", "node"), [(Failure(Kind.HANG, "c", 2), 2), (Failure(Kind.HANG), 0)])
+def test_after_repeated_hangs_the_spare_first_replaces_the_host_that_was_named(failure, node):
+    outcome = StartOutcome(
+        status=-9, cause="SIGKILL", failed=True, view=trained_to(5, failure=failure), has_spare=True
+    )
+    spec = LaunchSpec(argv=("true",), num_groups=1, nodes=3, **RUN)
+    hosts, history = [Host(name, name, True) for name in "abc"], History()
+    for _ in range(3):
+        decision = Review(spec, history, outcome, find_blame(outcome, 1), hosts).decide(0.5, is_stopped=False)
+        history = decision.history
+    assert (decision.steps_aside, decision.retired) == (node, None)
+    assert ("rank 2 on c has stopped" in decision.why) == bool(failure.host)
