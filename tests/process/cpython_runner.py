@@ -4,7 +4,9 @@ The arguments are the module, and either `ftkit` or `torch`.
 """
 
 import json
+import os
 import sys
+import tempfile
 import unittest
 from contextlib import ExitStack
 from pathlib import Path
@@ -34,6 +36,9 @@ def main(module, system):
     model = torch.nn.Linear(1, 1)
     optimizer, path = torch.optim.SGD(model.parameters()), Path(f"{system}.json").absolute()
     with ExitStack() as opened:
+        # The user's embedded etcd is in another network, so this one needs its own folder.
+        folder = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
+        os.environ["TMPDIR"] = opened.enter_context(folder)
         if system == "ftkit":
             import ftkit
 
