@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import threading
 import time
 from collections.abc import Callable
@@ -22,13 +23,26 @@ USUAL_S = {"aws": 120.0, "gcp": 30.0, "azure": 30.0}
 POLL_S = 1.0
 _AZURE_ENDS = ("Preempt", "Terminate", "Reboot", "Redeploy")
 """The events that end all processes. A `Freeze` only pauses the machine for some seconds."""
+MAINTENANCE_S = 3600.0
+"""How long before it stops a machine with GPUs Google Cloud announces that. Other machines get a minute."""
+_MAINTENANCE_LEAD_S = 300.0
+"""How much of that hour counts as a notice. Nothing is restarted during a notice."""
+
+
+def read_notices(text: object) -> str:
+    """Check a value of `--notices`. Only Google Cloud does not tell the length of its notice."""
+    if not re.fullmatch(r"aws|azure|gcp(:[1-9]\d*)?", str(text)):
+        raise ValueError("expected aws, azure, gcp or gcp:SECONDS")
+    return str(text)
 
 
 class Notices:
     """Polls a provider, if there is one, on a thread of its own. This is a context manager."""
 
     def __init__(self, provider: str | None, say: Callable[[str], None]) -> None:
-        self._provider, self._say = provider, say
+        self.provider, _, seconds = (provider or "").partition(":")
+        self.usual_s = float(seconds or USUAL_S.get(self.provider, 0.0))
+        self._say = say
         self._over = threading.Event()
         self._deadlines: list[float] = []
         """When the machine goes, on the monotonic clock, until `take` has returned that."""
@@ -36,11 +50,15 @@ class Notices:
         self._timeout_s = 130.0 if provider == "azure" else 2.0  # Its first answer may take two minutes.
         self._renews_at = 0.0
         self._calm_at = -math.inf
-        """When the last poll began that found no notice."""
+        """When the last poll began that found no preemption."""
+        self._unscheduled_at = math.inf
+        """When the last poll began that found no maintenance. Without such a poll, its time is unknown."""
+        self._has_maintenance = self._is_warning_new = False
+        self._past_events: list[object] | None = None
 
     def __enter__(self) -> Notices:
-        if self._provider is not None:
-            poll = {"aws": self._aws, "gcp": self._gcp, "azure": self._azure}[self._provider]
+        if self.provider:
+            poll = {"aws": self._aws, "gcp": self._gcp, "azure": self._azure}[self.provider]
             threading.Thread(target=self._watch, args=[poll], name="ftkit-notices", daemon=True).start()
         return self
 
@@ -51,20 +69,25 @@ class Notices:
         """Return the seconds that this machine has left, once, when a notice has arrived."""
         return max(0.0, self._deadlines.pop() - time.monotonic()) if self._deadlines else None
 
+    def take_warning(self) -> bool:
+        """Return True once after a maintenance was announced."""
+        if is_new := self._is_warning_new:
+            self._is_warning_new = False
+        return is_new
+
     def _watch(self, poll: Callable[[], float | None]) -> None:
         """Poll until a notice arrives. An outage is reported once, and is no notice."""
         works = True
         while not self._over.is_set():
-            began = time.monotonic()
             try:
                 if (deadline := poll()) is not None:
                     self._deadlines.append(deadline)
                     return
-                works, self._calm_at, self._timeout_s = True, began, 2.0
-            except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:
+                works, self._timeout_s = True, 2.0
+            except (OSError, HTTPException, ValueError, LookupError, TypeError, AttributeError) as error:
                 if works:
                     why = str(error) if isinstance(error, OSError) else "the answer is malformed"
-                    self._say(f"cannot read the preemption notices of {self._provider} ({why}); retrying")
+                    self._say(f"cannot read the preemption notices of {self.provider} ({why}); retrying")
                 works, self._token, self._name = False, "", ""
             self._over.wait(POLL_S)
 
@@ -99,14 +122,32 @@ class Notices:
         return None
 
     def _gcp(self) -> float | None:
-        answer = self._ask("/computeMetadata/v1/instance/preempted", {"Metadata-Flavor": "Google"})
-        # The answer has no time, so the notice may have begun right after the last poll.
-        return {"TRUE": self._calm_at + USUAL_S["gcp"], "FALSE": None}[answer]
+        """Neither answer has a time, so each notice may have begun right after the last poll."""
+        began = time.monotonic()
+        headers, path = {"Metadata-Flavor": "Google"}, "/computeMetadata/v1/instance"
+        if {"TRUE": True, "FALSE": False}[self._ask(f"{path}/preempted", headers)]:
+            return self._calm_at + self.usual_s
+        self._calm_at = began
+        stops = False
+        with suppress(FileNotFoundError):
+            stops = self._ask(f"{path}/maintenance-event", headers) == "TERMINATE_ON_HOST_MAINTENANCE"
+        if not stops:  # A live migration only pauses the machine.
+            self._unscheduled_at = began
+        elif not self._has_maintenance:
+            self._is_warning_new = True
+        self._has_maintenance = stops
+        deadline = self._unscheduled_at + MAINTENANCE_S
+        return deadline if stops and deadline < began + _MAINTENANCE_LEAD_S else None
 
     def _azure(self) -> float | None:
         headers, path = {"Metadata": "true"}, "/metadata/instance/compute/name"
         self._name = self._name or self._ask(f"{path}?api-version=2021-02-01&format=text", headers)
         events = json.loads(self._ask("/metadata/scheduledevents?api-version=2020-07-01", headers))["Events"]
+        # A reboot stays listed for minutes after the machine is back, and must not end each new start.
+        if self._past_events is None:
+            started = (one for one in events if one.get("EventStatus") == "Started")
+            self._past_events = [one for one in started if one["EventType"] in ("Reboot", "Redeploy")]
+        events = [one for one in events if one not in self._past_events]
         # The list has the events of a whole scale set. An event that has started has no time.
         own = (one for one in events if one["EventType"] in _AZURE_ENDS and self._name in one["Resources"])
         first = min(

@@ -38,7 +38,7 @@ from ftkit.cli.launch import (
     status_command,
 )
 from ftkit.cli.torchrun import Form
-from ftkit.cloud_notices import USUAL_S
+from ftkit.cloud_notices import read_notices
 from ftkit.config import (
     FIELDS,
     REPLICA_INDEX,
@@ -123,7 +123,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     text = (
         "watch this provider's instance metadata, and leave in time after a preemption notice (default: off)"
     )
-    add("--notices", choices=[*USUAL_S], help=text)
+    add("--notices", type=argument(read_notices), metavar="{aws,azure,gcp,gcp:SECONDS}", help=text)
     add_settings(parser, COMMON)
     restarts = parser.add_argument_group(
         "restarts in place",

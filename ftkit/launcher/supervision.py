@@ -16,9 +16,9 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
-from ftkit.cloud_notices import USUAL_S, Notices
+from ftkit.cloud_notices import Notices
 from ftkit.config import Settings
-from ftkit.config.deadline import Deadline, limit_deadline
+from ftkit.config.deadline import Deadline, limit_deadline, request_checkpoint
 from ftkit.etcd.ports import free_port
 from ftkit.keeper.status_pipe import Raised, Trainer
 from ftkit.launcher.directory import WorkingDirectory
@@ -28,7 +28,7 @@ from ftkit.launcher.leftovers import folder_prefix, warn_about_leftovers
 from ftkit.launcher.links import FirstNode, OtherNode, Rendezvous
 from ftkit.launcher.messages import Action, Effect, Ended, Exit, Send
 from ftkit.launcher.node import NodeMachine, Phase
-from ftkit.launcher.outcome import StartOutcome
+from ftkit.launcher.outcome import Stage, StartOutcome
 from ftkit.launcher.output import Console
 from ftkit.launcher.places import Places
 from ftkit.launcher.processes import POLL_S, exited, stop_signals
@@ -36,6 +36,7 @@ from ftkit.launcher.rank_process import RankProcess
 from ftkit.launcher.ranks import Ranks
 from ftkit.launcher.records import Records, prove_death
 from ftkit.launcher.restarts import Host
+from ftkit.launcher.slurm import ANSWER_S, SlurmJob
 from ftkit.launcher.spec import LaunchSpec
 from ftkit.launcher.status import StatusTracker
 from ftkit.launcher.status_pipe import StatusReader
@@ -96,6 +97,9 @@ class Launcher:
         self._links: FirstNode | OtherNode | None = None
         self._check: HealthCheck | None = None
         self._notices = Notices(spec.notices, context.say)
+        self._slurm = SlurmJob(env if spec.is_scheduled else {}, time.monotonic())
+        self._is_hurried = False
+        """Whether a signal without a known deadline has arrived."""
 
     def _new_machine(self, name: str) -> NodeMachine:
         host = Host(socket.gethostname(), uuid.uuid4().hex)
@@ -133,13 +137,11 @@ class Launcher:
         else:
             for node, message in self._links.poll(POLL_S):
                 first.receive(node, message, time.monotonic())
-        while self._num_handled < len(self._signals):
-            self._stop(self._signals[self._num_handled])
-        if (notice_s := self._notices.take()) is not None:
-            self._say(f"{self._spec.notices} takes this machine away in {notice_s:.0f} s")
-            self._stop_groups(notice_s)
+        self._hear_signals()
+        self._hear_notices()
         self._context.pipe.restore()
-        self._reap()
+        if self._num_handled == len(self._signals):  # Otherwise that signal may explain an exit.
+            self._reap()
         self._read_status()
         now = time.monotonic()
         for group in self._groups:
@@ -154,6 +156,27 @@ class Launcher:
 
     # -- what has happened -------------------------------------------------------------------------
 
+    def _hear_signals(self) -> None:
+        may_be_slurm = not self._num_handled and self._signals == [signal.SIGTERM]
+        if not (may_be_slurm and self._slurm.is_asking(time.monotonic())):
+            while self._num_handled < len(self._signals):
+                self._stop(self._signals[self._num_handled])
+
+    def _hear_notices(self) -> None:
+        now, provider = time.monotonic(), self._notices.provider
+        if self._notices.take_warning():
+            self._say(f"{provider} will stop this machine for maintenance, so a checkpoint is requested")
+            request_checkpoint(self._context.pipe.path, now)
+        if (notice_s := self._notices.take()) is not None:
+            self._say(f"{provider} takes this machine away in {notice_s:.0f} s")
+            self._stop_groups(notice_s)
+        # An early SIGTERM would kill a script that is saving its result.
+        views = [group.machine.attempt.outcome.view for group in self._groups]
+        trains = any(view.trained and view.stage is Stage.IN_JOB for view in views)
+        if trains and not self._signals and (notice_s := self._slurm.take_limit(now)) is not None:
+            self._say(f"the Slurm job's time limit is near, so the ranks leave within {notice_s:.0f} s")
+            self._stop_groups(notice_s)
+
     def _stop(self, number: signal.Signals) -> None:
         # Schedulers repeat SIGTERM and then send SIGKILL themselves, so there only Ctrl-C kills the ranks.
         at_once = self._num_handled > 0 and (number is signal.SIGINT or not self._spec.is_scheduled)
@@ -165,7 +188,11 @@ class Launcher:
         else:
             grace = f"groups have {self._spec.grace_s:g} s to leave at a step boundary"
             self._say(f"{number.name}: {grace}; repeat the signal to kill them")
-        self._stop_groups(0.0 if number is signal.SIGINT else None, at_once=at_once)
+        if (notice_s := self._slurm.take_notice(time.monotonic())) is None:
+            self._is_hurried = True
+        else:
+            self._say(f"the Slurm job ends soon, so the ranks leave within {notice_s:.0f} s")
+        self._stop_groups(0.0 if number is signal.SIGINT else notice_s, at_once=at_once)
 
     def _stop_groups(self, notice_s: float | None, *, at_once: bool = False) -> None:
         self._tell_deadline(notice_s)
@@ -175,7 +202,7 @@ class Launcher:
     def _tell_deadline(self, notice_s: float | None) -> None:
         """Tell the ranks how long they have. A signal's sender may not wait for a provider's deadline."""
         left_s = self._spec.grace_s if notice_s is None else min(notice_s, self._spec.grace_s)
-        is_promised = notice_s is not None and not self._signals
+        is_promised = notice_s is not None and not self._is_hurried
         limit_deadline(self._context.pipe.path, time.monotonic() + left_s, is_promised=is_promised)
 
     def _running(self) -> list[tuple[Ranks, int, RankProcess]]:
@@ -270,7 +297,11 @@ class Launcher:
                 if self._spec.binds_to_links and self._links is not None:
                     group.bind_to(self._links.address)
                 self._directory.enter()
-                Deadline(usual_s=USUAL_S.get(self._spec.notices or "", 0.0)).write(self._context.pipe.path)
+                Deadline(
+                    usual_s=self._notices.usual_s,
+                    answer_s=ANSWER_S if self._slurm.can_ask else 0.0,
+                    saves_at=self._slurm.saves_at,
+                ).write(self._context.pipe.path)
                 self._status.started(machine.name, now)
                 self._say(*(f"{machine.name}: {text}" for text in group.spawn(now)))
                 warn_about_leftovers(self._context.say)

@@ -39,7 +39,10 @@ SelectTypeParameters=CR_Core_Memory
 SchedulerParameters=sched_interval=1,batch_sched_delay=0
 GresTypes=gpu
 NodeName=node[1-4] Port=[7001-7004] CPUs=64 RealMemory=500000 Gres=gpu:8
-PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE
+PreemptType=preempt/partition_prio
+PreemptMode=CANCEL
+PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE GraceTime=60
+PartitionName=urgent Nodes=ALL PriorityTier=2
 """
 
 
@@ -128,6 +131,25 @@ def test_each_task_of_the_array_fails_and_returns_alone(slurm):
     assert slurm.result(3) == ("COMPLETED", "0:0", 0)
     assert training.steps(3)[0].step == final + 1, "a new submission resumes from the checkpoint"
     training.check_model(3)
+
+
+@pytest.mark.parametrize("cause", ["preemption", "time limit"])
+def test_a_job_trains_until_shortly_before_its_end_and_saves_its_last_step(slurm, cause):
+    """A preemption signals every process. Without `--signal`, nothing announces the time limit."""
+    training, sandbox = Training(slurm.sandbox, ranks=1), slurm.sandbox
+    recipe = sandbox.folder / "unsignalled.sbatch"
+    recipe.write_text((RECIPES / "slurm.sbatch").read_text().replace("--signal=TERM@120", ""))
+    slurm.submit(recipe, "--array=0", "--gpus-per-node=1", f"--time={2 if cause == 'time limit' else 60}")
+    sandbox.wait_until(lambda: len(training.steps(0)) > 10, "the job trains")
+    if cause == "preemption":
+        sandbox.run("sbatch", "--partition=urgent", "--nodes=4", "--exclusive", "--wrap=sleep 600")
+    sandbox.wait_until(lambda: "the ranks leave within" in slurm.log(0), "the notice")
+    noticed = training.steps(0)[-1].step
+    sandbox.wait_until(lambda: "exiting with code 75" in slurm.log(0), "the task leaves")
+    last = training.steps(0)[-1].step
+    assert last > noticed + 20
+    assert [*sandbox.folder.glob(f"**/step-{last:09}-*/manifest*")]
+    assert "DUE TO" not in slurm.log(0).partition("exiting with code 75")[0]
 
 
 def test_a_group_on_two_nodes_fails_and_returns_as_a_whole(slurm):

@@ -35,6 +35,8 @@ class Cloud(ThreadingHTTPServer):
     """Serves all three providers' pages, and demands the headers that they demand."""
 
     ends_at = fault = None
+    maintenance = "NONE"
+    started = ()
     token, num_requests = "first", 0
 
     def announce(self, notice_s: float) -> None:
@@ -54,6 +56,8 @@ class Cloud(ThreadingHTTPServer):
                 return found if headers["X-aws-ec2-metadata-token"] == self.token else (401, "")
             case "GET", "/computeMetadata/v1/instance/preempted" if headers["Metadata-Flavor"] == "Google":
                 return 200, "TRUE" if self.ends_at else "FALSE"
+            case "GET", "/computeMetadata/v1/instance/maintenance-event" if headers["Metadata-Flavor"]:
+                return 200, self.maintenance
             case "GET", "/metadata/instance/compute/name" if headers["Metadata"] == "true":
                 return 200, "pool_1"
             case "GET", "/metadata/scheduledevents" if headers["Metadata"] == "true":
@@ -68,6 +72,8 @@ class Cloud(ThreadingHTTPServer):
                     for kind, name, at in [*rows, ("Preempt", "pool_1", self.ends_at)]
                     if at
                 ]
+                own = {"EventStatus": "Started", "Resources": ["pool_1"], "NotBefore": ""}
+                events += [{"EventId": n, "EventType": kind, **own} for n, kind in enumerate(self.started)]
                 return 200, json.dumps({"DocumentIncarnation": 1, "Events": events})
         return 400, ""
 
@@ -97,7 +103,9 @@ def cloud(monkeypatch):
         server.shutdown()
 
 
-@pytest.mark.parametrize(("provider", "notice_s"), [("aws", 120), ("gcp", 30), ("azure", 30)])
+@pytest.mark.parametrize(
+    ("provider", "notice_s"), [("aws", 120), ("gcp", 30), ("gcp:120", 120), ("azure", 30)]
+)
 def test_a_failing_service_is_no_notice_and_hides_none(cloud, provider, notice_s):
     said, cloud.fault = [], (200, "<html>")
     with Notices(provider, said.append) as notices:
@@ -111,6 +119,38 @@ def test_a_failing_service_is_no_notice_and_hides_none(cloud, provider, notice_s
         assert notices.take() is None
         cloud.announce(notice_s)
         assert notice_s - 15 < wait_until(notices.take) <= notice_s
+
+
+def test_a_reboot_that_has_preceded_this_start_is_no_notice_but_the_next_one_is(cloud):
+    """Otherwise each start would exit for ten minutes, and systemd would give up."""
+    cloud.started = ["Reboot"]
+    with Notices("azure", pytest.fail) as notices:
+        cloud.await_polls()
+        assert notices.take() is None
+        cloud.started = ["Reboot", "Reboot"]
+        wait_until(lambda: notices.take() == 0)
+    cloud.started = ["Preempt"]
+    with Notices("azure", pytest.fail) as notices:
+        wait_until(lambda: notices.take() == 0)
+
+
+def test_a_maintenance_warns_at_once_and_becomes_a_notice_near_its_time(cloud, monkeypatch):
+    cloud.maintenance = "MIGRATE_ON_HOST_MAINTENANCE"
+    with Notices("gcp", pytest.fail) as notices:
+        cloud.await_polls()
+        assert not notices.take_warning()
+        cloud.maintenance = "TERMINATE_ON_HOST_MAINTENANCE"
+        wait_until(notices.take_warning)
+        cloud.await_polls()
+        assert (notices.take_warning(), notices.take()) == (False, None)
+        monkeypatch.setattr(cloud_notices, "MAINTENANCE_S", 290)
+        assert 200 < wait_until(notices.take) < 290
+    with Notices("gcp", pytest.fail) as notices:
+        wait_until(notices.take_warning)
+        cloud.await_polls()
+        assert notices.take() is None, "a later start cannot know the time, and must not exit in a loop"
+        cloud.announce(30)
+        assert wait_until(notices.take) <= 30
 
 
 @pytest.fixture
@@ -192,3 +232,17 @@ def test_a_job_trains_through_its_notice_and_saves_its_last_step(cloud, run, tmp
     )
     assert 5 < at - began < notice_s
     assert [*tmp_path.glob(f"saved/step-{step:09}-*/manifest*")]
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(500)
+def test_a_job_saves_when_a_maintenance_is_announced_and_trains_on(cloud, run, tmp_path):
+    flags = f"--notices gcp:120 --checkpoint-dir {tmp_path}/saved"
+    process, text = run(flags, Path(__file__).with_name("script.py"))
+    wait_until(lambda: time.sleep(0.2) or text().count('"n": 1') > 5, 300)
+    assert not [*tmp_path.glob("saved/step-*")]
+    cloud.maintenance = "TERMINATE_ON_HOST_MAINTENANCE"
+    wait_until(lambda: [*tmp_path.glob("saved/step-*/manifest*")], 100)
+    enough = text().count('"n": 1') + 30
+    wait_until(lambda: time.sleep(0.2) or text().count('"n": 1') > enough, 100)
+    assert (process.poll(), len([*tmp_path.glob("saved/step-*")])) == (None, 1)
