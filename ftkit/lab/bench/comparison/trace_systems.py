@@ -75,9 +75,11 @@ def _forks(*modules: str) -> Callable[[int, Row], list[str]]:
 
 def _ftkit(own: Row, port: int, workload: Row, *, is_tuned: bool) -> Row:
     notice_s = EXIT_S + NOTICE_STEPS * workload["period_ms"] / 1e3
-    settings: Row = {**OVER_SOCKETS, "expected_replicas": workload["first_size"]}
+    settings: Row = {**OVER_SOCKETS}
     if is_tuned:
         settings |= {**FTKIT, "sigterm_notice": notice_s}
+    else:  # A launcher would set this. After a total loss, fewer nodes then wait for the missing ones.
+        settings["expected_replicas"] = workload["first_size"]
 
     def node(flags: Row) -> list[str]:
         place = {"etcd": f"http://127.0.0.1:{port}", "replica_id": f"node-{flags['node']}"}
