@@ -14,6 +14,9 @@ from ftkit.errors import CheckpointDamaged
 from ftkit.groups.ballots import BallotBox
 from ftkit.groups.store import RendezvousStore
 from ftkit.runtime.checkpoints.ranks import differing, hashes_of
+from tests.generated import render
+from tests.generated.judge import judge
+from tests.generated.spec import Fault, Spec
 
 WEIGHT = torch.arange(100_000.0)
 OWN = {
@@ -85,3 +88,15 @@ def test_every_rank_ends_as_under_ddp_after_a_restart(cluster, etcd_url, tmp_pat
     ranks = c.start_ranks("trainer-0")
     torch.testing.assert_close(c.wait_end(ranks), expected, rtol=0, atol=0)
     assert all("resumed at step 6" in rank.stderr() and "differ" not in rank.stderr() for rank in ranks)
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(400)
+def test_a_joining_group_receives_an_object_that_its_first_rank_lacks(etcd_url, tmp_path):
+    spec = Spec(ranks=2, samples=64, waits=True, faults=(Fault("kill", 5, victim=1),))
+    setup = 'last = {"steps": 0} if manager.settings.group_rank else None\n'
+    setup += 'manager.register_state({"last": last})\n'
+    source = render.port(spec).replace("for epoch in", f"{setup}for epoch in")
+    source = source.replace("optimizer.step()", 'if last: last["steps"] += 1\n        optimizer.step()')
+    verdict = judge(spec, tmp_path, etcd_url, f'{source}assert last in (None, {{"steps": 12}}), last\n')
+    assert (verdict.outcome, verdict.survived) == ("equal", ("kill",)), verdict
