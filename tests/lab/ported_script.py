@@ -72,6 +72,15 @@ if not (has("original") or has("unprepared-scheduler")):
     ftkit.prepare(manager, scheduler)
 
 
+def gated(x):
+    return x * torch.sigmoid(x) * torch.tanh(x)
+
+
+if has("scripted"):
+    scripted = torch.jit.script(gated)
+    model.module[1].register_forward_hook(lambda _module, _inputs, output: scripted(output))
+
+
 def loss_of(batch):
     return (model(batch) - batch.sum(1, keepdim=True)).square().mean()
 

@@ -92,7 +92,7 @@ def test_a_script_that_does_not_end_within_the_limit_is_inconclusive(check):
 
 
 @extended
-@pytest.mark.parametrize(("variant", "code"), [("", 0), ("unregistered-ema", 1)])
+@pytest.mark.parametrize(("variant", "code"), [("", 0), ("scripted", 0), ("unregistered-ema", 1)])
 def test_a_job_of_one_group_is_checked_through_its_restart(check, variant, code):
     found, output = check("--groups", 1, "--nproc-per-group", 2, "--", SCRIPT, variant)
     assert found == code, output

@@ -58,6 +58,8 @@ class Recorder:
         self._first_evaluated: torch.nn.Module | None = None
         self._lasting: set[str] = set()
         """The variables from before the first forward pass. Later ones hold only a step's results."""
+        self._unoptimized = torch.jit.optimized_execution(False)  # type: ignore[attr-defined]
+        """TorchScript optimizes a function after its first calls, so a restarted process rounds otherwise."""
         self._has_optimizer = self._has_scheduler = False
         self._group: object = None
         """Keeps the process group alive. DDP can deadlock if it drops the last reference to a gloo group."""
@@ -67,6 +69,7 @@ class Recorder:
     def install(self) -> None:
         """Add the hooks, which are never removed."""
         torch.compiler.set_stance("force_eager")  # The hooks cannot be compiled.
+        self._unoptimized.__enter__()
         register_module_forward_pre_hook(self._before_forward)
         register_module_parameter_registration_hook(self._create_parameter)
         register_optimizer_step_pre_hook(self._before_update)
