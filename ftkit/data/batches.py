@@ -31,7 +31,7 @@ from ftkit.data.proxy import LoaderProxy, length_of
 from ftkit.data.sharding import has_indices
 from ftkit.data.shares import filler_at
 from ftkit.data.streamed import StreamedEpoch
-from ftkit.manager import Manager, loader_interface, loops_of, passes_of
+from ftkit.manager import Manager, loader_interface, passes_of
 from ftkit.runtime.activity.timer import Use
 
 logger = logging.getLogger(__name__)
@@ -393,7 +393,7 @@ class Batches(LoaderProxy):
                 self._division.announce(length_of(self), is_dealt=self._epochs.source.is_shared)
             self._accounted = self._place
             self._epochs.advance(self._place)
-        loops_of(self._manager).iterations.enlist(self._end_iteration)
+        self._feed.iterations.enlist(self._end_iteration)
 
     def _end_iteration(self, is_kept: bool) -> None:
         self._epochs.end_iteration(is_kept)

@@ -29,6 +29,7 @@ class Feed(Feature):
         self._manager = manager
         self._runtime = loader_interface(manager)
         self._passes = passes_of(manager)
+        self.iterations = loops_of(manager).iterations
         self.name = name
         self._unit = unit
         self._left = left
@@ -96,7 +97,7 @@ class Feed(Feature):
             members = self._manager.members()
             is_shared = any(deal.mobility is not Data.FIXED for deal in self.ledger.deals)
             self.ledger.commit(members)
-            loops_of(self._manager).iterations.enlist(self.ledger.end_iteration, members if is_shared else ())
+            self.iterations.enlist(self.ledger.end_iteration, members if is_shared else ())
 
     def on_abort(self) -> None:
         """Put back the positions of a failed step. The peers must adopt nothing from an uncounted one."""

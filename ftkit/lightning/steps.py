@@ -24,6 +24,7 @@ from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import metrics_of, save_totals
 from ftkit.lightning.progress import count_batches, count_updates
+from ftkit.loop.iterations import Iterations
 from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
 from ftkit.runtime.features.update_draws import has_script_hooks
@@ -48,6 +49,7 @@ class Steps(CommonStrategy):
 
     manager: Manager | None
     loaders: TrainingLoaders
+    iterations: Iterations
     _replica: Replica | None
 
     def _reset_steps(self) -> None:
@@ -182,7 +184,7 @@ class Steps(CommonStrategy):
                     buffers.restore()
                     self._repeat_accumulation(optimizer, closure)
                     continue
-                can_repeat = loops_of(self.manager).iterations.can_undo or not self._stepped
+                can_repeat = self.iterations.can_undo or not self._stepped
                 if can_repeat and not self._spans_epochs and self._in_training_step:
                     raise  # `_run_manually` repeats the batches
                 self._drop(optimizer)
@@ -312,11 +314,10 @@ class Steps(CommonStrategy):
         """
         module = self.lightning_module
         runtime, trainer, owed = adapter_interface(self._fit_manager), module.trainer, 0
-        iterations = loops_of(self._fit_manager).iterations
         while True:
             self._stepped = []
             if self._num_batches == 1:
-                iterations.begin(is_batch=True)
+                self.iterations.begin(is_batch=True)
             try:
                 output = self._forward(*args)
             except _NotCommitted:
@@ -324,7 +325,7 @@ class Steps(CommonStrategy):
                 inside.untoggle(module)
                 if not self._fit_manager.iteration_counts():
                     raise _Uncounted from None
-                iterations.end()
+                self.iterations.end()
                 runtime.restart_turns()
                 count_updates(trainer, begun=-len(self._stepped), ended=-len(self._stepped))
                 self._num_batches = self._stepped[0] if self._stepped else self._num_batches
@@ -334,7 +335,7 @@ class Steps(CommonStrategy):
                 if not (self._fit_manager.iteration_counts() or runtime.in_step):
                     raise _Uncounted
                 if self._stepped:
-                    iterations.keep()
+                    self.iterations.keep()
                 while self._failed:
                     self._failed.pop().restore()
                 if not owed or trainer.is_last_batch:

@@ -124,7 +124,8 @@ class ReplicaStrategy(Steps, Collectives):
         )
         manager.register_state(declared)
         self.loaders = TrainingLoaders(manager, trainer, splits=self._splits_data, on_step=self._follow)
-        loops_of(manager).iterations.cover(adapter_interface(manager), self._updated_parts)
+        self.iterations = loops_of(manager).iterations
+        self.iterations.cover(adapter_interface(manager), self._updated_parts)
         adapter_interface(manager).on_quorum(self._share_folders)
         manager.__enter__()  # this allows skipping a fit that the peers have finished
         if not self.shards:

@@ -39,7 +39,10 @@ def _require(condition: object, otherwise: str) -> None:
 def judge(shape: Shape, results: list[list[dict]], log: list[str]) -> None:
     """Raise `Broken` unless each replica that has reached its end holds a model that plain torch trains."""
     _require(results, "end: no replica has reached the end of its script")
-    _require(not any("diverged from" in line for line in log), "drift: the replicas have diverged")
+    # Before the first commit, a survivor may get a newcomer's state without the head, and heal again.
+    drifts = [line for line in log if "diverged from" in line]
+    is_early = shape.front == "lightning" and all("at version 0-0" in line for line in drifts)
+    _require(is_early or not drifts, "drift: the replicas have diverged")
     for result in results:
         first, *others = traces = [[*map(Update.read, one["trace"])] for one in result]
         log.append(
@@ -105,7 +108,7 @@ def _replay(shape: Shape, trace: list[Update], *, has_ends: bool) -> list[float]
         if has_ends:
             net.shrink()
         for update in (one for one in trace if one.epoch == epoch):
-            _require(math.isclose(update.drawn, drawn), f"draws: a head has other numbers in epoch {epoch}")
+            _require(math.isclose(update.drawn, drawn), f"draws: {drawn} is due in {update}")
             rows, weights = torch.tensor([*update.weights.items()], dtype=torch.float64).T
             optimizer.param_groups[0]["lr"] = update.rate
             optimizer.zero_grad()

@@ -9,6 +9,7 @@ import multiprocessing
 import os
 import shutil
 import signal
+import time
 import uuid
 from collections.abc import Iterable
 from multiprocessing.connection import Connection, wait
@@ -112,12 +113,12 @@ class Run:
             self._run_both("", -1)
 
     def _run_both(self, fault: str, at: int) -> None:
-        pipes = self._pair.pipes
+        pipes, deadline = self._pair.pipes, time.monotonic() + PATIENCE_S
         for index in range(2):
             self._start(index, fault, at)
         while self._running:
-            if not (ready := wait(pipes, PATIENCE_S)):
-                raise Broken("hang: the job makes no progress")
+            if time.monotonic() > deadline or not (ready := wait(pipes, PATIENCE_S)):
+                raise Broken("hang: the job does not end")
             try:
                 kind, value = ready[0].recv()
             except EOFError:

@@ -58,9 +58,11 @@ class Shape:
         """Return the points at which a fault must do no harm, given those of a job without faults.
 
         Unless a loop counts its rounds, ftkit learns only from the first one that they need a savepoint.
+        The first head of a `Trainer` precedes its join, and `Run` needs both replicas for the first quorum.
         """
+        first = int(self.front == "trainer")
         is_learned = (self.body, self.loop) == ("round", "epochs")
-        return range(points.index("end of an iteration") if is_learned else 0, len(points))
+        return range(points.index("end of an iteration") if is_learned else first, len(points))
 
     def __repr__(self) -> str:
         changed = (field.name for field in fields(self) if getattr(self, field.name) != field.default)
