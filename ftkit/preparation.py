@@ -72,7 +72,8 @@ def prepare(
 
     If a group has several ranks, all must prepare the loader together, because they compare a few of its
     batches. Where the script has given each rank its own share, that rank gets all batches of its loader, as
-    under DDP. Such a job must be one replica group.
+    under DDP. Such a job must be one replica group. A loader that is prepared within an epoch is compared at
+    its first training batch, so a share needs `divided=True` if the script reads its length before that.
 
     These rules apply to less common loaders and samplers:
 

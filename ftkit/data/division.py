@@ -8,6 +8,7 @@ wait for that draw too, because the loader may serve only for evaluation. `verdi
 from __future__ import annotations
 
 import logging
+import zlib
 from contextlib import nullcontext
 from typing import Any, TypeVar
 
@@ -21,7 +22,8 @@ from ftkit.data.fingerprints import ALIKE, DATASET, Fingerprint, agreement, diff
 from ftkit.data.indexed import IndexedEpoch, batch_size_of, has_order
 from ftkit.data.lanes.source import laned_loader
 from ftkit.data.positions import parts_of
-from ftkit.data.proxy import inner_loader
+from ftkit.data.proxy import inner_loader, length_of
+from ftkit.data.randomness import Randomness, encode
 from ftkit.data.streamed import StreamedEpoch
 from ftkit.data.streaming_libraries import library_of
 from ftkit.data.verdict import Kind, Reading, Verdict, judge, judge_once
@@ -91,6 +93,7 @@ class Division:
         self._loader = loader = inner_loader(loader)
         self._is_plain = is_plain
         self._is_split = is_split
+        self._is_declared = declared is not None
         self._is_first = not (self._runtime.joined and self._runtime.current_step())
         """False for a loader of a later epoch, which gets no line of its own."""
         self._label = f"the loader {dealer.name!r} ({_parts_named(loader)})"
@@ -109,9 +112,7 @@ class Division:
         if declared:
             self.verdict = Verdict(Kind.SHARES, "divided=True")
         elif self._compares and not is_split:
-            self.verdict = self._measure()
-            if self.verdict and self.verdict.may_differ and dist.is_initialized():
-                self._doubt = "the ranks have different seeds"
+            self.verdict = None
 
     @property
     def has_shares(self) -> bool:
@@ -129,12 +130,22 @@ class Division:
 
     # -- measuring -------------------------------------------------------------------------------------
 
+    def measure(self) -> None:
+        """Compare the ranks' loaders, unless the verdict is known. All ranks must call this together."""
+        self._conclude(self.verdict or self._measure())
+
+    def _conclude(self, verdict: Verdict | None) -> None:
+        if verdict and verdict.kind is Kind.SHARES and self.verdict is None and self._has_told_length:
+            raise ConfigError(_WRONG_LENGTH.format(loader=self._label, evidence=verdict.evidence))
+        self.verdict = verdict
+
     def _measure(self) -> Verdict | None:
         loader, sharder = self._loader, sharding.sharder_of(self._loader)
         if has_order(loader):
             if sharder is None or sharding.world_size_of(sharder) < self.num_ranks:
                 return self._judge(loader, sharder)
-            if ranks.is_strided(sharding.samplers_of(loader)[0], sharder):
+            spans_replicas = sharding.world_size_of(sharder) > self.num_ranks
+            if spans_replicas or ranks.is_strided(sharding.samplers_of(loader)[0], sharder):
                 self._compares = False
                 return Verdict(Kind.COMMON, "")
             return self._judge(
@@ -175,11 +186,15 @@ class Division:
             epoch.order.indices(at) if isinstance(epoch, IndexedEpoch) else epoch.get(at, 1)
             for at in positions
         ]
-        self.verdict = judge_once(self.gather(Reading(probe.fields_of(batches or ["empty"])), Reading))
-        if self.verdict.kind is Kind.UNKNOWN and self._of_inner:
-            self.verdict = self._of_inner
-        if self.has_shares and self._has_told_length:
-            raise ConfigError(_WRONG_LENGTH.format(loader=self._label, evidence=self.verdict.evidence))
+        verdict = judge_once(self.gather(Reading(probe.fields_of(batches or ["empty"])), Reading))
+        if self._of_inner and verdict.kind is not Kind.SHARES:
+            verdict = self._of_inner
+        elif isinstance(epoch, StreamedEpoch):
+            states = Randomness(()).get()  # These are still the rank's own, because the stream uses a copy.
+            used = encode({name: states[name] for name in sorted(epoch.used_generators())})
+            seeds = set(self.gather(zlib.crc32(used.encode()), int))
+            verdict = verdict._replace(may_differ=len(seeds) > 1)
+        self._conclude(verdict)
 
     def check(self) -> None:
         """Raise `ConfigError` unless the job can train on each sample once. A step is drawing its batches."""
@@ -189,6 +204,17 @@ class Division:
         if not self.has_shares or is_joining or self._manager.planned_replicas() > 1:
             text = _NEEDS_ONE_GROUP if self.has_shares else _UNDECIDED
             raise ConfigError(text.format(loader=self._label, evidence=self.verdict.evidence))
+
+    def refuse_parts(self) -> None:
+        """Raise `ConfigError` if the replicas, whose first orders differ, each sample a part of the data."""
+        loader = self._loader
+        if self._is_declared or self._is_split or not has_order(loader) or sharding.sharder_of(loader):
+            return
+        per_step = (batch_size_of(loader) or 0) * self._manager.planned_replicas()
+        size = length_of(loader.dataset) or 0
+        if self._manager.planned_replicas() > 1 and abs(size - len(loader) * per_step) < per_step:
+            evidence = "each replica's sampler yields another part of the dataset"
+            raise ConfigError(_NEEDS_ONE_GROUP.format(loader=self._label, evidence=evidence))
 
     # -- the account -----------------------------------------------------------------------------------
 
@@ -230,6 +256,9 @@ class Division:
             scores = [agreement(first, other) for other in others]
             if any(max(one.values(), default=1) < ALIKE or DATASET in differing_parts(one) for one in scores):
                 self._suspect("the ranks read different batches")
+        if self.verdict and self.verdict.may_differ and dist.is_initialized():  # The script keeps its ranks.
+            self.verdict = self.verdict._replace(may_differ=False)
+            self._doubt = self._doubt or "the ranks have different seeds"
         if total and self._doubt:
             size = batch_size_of(self._loader)
             covered, unit = (total * size, "samples at most") if size else (total, "batches")

@@ -68,12 +68,15 @@ class Epochs:
         self._open: dict[int, Epoch] = {}
         self._replay = Replay(manager, name)
         self._check = StreamCheck(manager, name)
-        self._order_check = OrderCheck(manager, dealer)
         self._counters = Counters()
         self.division = Division(
             manager, dealer, loader, is_plain=is_plain, is_split=is_split, declared=divided
         )
-        self._shares = Shares(self.division, dealer, loader)
+        self._order_check = OrderCheck(manager, dealer, self.division.refuse_parts)
+        self._shares = Shares(self.division, dealer)
+        self._is_measured = False
+        if not (is_plain and self._runtime.joined):  # A later loader may serve for one rank's evaluation.
+            self._measure(loader)
         if self.division.has_shares:
             self._splits = None
             self._is_plain = True
@@ -108,6 +111,12 @@ class Epochs:
         """
         if not self._runtime.joined:  # A later loader lasts for one epoch, and must not be kept alive.
             self._runtime.around_load(lambda: self._positions.not_loading())
+
+    def _measure(self, loader: Any) -> None:
+        self._is_measured = True
+        self.division.measure()
+        if self.division.has_shares:
+            self._shares.compare_lengths(loader)
 
     def _use(self, loader: Any) -> None:
         split, planned = None, self._planned_size()
@@ -232,6 +241,9 @@ class Epochs:
 
     def divide(self) -> None:
         """Before a draw, agree with the other ranks on the order of the data and on who divides it."""
+        if not self._is_measured:
+            self._measure(self.loader)
+            self._follow_verdict()
         start = self._ledger.head
         if self.source.is_shared and not self._runtime.current_step():
             self.division.check_split()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from collections.abc import Callable
 
 import msgspec
 
@@ -52,7 +53,9 @@ def _of_batch(scores: dict[str, float]) -> dict[str, float]:
 class OrderCheck(Feature):
     """Compares the order of one loader with the job's."""
 
-    def __init__(self, manager: Manager, dealer: Dealer) -> None:
+    def __init__(self, manager: Manager, dealer: Dealer, on_other_start: Callable[[], None]) -> None:
+        """All replicas call `on_other_start` if their orders differ in the job's first step."""
+        self._on_other_start = on_other_start
         self._manager = manager
         self._runtime = loader_interface(manager)
         self._dealer = dealer
@@ -122,6 +125,10 @@ class OrderCheck(Feature):
         if self._judge(_Evidence(epoch, right), source):
             logger.warning(OTHER_ORDER, self._dealer.name)
         found = [agreement(right, msgspec.msgpack.decode(other, type=Fingerprint)) for other in counts]
+        if not self._runtime.current_step() and any(
+            max(_of_batch(one).values(), default=1) < ALIKE for one in found
+        ):
+            self._on_other_start()
         for scores in [one for one in found if not self._is_proof(one)]:  # The other replicas stop.
             for name, score in scores.items():
                 self._is_stable[name] = self._is_stable.get(name, True) and score == 1

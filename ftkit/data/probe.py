@@ -41,8 +41,6 @@ _RUNNING = ("queue", "threading", "socket", "multiprocessing.queues", "multiproc
 
 
 def _held(holder: Any) -> Iterable[tuple[object, Any]]:
-    if isinstance(holder, FunctionType):
-        return enumerate(cell.cell_contents for cell in holder.__closure__ or ())
     return () if type(holder).__module__ == "logging" else members(holder)
 
 
@@ -51,8 +49,11 @@ def can_repeat(loader: Any) -> bool:
     stream, indexed = loader, None
     if sharding.has_indices(loader):
         stream, indexed = sharding.samplers_of(loader), loader.dataset
+    elif type(loader) is DataLoader:
+        stream = loader.dataset
     return not any(
         type(part).__module__ in _RUNNING
+        or (isinstance(part, FunctionType) and "<locals>" in part.__qualname__)  # It may hide an iterator.
         or (isinstance(part, Iterator) and not isinstance(type(part).__next__, FunctionType))
         for _, part in walk({"": stream}, lambda holder: () if holder is indexed else _held(holder))
     )

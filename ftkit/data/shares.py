@@ -50,7 +50,7 @@ def filler_at(epoch: IndexedEpoch | StreamedEpoch, position: int) -> list[Any]:
 class Shares:
     """The lengths and the random states of all ranks' shares."""
 
-    def __init__(self, division: Division, dealer: Dealer, loader: Any) -> None:
+    def __init__(self, division: Division, dealer: Dealer) -> None:
         self._division = division
         self._dealer = dealer
         self._rank = dealer.rank
@@ -61,9 +61,13 @@ class Shares:
         self._longest: dict[int, int] = {}
         """The length of the latest epoch whose end all ranks have seen, by its number."""
         self._has_warned = False
-        lengths = set(division.gather(length_of(loader) or 0, int)) if division.has_shares else set()
-        self.length = max(lengths) if len(lengths) > 1 else None
+        self.length: int | None = None
         """The length of the longest share, if the lengths differ. All ranks need the same schedule."""
+
+    def compare_lengths(self, loader: Any) -> None:
+        """Find `length`. All ranks must call this together."""
+        lengths = set(self._division.gather(length_of(loader) or 0, int))
+        self.length = max(lengths) if len(lengths) > 1 else None
 
     def total(self, start: Place, own: int | None) -> int | None:
         """Return the length of the longest share if it is known, given that of this rank's."""

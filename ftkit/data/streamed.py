@@ -21,7 +21,7 @@ from ftkit.data.fingerprints import Fingerprint, record
 from ftkit.data.positions import parts_of
 from ftkit.data.prefetch import WorkerInit
 from ftkit.data.proxy import inner_loader, patched
-from ftkit.data.randomness import GLOBAL, Randomness, States, decode, encode, fill_seeds
+from ftkit.data.randomness import GLOBAL, Randomness, States, changed, decode, encode, fill_seeds
 from ftkit.data.replay import Replay
 from ftkit.data.streaming_libraries import library_of
 from ftkit.data.torch_inside import KEPT_ITERATOR, own_iterators
@@ -84,6 +84,7 @@ class StreamedEpoch:
         self.fingerprint: Fingerprint = {}
         self._randomness = Randomness(())
         self._states = states
+        self._initial = dict(states or {})
         self._replay = replay
         self._begin = begin
         self._iterator: Iterator[Any] | None = None
@@ -122,6 +123,10 @@ class StreamedEpoch:
     def get(self, position: int, stride: int) -> Any:
         """Return the batch at `position`. An earlier call of `length` must have read it into memory."""
         return self._kept[position]
+
+    def used_generators(self) -> set[str]:
+        """Return the names of the global generators from which the stream has drawn so far."""
+        return changed(self._initial, self._states or {})
 
     def ahead(self) -> tuple[int, Any] | None:
         """Return the position and the content of the latest batch, unless the script may have changed it."""

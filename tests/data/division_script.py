@@ -196,6 +196,20 @@ def ported(name, folder, stops):
     return {"steps": steps, "length": length}
 
 
+def renewed():
+    """Prepare a share in each epoch, and a loader for the evaluation on one rank."""
+    script = Script(DataLoader(DATA))
+    with script.manager as manager:
+        for _ in manager.epochs(2):
+            for batch in ftkit.prepare(manager, create("sliced dataset")):
+                script.train(batch)
+            if dist.get_rank() == 0:
+                validation = ftkit.prepare(manager, DataLoader(DATA))
+                with torch.no_grad():
+                    assert len([*validation]) == SIZE
+    return script.seen
+
+
 def main():
     folder = Path(sys.argv[2]).parent
     dist.init_process_group("gloo")
@@ -216,6 +230,7 @@ def main():
         Script(lambda manager: ftkit.DataLoader(manager, mine(DATA), BATCH)).run()
     except ConfigError as error:
         print(json.dumps({"name": "ftkit's loader", "refusal": str(error)}))
+    print(json.dumps({"name": "renewed", "seen": renewed()}))
     print(json.dumps({"done": True}))
     dist.destroy_process_group()
 

@@ -45,7 +45,7 @@ def test_one_group_trains_each_sample_once_with_any_loader_through_failures_and_
         assert sum(gradient for _, gradient in first["steps"]) == sum(trained) + len(trained), name
         assert first["length"] == second["length"] in (None, 9 if name == "uneven" else 6), name
         assert f"{'the script' if name in script.SHARES else 'ftkit'} divides the loader" in first["log"]
-        assert ("a whole pass" in first["log"]) == (name == "common stream"), name
+        assert ("a whole pass" in first["log"]) == (name in ("common stream", "common generator")), name
         for words in ("twice", "other batches", "could not check", "changed"):
             assert words not in first["log"] + second["log"], name
         if name in script.COMMON:
@@ -53,6 +53,7 @@ def test_one_group_trains_each_sample_once_with_any_loader_through_failures_and_
         else:
             assert (samples(first), samples(second)) == (first["plain"], second["plain"]), name
     assert "already divided its Tensor" in found["ftkit's loader"][0]["refusal"]
+    assert sorted(x for row in found["renewed"] for x in row["seen"]) == sorted([*range(script.SIZE)] * 2)
     assert "an epoch has 6 steps" in found["sampler"][0]["log"]
     assert (
         "covered 36 batches, but the script's own 2 loaders would yield 72" in found["late shares"][0]["log"]

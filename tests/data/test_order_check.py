@@ -12,7 +12,7 @@ from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset
 
 import ftkit
 from ftkit.data.fingerprints import agreement, record
-from ftkit.errors import JobMismatch
+from ftkit.errors import ConfigError, JobMismatch
 from ftkit.runtime.step.channel import Channel
 from tests.algorithms.conftest import replicas
 from tests.data.jobs import Script
@@ -243,6 +243,17 @@ def test_batches_that_cannot_be_compared_are_reported_once(tmp_path, caplog):
         script = Script(loader, stop=stop, checkpoint_dir=tmp_path)
         script.run(wrap=lambda batches: (torch.tensor([*ids]) for ids in batches))
     assert caplog.text.count("could not check") == 1
+
+
+@pytest.mark.slow
+def test_replicas_whose_samplers_divide_the_data_all_stop_before_the_first_commit(replicas):
+    def run(manager, rank):
+        script = Script(DataLoader(range(SIZE), 4, sampler=range(rank, SIZE, 2)), manager=manager)
+        with pytest.raises(ConfigError, match="already divided the loader 'data0'"):
+            script.run()
+        return script.seen
+
+    assert replicas(2, run) == [[], []]
 
 
 class Files:

@@ -34,8 +34,9 @@ def sampled(sampler):
 
 
 def with_own_generator(rank):
-    generator = np.random.default_rng(rank)
-    return DataLoader(Computed(lambda index: index + generator.random()), 4)
+    dataset = Computed(lambda index: index + dataset.generator.random())
+    dataset.generator = np.random.default_rng(rank)
+    return DataLoader(dataset, 4)
 
 
 noise = random.SystemRandom().random
