@@ -25,7 +25,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -53,14 +53,7 @@ _NOT_UNDONE = (
 )
 
 
-class Choice(NamedTuple):
-    """The parameters that a savepoint leaves out, and the record to which it adds the writes that it sees."""
-
-    frozen: list[Tensor]
-    history: FrozenWeights
-
-
-class FrozenWeights:
+class WriteHistory:
     """Remembers which tensors a script has written to, from one savepoint to the next."""
 
     def __init__(self) -> None:
@@ -69,9 +62,9 @@ class FrozenWeights:
         self._is_quiet: dict[object, bool] = {}
         """Whether each piece of memory has never changed between a savepoint and the first update."""
 
-    def constant(self, parts: Sequence[object]) -> Choice:
-        """Choose the frozen parameters that the script is not known to change."""
-        return Choice([p for p in dict.fromkeys(_frozen(parts)) if self._sums.get(p, 0) is not None], self)
+    def constant(self, parts: Sequence[object]) -> list[Tensor]:
+        """Return the frozen parameters that the script is not known to change."""
+        return [p for p in dict.fromkeys(_frozen(parts)) if self._sums.get(p, 0) is not None]
 
     def has_changed(self, parameter: Tensor, sums: tuple[int, ...]) -> bool:
         """Compare a frozen parameter's checksum with its first one, and remember a difference."""
@@ -109,13 +102,15 @@ def _frozen(parts: Sequence[object]) -> Iterator[Tensor]:
 class HostSavepoint(Savepoint):
     """A savepoint that copies tied tensors once. It can be restored, but not exported or compared."""
 
-    def __init__(self, choice: Choice, *, pins: bool) -> None:
-        """`pins` means that the savepoint recurs, so that nothing should wait for its copies from a GPU.
+    def __init__(self, history: WriteHistory, parts: Sequence[object], *, pins: bool) -> None:
+        """`parts` holds the models and optimizers, which tell the frozen parameters from the others.
 
+        `pins` means that the savepoint recurs, so that nothing should wait for its copies from a GPU.
         torch keeps their pinned memory until the process ends, and reuses it for the next savepoint.
         """
         super().__init__(on_host=True)
-        frozen, self._history = choice
+        self._history = history
+        frozen = history.constant(parts)
         self._frozen = set(frozen)
         self._frozen_sums = QueuedSums(frozen)
         self._pins = pins
@@ -170,7 +165,7 @@ class HostSavepoint(Savepoint):
                 return True
         return False
 
-    def add_unfrozen(self) -> None:
+    def before_update(self) -> None:
         """Complete the savepoint. Call this method before each update."""
         for transfer in self._transfers:
             transfer.finish()
@@ -212,7 +207,7 @@ class HostSavepoint(Savepoint):
 class _Transfer:
     """Copies large tensors from one GPU, and finds those that change before the first update."""
 
-    def __init__(self, tensors: list[Tensor], history: FrozenWeights) -> None:
+    def __init__(self, tensors: list[Tensor], history: WriteHistory) -> None:
         self._history = history
         self._device = tensors[0].device
         self._versions = {memory: version_of(memory) for memory in tensors}

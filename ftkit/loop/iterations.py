@@ -17,7 +17,7 @@ import torch
 from ftkit.core.iteration import Outcome
 from ftkit.core.rank import Phase
 from ftkit.errors import FtkitError
-from ftkit.loop.host_savepoint import FrozenWeights, HostSavepoint
+from ftkit.loop.host_savepoint import HostSavepoint, WriteHistory
 from ftkit.loop.pace import Pace
 from ftkit.loop.savepoint import Savepoint
 from ftkit.runtime.feature import Feature
@@ -55,7 +55,7 @@ class Iterations(Feature):
         self._start = Savepoint()
         self._small: Callable[[], Savepoint] = Savepoint
         self._enlisted: dict[Callable[[bool], None], None] = {}
-        self._frozen = FrozenWeights()
+        self._writes = WriteHistory()
         self._was_healed = self._has_received_start = False
         self._is_recurring = False
         """Whether an iteration has had several updates. Other scripts need a savepoint only at first."""
@@ -87,7 +87,7 @@ class Iterations(Feature):
         if can_undo:
             parts = [*{id(part): part for find in self._parts for part in find()}.values()]
             states = [(save(), load) for load, save in map(part_of, [*parts, self._pace])]  # FSDP2 reshards.
-            self._start = HostSavepoint(self._frozen.constant(parts), pins=self._is_recurring)
+            self._start = HostSavepoint(self._writes, parts, pins=self._is_recurring)
             small = self._small()
             self._start.add(self._turns.lengths).add(None, lambda _: small.restore())
             for state, load in states:
@@ -137,7 +137,7 @@ class Iterations(Feature):
     def before_ballot(self) -> None:
         """Complete the savepoint, and fail an update that lacks one of the iteration's batches."""
         if isinstance(self._start, HostSavepoint):
-            self._start.add_unfrozen()
+            self._start.before_update()
             self._is_recurring |= self._machine.is_intact
         if self._machine.is_intact and not self._machine.admits(self._quorums.members()):
             self._quorums.fail(FtkitError(_LOST_BATCH))
@@ -161,7 +161,7 @@ class Iterations(Feature):
         """Discard the savepoint, because it belongs to the state that a heal replaces."""
         is_start = entries.get("repeats_iteration", False) and (self.can_undo or self._has_received_start)
         self._close()
-        self._frozen.forget_values()
+        self._writes.forget_values()
         self._has_received_start, self._was_healed = is_start, not is_start
 
     def on_heal(self) -> None:

@@ -9,7 +9,7 @@ from torch import nn
 
 import ftkit
 from ftkit.loop import host_savepoint
-from ftkit.loop.host_savepoint import FrozenWeights, HostSavepoint
+from ftkit.loop.host_savepoint import HostSavepoint, WriteHistory
 from tests.emulator.control import busy, costs, emulated
 from tests.frameworks.test_loops import fail, once
 from transport.state.staging import _copy_stream
@@ -88,9 +88,9 @@ def test_a_write_that_cannot_be_undone_is_reported(caplog):
 def test_only_the_trained_weights_are_copied_and_only_once_even_after_a_heal():
     """A model may be prepared and also be in `state`, or tie its embedding to its head."""
     net, optimizer = build()
-    frozen = FrozenWeights()
+    frozen = WriteHistory()
     for _ in range(2):
-        saved = HostSavepoint(frozen.constant([net, optimizer]), pins=False)
+        saved = HostSavepoint(frozen, [net, optimizer], pins=False)
         assert saved.add(net.state_dict()).add(net.state_dict()).nbytes == net[3].weight.nbytes
         net[0].weight.add_(1)
         frozen.forget_values()
@@ -109,7 +109,7 @@ def test_tensors_of_any_layout_are_restored_from_their_slices(device, monkeypatc
         bases[4][0, 0, 0],
     ]
     expected = [tensor.to("cpu", copy=True) for tensor in state]
-    saved = HostSavepoint(FrozenWeights().constant([]), pins=True).add(state)
+    saved = HostSavepoint(WriteHistory(), [], pins=True).add(state)
     for base in bases:
         base.add_(1)
     state[0].data = torch.zeros(2, device=device)
@@ -118,16 +118,16 @@ def test_tensors_of_any_layout_are_restored_from_their_slices(device, monkeypatc
 
 
 def take_savepoint(history, weights):
-    return HostSavepoint(history.constant([]), pins=True).add(weights)
+    return HostSavepoint(history, [], pins=True).add(weights)
 
 
 @pytest.fixture
 def steady():
     """A history that has seen one iteration with two updates, and the weights."""
-    history, weights = FrozenWeights(), torch.ones(WIDTH, WIDTH, device="cuda")
+    history, weights = WriteHistory(), torch.ones(WIDTH, WIDTH, device="cuda")
     saved = take_savepoint(history, weights)
-    saved.add_unfrozen()
-    saved.add_unfrozen()
+    saved.before_update()
+    saved.before_update()
     return history, weights
 
 
@@ -143,7 +143,7 @@ def test_only_the_update_waits_for_a_recurring_copy(steady):
         assert spent["waits"] == 0
         assert spent["to host"] < weights.nbytes == spent["beside"]
         assert weights.sum().item() == weights.numel()
-        saved.add_unfrozen()
+        saved.before_update()
         assert not torch.cuda.current_stream().query()
     weights.zero_()
     saved.restore()
@@ -170,5 +170,5 @@ def test_a_small_state_stays_on_the_device_and_frozen_weights_cause_no_wait(monk
     net, optimizer = build()
     monkeypatch.setattr(host_savepoint, "DEVICE_BYTES", net.cuda()[3].weight.nbytes)
     before = costs()
-    HostSavepoint(FrozenWeights().constant([net, optimizer]), pins=True).add(net.state_dict())
+    HostSavepoint(WriteHistory(), [net, optimizer], pins=True).add(net.state_dict())
     assert costs() - before == {"to host": 3 * 8}  # These are the checksums.
