@@ -51,7 +51,7 @@ def _encode_value(value: Any) -> dict[str, Any]:
         return {"__array__": numbers.encode(torch.from_numpy(value.copy()))}
     if isinstance(value, bytes):
         return {"__bytes__": b64encode(value).decode()}
-    if isinstance(value, getattr(sys.modules.get("PIL.Image"), "Image", ())):
+    if "PIL.Image" in sys.modules and isinstance(value, sys.modules["PIL.Image"].Image):
         return {
             "__image__": (value.mode, value.size, value.tobytes()),
             "palette": value.palette and (value.getpalette(None), value.palette.mode),
