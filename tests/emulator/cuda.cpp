@@ -176,6 +176,7 @@ int emulated_wait(int device, Stream* stream, int counts) {
 }
 
 void emulated_access(int device, Stream* stream, const void* start, size_t size, int writes, const char* name) {
+  if (std::lock_guard held(lock); captures.contains(stream)) return;  // A GPU does not run a kernel that it captures.
   int before = std::exchange(current_device, device);
   record_access(stream_of(stream), start, size, writes, name);
   current_device = before;

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import re
+import sys
 import warnings
 from collections.abc import Callable, Iterable
 from ctypes import c_char_p, c_int, c_size_t, c_void_p
@@ -190,6 +191,12 @@ def compute(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     return operator(name, args)(*args, **kwargs)
 
 
+def may_be_torn() -> bool:
+    """Return whether the running kernel is for a joiner's early copy, which races on purpose (I14)."""
+    caller = sys._getframe(1).f_back
+    return caller is not None and caller.f_code.co_name == "read_device" and caller.f_locals["in_use"]
+
+
 def run(name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Emulate an operator's behavior on a GPU."""
     if is_queued_copy(name, args):  # torch's own code calls cudaMemcpyAsync, so the data arrives later.
@@ -199,8 +206,9 @@ def run(name: str, /, *args: Any, **kwargs: Any) -> Any:
     launch = Launch(name, device)
     names, written, is_random = traits(name)
     with torch._C.DisableTorchFunction():
-        for argument, value in (*zip(names, args, strict=False), *kwargs.items()):
-            launch.uses(value, writes=argument in written)
+        if not may_be_torn():
+            for argument, value in (*zip(names, args, strict=False), *kwargs.items()):
+                launch.uses(value, writes=argument in written)
         if name in ("copy_", "_foreach_copy_"):
             launch.copies(*args[:2])
         launch.wait(counts=synchronizes(name, args))
@@ -225,6 +233,16 @@ def run(name: str, /, *args: Any, **kwargs: Any) -> Any:
         return mapped(on_device, result)
 
 
+def lstm_cell(
+    inputs: torch.Tensor, hidden: torch.Tensor, cell: torch.Tensor, *biases: Any
+) -> tuple[Any, ...]:
+    """Replace CUDA's fused cell, which has no CPU kernel, with operators that autograd can follow."""
+    gates = inputs + hidden + sum(bias for bias in biases if bias is not None)
+    write, keep, value, show = gates.chunk(4, 1)
+    cell = keep.sigmoid() * cell + write.sigmoid() * value.tanh()
+    return show.sigmoid() * cell.tanh(), cell, gates
+
+
 def install() -> None:
     """Replace the kernel of each operator that has one for CUDA."""
     with warnings.catch_warnings():
@@ -234,6 +252,8 @@ def install() -> None:
             if space == "aten" and name.partition(".")[0] not in NO_KERNELS:
                 choice = name == "_fused_sdp_choice"  # Attention then uses plain operators.
                 _library.impl(name, (lambda *_, **__: 0) if choice else partial(run, name), "CUDA")
+        for key in ("CUDA", "AutogradCUDA"):
+            _library.impl("_thnn_fused_lstm_cell", lstm_cell, key, allow_override=True)
     for fused in ("flash", "mem_efficient", "cudnn"):
         getattr(torch.backends.cuda, f"enable_{fused}_sdp")(False)
     torch.backends.cudnn.enabled = False

@@ -46,7 +46,7 @@ is killed later. Under pytest, the test during which that happened reports an er
   capture       no thread allocates, queries or synchronizes while the capture of a graph forbids it
   fork          a process that was forked after CUDA's initialization does not call CUDA; the call fails too
   race          two streams use the same memory only in an order that an event or a wait of the host
-                guarantees, unless both only read
+                guarantees, unless both only read; the reads for a joiner's early copy are exempt
 
 The emulated device also behaves like a GPU in these ways:
 

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from tests.emulator.control import busy, costs, emulated, host_syncs
 from tests.emulator.driver import LARGE, broken_rules, communicator, on_a_thread
 from tests.emulator.violations import Violations
+from transport.state.staging import read_device
 
 pytestmark = [pytest.mark.gpu, emulated]
 
@@ -181,7 +182,14 @@ def a_label_is_out_of_range(wrongly: bool) -> None:
             use()
 
 
+def a_source_serves_while_it_trains(wrongly: bool) -> None:
+    weights = torch.ones(4, dtype=torch.uint8, device="cuda")
+    with torch.cuda.stream(torch.cuda.Stream()):
+        next(read_device(weights, 0, 4, in_use=not wrongly))
+
+
 PLANTED = {
+    a_source_serves_while_it_trains: {"race"},
     a_worker_asks_cuda: {"fork"},
     a_checkpoint_names_another_device: {"context"},
     a_kernel_reads_a_copy: {"race"},
@@ -224,6 +232,12 @@ def test_random_operators_use_only_the_generator_of_the_device(draw) -> None:
     torch.cuda.set_rng_state(device)
     assert first.equal(draw(ones))
     assert host.equal(torch.get_rng_state())
+
+
+def test_an_lstm_computes_what_it_does_on_a_cpu() -> None:
+    lstm, x = torch.nn.LSTM(2, 3), torch.rand(4, 1, 2)
+    expected = lstm(x)[0]
+    torch.testing.assert_close(lstm.cuda()(x.cuda())[0].cpu(), expected)
 
 
 def test_the_bytes_between_host_and_device_are_counted() -> None:
