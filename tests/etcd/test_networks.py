@@ -186,6 +186,7 @@ def test_a_suspended_server_always_gives_the_same_error(own_etcd):
 def grpc_proxy(url, folder):
     (port,) = free_ports(1)
     flags = (f"--endpoints={url}", f"--listen-addr=127.0.0.1:{port}", f"--data-dir={folder}")
+    flags += (f"--advertise-client-url=127.0.0.1:{port}",)  # 3.5.30 exits if it cannot reach itself there.
     with subprocess.Popen([find_etcd(), "grpc-proxy", "start", *flags], stderr=subprocess.DEVNULL) as proxy:
         try:
             wait_until(lambda: not is_free(port))
