@@ -18,7 +18,7 @@ from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.progress import is_in_last_batch, set_num_batches
 from ftkit.loop.pace import Batch, Rest
-from ftkit.manager import Manager, adapter_interface, loops_of
+from ftkit.manager import Manager, loops_of, state_of
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ class TrainingLoaders:
         A loader without a length has the value infinity.
         """
         self._next = 0
-        adapter_interface(manager).postpone_saves(partial(is_in_last_batch, trainer))
+        state_of(manager).postpone_saves_while(partial(is_in_last_batch, trainer))
         if trainer.lightning_module.automatic_optimization:
             loops_of(manager).pace.declare(Rest.STEPPED)
         self.resumed: Sequence[Any] = ()

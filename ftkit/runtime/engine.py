@@ -359,7 +359,8 @@ class Engine:
             return False
         if not (driver.is_local or driver.in_commit_hooks):
             driver.finish_update()
-            is_between_steps = self.adapters.can_save and not (self.step.started or self.step.committing)
+            is_within = self.step.passes.turns.following or self.state.postpones_save()
+            is_between_steps = not (self.step.started or self.step.committing or is_within)
             if wait and is_between_steps and driver.joined and not driver.closed:
                 return self.checkpoints.save(Reason.REQUESTED)
         self.checkpoints.schedule.requested = True

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from ftkit.core.role import Role
 from ftkit.runtime.drivers.driver import StepDriver
@@ -31,7 +31,6 @@ class AdapterInterface(StepInterface):
         super().__init__(driver, step, state, copies)
         self._writer = writer
         self.reports_validation = False
-        self._objections: list[Callable[[], bool]] = []
         self.join = driver.join
         self.ask = step.ask
         self.is_left_out = standing.is_left_out
@@ -70,15 +69,6 @@ class AdapterInterface(StepInterface):
     def objects(self) -> Mapping[str, Stateful]:
         """Return the objects that the script has passed as `state=` or to `register_state`."""
         return self._state.objects.by_name
-
-    def postpone_saves(self, condition: Callable[[], bool]) -> None:
-        """Make `save_checkpoint` wait for the next step while `condition()` holds."""
-        self._objections.append(condition)
-
-    @property
-    def can_save(self) -> bool:
-        """Whether the framework could resume from the state as it is now."""
-        return not (self.awaits_optimizer or any(condition() for condition in self._objections))
 
     def declare_validation(self) -> None:
         """Promise to report all validation batches, and to repeat the validation after a resume."""

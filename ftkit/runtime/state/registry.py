@@ -120,6 +120,8 @@ class StateRegistry:
         """A function that returns the parameters that the next digest omits; see `FrozenSums`."""
         self._has_looked = False
         """Whether ftkit has already checked that the script registered its learning rate scheduler."""
+        self.postpones_save: Callable[[], bool] = lambda: False
+        """Returns whether a framework could not resume from the state as it is now."""
         self.before_save: list[Callable[[], None]] = []
         """The callbacks that run before the training state is saved, to make its parts consistent."""
         self._around_save: list[Context] = []
@@ -362,6 +364,10 @@ class StateRegistry:
         for callback in self.after_load:
             callback()
         self.received = True
+
+    def postpone_saves_while(self, condition: Callable[[], bool]) -> None:
+        """Make `save_checkpoint` wait for the next step while `condition()` holds."""
+        self.postpones_save = condition
 
     def acknowledge(self) -> None:
         """Clear `received`, because the features are about to learn of the load."""
