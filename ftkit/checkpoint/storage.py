@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import posixpath
+import random
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -133,11 +134,15 @@ class Storage:
             if state.attempt_number == 1:
                 vars(self).pop("_opened", None)
 
+        def backoff(state: tenacity.RetryCallState) -> float:
+            # tenacity's own jitter would draw from Python's global generator, which belongs to the script.
+            return FIRST_WAIT_S * (1 + random.SystemRandom().uniform(0, 2 ** (state.attempt_number - 1)))
+
         retrying = tenacity.Retrying(
             retry=tenacity.retry_if_exception(is_transient),
             before_sleep=replace_client,
             stop=tenacity.stop_after_attempt(ATTEMPTS),
-            wait=tenacity.wait_fixed(FIRST_WAIT_S) + tenacity.wait_random_exponential(FIRST_WAIT_S),
+            wait=backoff,
             reraise=True,
         )
         try:

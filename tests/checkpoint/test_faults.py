@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import random
 import re
 import resource
 import shutil
@@ -321,7 +322,9 @@ def test_an_unreachable_store_is_retried_and_is_not_empty(store, monkeypatch):
         return original(*args, **options)
 
     monkeypatch.setattr(LocalFileSystem, "ls", ls)
+    generator = random.getstate()
     assert resume(store)[0] == 1
+    assert random.getstate() == generator, "a retry has used up the script's random numbers"
     failures[0] = 100
     with pytest.raises(StorageError, match="no answer") as raised:
         resume(store)
