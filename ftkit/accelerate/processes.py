@@ -22,7 +22,6 @@ from accelerate import utils
 from accelerate.state import PartialState
 from accelerate.utils import DistributedType, recursively_apply
 
-from ftkit.data.batches import planned_world_size
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks import numbers
@@ -92,7 +91,7 @@ class Processes:
         Further replicas count only if they shorten the epochs.
         """
         partial, state = self._states
-        size = planned_world_size(self._manager)
+        size = self._manager.planned_world_size
         if not self._manager.settings.planned_epochs:
             size = max(size, state.num_processes)
         with patched(partial, num_processes=size), patched(state, num_processes=size):

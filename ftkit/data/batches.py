@@ -50,11 +50,6 @@ _NO_LENGTH = (
 _UNPLANNED = "lanes have no length, so planned_epochs has no effect on the loader %r; limit the steps instead"
 
 
-def planned_world_size(manager: Manager) -> int:
-    """Return the number of processes for which the job is planned."""
-    return manager.planned_replicas() * manager.settings.group_world_size
-
-
 class Batches(LoaderProxy):
     """A proxy for a data loader that yields only this rank's batches and forwards all other attributes.
 

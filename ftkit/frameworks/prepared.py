@@ -23,7 +23,7 @@ from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.hsdp import replicate
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
-from ftkit.data.batches import Batches, planned_world_size, real_loader
+from ftkit.data.batches import Batches, real_loader
 from ftkit.data.counting import announce
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.read_ahead import ReadAhead
@@ -101,7 +101,7 @@ def planned_place(manager: Manager, tensor_parallel: int = 1) -> tuple[int, int]
 
     Each `tensor_parallel` consecutive ranks count as one, because they read the same batches.
     """
-    world_size = planned_world_size(manager)
+    world_size = manager.planned_world_size
     return place_of(manager)[0] % world_size // tensor_parallel, world_size // tensor_parallel
 
 

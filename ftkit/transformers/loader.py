@@ -17,7 +17,7 @@ from packaging.version import Version
 from torch.utils.data import DataLoader
 
 from ftkit.accelerate.processes import Processes
-from ftkit.data.batches import Batches, planned_world_size
+from ftkit.data.batches import Batches
 from ftkit.data.proxy import LoaderProxy, inner_loader, length_of
 from ftkit.data.sharding import sharder_of
 from ftkit.manager import Manager
@@ -60,7 +60,7 @@ class EpochLoader(LoaderProxy):
     @property
     def total_batch_size(self) -> int:
         """The batch size of all replicas together, assuming the expected number of replicas."""
-        ranks = 1 if self._trainer.accelerator.split_batches else planned_world_size(self._manager)
+        ranks = 1 if self._trainer.accelerator.split_batches else self._manager.planned_world_size
         return batch_size_of(self._trainer) * ranks
 
     def set_epoch(self, epoch: int) -> None:
