@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, TypeVar
@@ -285,18 +286,21 @@ class Loops(Feature):
                 self.warn(_COMPLETE, limit, kind)
         self.iterations.keep()  # The script may have looked at a batch.
         script.enter_loop(kind, limit)
+        # Python closes a loop that a global variable holds only after it has cleared the modules' names.
+        is_finalizing = sys.is_finalizing
         try:
             yield not script.finished_limit
         except GeneratorExit:
             is_closed = True
             raise
         finally:
-            self._leave_iteration()
-            self._carry_out(script.leave_loop(is_closed=is_closed, is_rehearsal=self._is_rehearsal))
-            if script.exit is Exit.ALONE and not driver.closed:
-                self._lone_exit.watch(script.num_loops_left)
-            elif is_closed and self._step.lacks_averages and not driver.closed:
-                self.warn(_BREAK_IN_FAILED_STEP)
+            if not is_finalizing():
+                self._leave_iteration()
+                self._carry_out(script.leave_loop(is_closed=is_closed, is_rehearsal=self._is_rehearsal))
+                if script.exit is Exit.ALONE and not driver.closed:
+                    self._lone_exit.watch(script.num_loops_left)
+                elif is_closed and self._step.lacks_averages and not driver.closed:
+                    self.warn(_BREAK_IN_FAILED_STEP)
         if is_outermost:
             if self._is_rehearsal:  # The rest of the script must not run on a copy.
                 self._join(lambda: driver.join(may_rehearse=False))

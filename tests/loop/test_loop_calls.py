@@ -1,6 +1,8 @@
 """Ordinary idioms of a training loop give plain torch's result through failed steps and resumes."""
 
 import copy
+import subprocess
+import sys
 from contextlib import nullcontext, suppress
 
 import pytest
@@ -280,3 +282,20 @@ def test_an_epochs_metrics_cover_a_failed_step_and_a_replica_that_has_gone(repli
     assert "torchmetrics object SumMetric" in caplog.text
     with ftkit.Manager(alone=True) as manager, pytest.raises(ConfigError, match="all_gather"):
         ftkit.prepare(manager, library.PearsonCorrCoef())
+
+
+HELD_LOOP = """
+import torch, ftkit
+manager, model = ftkit.Manager(alone=True), torch.nn.Linear(1, 1)
+model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters()))
+epochs = manager.epochs(2)
+for epoch in epochs:
+    break
+"""
+
+
+@pytest.mark.extended
+def test_a_loop_that_a_global_variable_holds_ends_without_a_traceback():
+    """The script needs an interpreter of its own, whose end closes the loop."""
+    done = subprocess.run([sys.executable, "-c", HELD_LOOP], capture_output=True, text=True, check=True)
+    assert "Traceback" not in done.stderr
