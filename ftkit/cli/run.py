@@ -376,7 +376,7 @@ def _spec(
         grace_s=args.exit_timeout if args.shutdown_timeout is None else args.shutdown_timeout,
         standby=args.standby,
         signals=tuple(number for number in args.signals_to_handle or () if number not in usual_signals),
-        port=args.master_port if in_place else settings.master_port,
+        port=args.master_port if in_place or args.standalone else settings.master_port,
         binds_to_links=is_torchrun and not (has_network or _sets_etcd(args)),
         role=(args.role or "default") if is_torchrun else None,
         logs=torchrun.rank_logs(args, environ),

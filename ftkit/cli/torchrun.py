@@ -159,6 +159,9 @@ def respell(
     is_torchrun = False
     while rest and rest[0].startswith("-") and rest[0] != "--":
         word = rest.pop(0)
+        if word.startswith("-m") and word[2:]:
+            rest.insert(0, word[2:].removeprefix("="))
+            word = "-m"
         given, equals, value = word.partition("=")
         if given[:2] in theirs and given[2:]:
             given, equals, value = word[:2], "=", word[2:]
@@ -176,6 +179,8 @@ def respell(
     has_dashes = rest[:1] == ["--"]
     if has_dashes and not is_torchrun:
         return [*flags, *rest], Form.FTKIT
+    if not has_dashes and rest[1:2] == ["--"]:  # torchrun's parser drops it too.
+        del rest[1]
     defaults = []
     for flag in sorted({*names} - {word.partition("=")[0] for word in flags}):
         value = environ.get(f"PET_{flag[2:].upper().replace('-', '_')}", "")

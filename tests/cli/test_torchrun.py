@@ -100,6 +100,7 @@ def test_each_flag_of_torchrun_does_what_the_manuals_table_says(flag, plan, caps
         "--nproc-per-node 3 train.py a -- b",
         "--standalone --nproc-per-node 3 -- train.py",
         "train.py --lr=-1",
+        "train.py -- --lr 1",
     ],
 )
 def test_the_script_and_its_arguments_are_those_that_torchrun_finds(line, plan):
@@ -107,6 +108,15 @@ def test_the_script_and_its_arguments_are_those_that_torchrun_finds(line, plan):
     theirs = get_args_parser().parse_args(line.split())
     assert [*spec.argv[1:]] == [*["-m"] * theirs.module, theirs.training_script, *theirs.training_script_args]
     assert spec.nproc == int(theirs.nproc_per_node)
+
+
+@pytest.mark.parametrize("line", ["-mpackage.train", "-m=package.train"])
+def test_a_modules_name_may_be_attached_to_its_flag(line, plan):
+    assert plan(line)[0].argv[1:] == ("-m", "package.train")
+
+
+def test_standalone_jobs_do_not_share_an_exported_port(plan):
+    assert plan("--standalone train.py", MASTER_PORT="29500")[0].port is None
 
 
 ARRAY = {"SLURM_JOB_ID": "5", "SLURM_ARRAY_TASK_ID": "0", "SLURM_ARRAY_TASK_COUNT": "4"}
