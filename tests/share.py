@@ -27,6 +27,7 @@ ALWAYS = {
     "test_every_rank_ends_as_under_ddp_after_a_restart",
     "test_one_group_trains_each_sample_once_with_any_loader_through_failures_and_resumes",
     "test_several_replicas_refuse_shares_by_name",
+    "test_a_child_that_exits_neither_leaves_the_job_nor_saves",
     "test_replicas_whose_samplers_divide_the_data_all_stop_before_the_first_commit",
     "test_hooks_that_build_data_take_effect_once_through_several_resumes",
     "test_a_round_and_a_tail_survive_the_loss_of_a_replica",

@@ -37,6 +37,6 @@ def _is_busy(gpu: torch.device) -> bool:
     """Return whether the GPU has work left. NCCL waits there, and any later line may then block."""
     try:
         torch.cuda.set_device(gpu)  # This thread must not create a context on another rank's GPU.
-        return not torch.cuda.default_stream(gpu).query()  # type: ignore[no-untyped-call]
+        return not torch.cuda.default_stream(gpu).query()
     except RuntimeError:
         return True
