@@ -59,7 +59,9 @@ def parts_of(loader: Any, *, in_workers: bool = False) -> list[Any]:
         for name, value in attributes_of(part).items():
             if name == "dataset" and isinstance(part, DataLoader) and part.num_workers and not in_workers:
                 continue  # The workers read their own copies.
-            values = value if isinstance(value, list | tuple) else [value]
+            # A dataset that subclasses `list` may load its items on demand, and may not support slices.
+            is_plain = getattr(type(value), "__getitem__", None) in (list.__getitem__, tuple.__getitem__)
+            values = value if is_plain else [value]
             if any(isinstance(inner, _READERS) for inner in values[:256]):  # Other lists hold samples.
                 for at, inner in enumerate(values):
                     if isinstance(inner, _READERS):

@@ -5,7 +5,7 @@ import pytest
 import torch
 from torch.utils.data import ChainDataset, DataLoader, IterableDataset, Sampler
 
-from ftkit.data.positions import OwnPositions
+from ftkit.data.positions import OwnPositions, parts_of
 from tests.data.jobs import Script
 
 
@@ -139,3 +139,12 @@ def test_a_large_state_that_changes_only_late_in_the_epoch_gets_a_warning(caplog
         positions.load(positions.state_dict())
         stream.load_state_dict(stream.state_dict())
     assert ("DATA IS SKIPPED" in caplog.text) == moves
+
+
+def test_the_search_for_a_loaders_parts_loads_no_sample_of_a_list_of_files():
+    class Images(list):
+        def __getitem__(self, index):
+            pytest.fail(f"the sample {index} was loaded")
+
+    loader = DataLoader(Images(["a.png", "b.png"]))
+    assert loader.sampler in parts_of(loader)
