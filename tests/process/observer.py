@@ -27,8 +27,9 @@ ATTRIBUTES = {
     "torch.optim.optimizer": ["_global_optimizer_pre_hooks"],
     "torch.distributed.pipelining.schedules": ["PipelineScheduleSingle.step", "PipelineScheduleMulti.step"],
     "torchmetrics": ["Metric.__setattr__", "Metric.sync"],
-    "lightning.fabric": ["Fabric.rank_zero_first.__qualname__"],
+    "lightning.fabric": ["Fabric.rank_zero_first.__qualname__", "utilities.rank_zero_only.rank"],
     "transformers": ["TrainingArguments.__post_init__"],
+    "accelerate": ["PartialState._shared_state"],
     "datasets.iterable_dataset": ["RandomlyCyclingMultiSourcesExamplesIterable._get_indices_iterator"],
 }
 
@@ -43,7 +44,7 @@ def describe():
     found |= {f"${name}": hash_of(value) for name, value in os.environ.items()}
     found["handlers"] = [name_of(signal.getsignal(number)) for number in (signal.SIGTERM, signal.SIGHUP)]
     found["connections"] = sum(bool(one.raddr) for one in psutil.Process().net_connections())
-    for module in ATTRIBUTES.keys() & sys.modules.keys():
+    for module in filter(sys.modules.get, ATTRIBUTES):  # A look at transformers imports Accelerate.
         for path in ATTRIBUTES[module]:
             found[f"{module}.{path}"] = name_of(attrgetter(path)(sys.modules[module]))
     return found
@@ -82,8 +83,11 @@ def main(front_end):
     if front_end == "fabric":
         import torchmetrics  # noqa: F401
         from lightning.fabric import Fabric
+        from lightning.fabric.utilities import rank_zero_only
 
         from ftkit.lightning.fabric import FtkitStrategy
+
+        rank_zero_only.rank = 5  # as if Slurm had started this replica as its sixth task
     if front_end == "accelerate":
         from ftkit.accelerate import Accelerator
     if front_end == "libraries":

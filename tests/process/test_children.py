@@ -94,8 +94,11 @@ def run(fork_server, etcd_url, job, tmp_path):
             for case in {
                 "own handler": [],
                 "json": ["sys.stderr", "threading.excepthook", "logging.lastResort"],
-                "fabric": ["lightning.fabric.Fabric.rank_zero_first.__qualname__"],
-                "accelerate": [],
+                "fabric": [
+                    "lightning.fabric.Fabric.rank_zero_first.__qualname__",
+                    "lightning.fabric.utilities.rank_zero_only.rank",
+                ],
+                "accelerate": ["accelerate.PartialState._shared_state"],
                 "libraries": ["transformers.TrainingArguments.__post_init__", "$TORCH_NCCL_"],
             }.items()
         ),
