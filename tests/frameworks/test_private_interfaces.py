@@ -27,7 +27,7 @@ USED = {
         "torch/utils/_pytree.py": "_pytree tree_leaves(tree)",
     },
     "data/torch_inside.py": {
-        "torch/utils/data/dataloader.py": "_iterator _utils",
+        "torch/utils/data/dataloader.py": "_BaseDataLoaderIter _iterator _utils",
         "torch/utils/data/_utils/worker.py": "_worker_info",
     },
     "data/lanes/libraries.py": {
@@ -185,6 +185,7 @@ def private_uses(source: str) -> set[str]:
 NOT_OF_A_FRAMEWORK = {
     "data/allocator.py": {"_replace"},
     "data/copying.py": {"_make"},
+    "data/division.py": {"_replace"},
     "data/prefetch.py": {"_exit"},
     "lightning/__init__.py": {"_reset_seed", "_stop"},
     "transformers/state.py": {"_dataset"},

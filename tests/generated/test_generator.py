@@ -32,6 +32,7 @@ def test_the_seeds_vary_every_field_and_mostly_keep_the_default_settings():
         "notices",
     }
     of_pairs |= {"checks_gradients", "transport", "divides", "per_rank"}
+    of_pairs |= {"device", "pin_memory", "autocast", "fused"}
     assert fixed - of_pairs == {"augments", "noisy"}, "only the ports for the check have these"
     assert sum(spec.has_default_settings for spec in SPECS) >= len(SPECS) / 2
     assert len({(spec.front, fault.kind) for spec in SPECS for fault in spec.faults}) == len(FRONTS) * 6
