@@ -28,8 +28,14 @@ class Replica:
         self.replica_id = f"r{dice.random()}"
         self.ledger = SimpleNamespace(deals=True, num_votes=0)
         self.add_feature = self.log_event = lambda *_: None
-        self.check = OrderCheck(self, self)
+        self.check = OrderCheck(self, self, self.refuse_start)
         self.sent = self.gathered = None
+
+    def refuse_start(self):
+        raise Violation("false alarm", "the first replicas always have the same order")
+
+    def current_step(self):
+        return self.step
 
     def step_members(self):
         return self.members
@@ -63,6 +69,7 @@ def step(members, epoch, *, is_first):
     """Run a step. The first round of votes only collects what each replica sends to the all-gather."""
     for replica in [*members]:
         replica.sent = None
+        replica.step = 2 * epoch + (not is_first)
         replica.draw(epoch, is_first=is_first)
         replica.vote(None)
     gathered = [replica.sent for replica in members]
