@@ -13,6 +13,7 @@ ADAPTERS = ("accelerate", "data", "frameworks", "lightning", "transformers")
 
 DEDICATED = {
     "algorithms/torch_inside.py",
+    "checkpoint/torch_inside.py",
     "groups/torch_inside.py",
     "groups/torch_nccl.py",
     "lab/bench/host_syncs.py",
@@ -29,6 +30,8 @@ ALLOWED = {
         "_actions",
         "_exit",
         "_getframe",
+        "_group_actions",
+        "_option_string_actions",
         "_register_atexit",
         "_run_module_as_main",
     ),  # Python

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from ftkit.checkpoint import buffer
 from ftkit.checkpoint.manifest import OWN, RankState, checksum, own_entry
+from ftkit.checkpoint.torch_inside import version_of
 from transport.state.boxes import Box, pieces
 from transport.state.dtypes import ITEMSIZES, NAMES
 from transport.state.manifest import TensorEntry
@@ -367,8 +368,3 @@ def _divide(
             start += size
         if mine:
             yield entry, tuple(mine), nbytes
-
-
-def version_of(tensor: torch.Tensor) -> int:
-    """Return torch's count of the writes to a tensor. It misses those through `.data`."""
-    return 0 if tensor.is_inference() else tensor._version

@@ -32,7 +32,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from ftkit.checkpoint.share import CHUNK_BYTES, identity, version_of
+from ftkit.checkpoint.share import CHUNK_BYTES, identity
+from ftkit.checkpoint.torch_inside import version_of
 from ftkit.loop.savepoint import Savepoint, overwrite
 from ftkit.runtime.state.digest import QueuedSums, plain_tensors
 from ftkit.runtime.state.optimizer_state import parameters_of
