@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -40,17 +41,6 @@ def test_a_child_dies_of_a_signal_that_follows_its_fork_at_once(opened, number):
     """A pool's end terminates its workers and waits for them, so one lost signal hangs the training."""
     for _ in range(5):
         assert exit_code(time.sleep, 600, send=number) == -number
-
-
-def test_a_child_of_another_thread_has_the_default_handler(opened):
-    def check():
-        os._exit(signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL)
-
-    codes = []
-    thread = threading.Thread(target=lambda: codes.append(exit_code(check)))
-    thread.start()
-    thread.join()
-    assert codes == [0]
 
 
 def test_a_child_keeps_a_later_handler_and_dies_if_that_calls_its_predecessor(opened):
@@ -155,3 +145,36 @@ def test_a_child_that_exits_neither_leaves_the_job_nor_saves(run, tmp_path, form
     assert "Traceback" not in ran.stderr
     assert "sys.exit" not in ran.stderr
     assert len([*tmp_path.glob("saved/step-*")]) == 1
+
+
+FORKING_IN_A_THREAD = """
+import os, signal, sys, threading, torch, ftkit
+
+def fork():
+    if not (pid := os.fork()):
+        os._exit(signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL)
+    print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), flush=True)
+
+with ftkit.Manager(replica_id=sys.argv[1], min_replicas=2, quorum_timeout=60) as manager:
+    model = torch.nn.Linear(512, 512)
+    model, optimizer = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters()))
+    for step in manager.steps(20):
+        thread = threading.Thread(target=fork)
+        thread.start()
+        model(torch.ones(512)).sum().backward()
+        optimizer.step()
+        thread.join()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_a_child_that_another_thread_forks_during_a_step_has_the_default_handler(run, tmp_path):
+    """A pool replaces its workers from a thread.
+
+    Such a child destroys the main thread's thread-local objects, so it must not inherit those of other tests.
+    """
+    (tmp_path / "script.py").write_text(FORKING_IN_A_THREAD)
+    with ThreadPoolExecutor(2) as pool:
+        for ran in pool.map(run, [tmp_path / "script.py"] * 2, "ab"):
+            assert ran.stdout.split() == ["0"] * 20
