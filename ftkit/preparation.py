@@ -40,6 +40,11 @@ _OWN_METRIC = (
     "the torchmetrics object %s in `state` sees only this replica's batches. If training updates it, pass it "
     "to ftkit.prepare instead, so that it covers all ranks and survives their faults"
 )
+_HOLDER = (
+    "ftkit.prepare cannot take a {holder}, but that object holds {kind}. Prepare that part with "
+    "`holder.{name} = ftkit.prepare(manager, holder.{name})`. If the {holder} has further state, also pass "
+    "it as Manager(state=...)"
+)
 _OLD_LENGTH = (
     "the scheduler's %s is %d, which may come from len(loader) = %d. The prepared loader has %d steps per "
     "epoch; prepare the loader first, and then build the scheduler from its length"
@@ -62,8 +67,9 @@ def prepare(
                 ...
 
     A model is wrapped in `ftkit.DistributedDataParallel`, unless it is sharded or frozen. An optimizer is
-    wrapped in `ftkit.Optimizer`, and a `GradScaler` is replaced with ftkit's. The script steps its schedulers
-    itself. Each update of a torchmetrics metric covers all ranks, so all must make it.
+    wrapped in `ftkit.Optimizer`, and a `GradScaler` is replaced with ftkit's, also within a holder such as
+    timm's `NativeScaler`. The script steps its schedulers itself. Each update of a torchmetrics metric covers
+    all ranks, so all must make it.
 
     A loader yields this rank's batches from the job's position on, and yields a batch again if its step has
     failed. With a `DistributedSampler`, these are DDP's batches. Otherwise the loader's batches are dealt out
@@ -178,6 +184,22 @@ def _prepare_one(prepared: Prepared, item: Any, ddp_options: dict[str, Any], div
             item, ranks // prepared.tensor_parallel if divided is None else 1, is_whole=bool(divided)
         )
         return prepared.loader(item, _Loader, divided=divided)
+    return _prepare_holder(prepared, item)
+
+
+def _prepare_holder(prepared: Prepared, item: Any) -> Any:
+    """Replace the gradient scaler within an object without other state, or say what to prepare instead."""
+    attributes = getattr(item, "__dict__", {})
+    for name, part in attributes.items():
+        if isinstance(part, torch.optim.Optimizer):
+            raise ConfigError(_HOLDER.format(holder=type(item).__name__, kind="an optimizer", name=name))
+    scalers = {name: part for name, part in attributes.items() if isinstance(part, torch.amp.GradScaler)}
+    for name, scaler in scalers.items():
+        saved = item.state_dict() if hasattr(item, "state_dict") else None
+        if len(scalers) > 1 or saved != scaler.state_dict():
+            raise ConfigError(_HOLDER.format(holder=type(item).__name__, kind="a GradScaler", name=name))
+        setattr(item, name, _prepare_one(prepared, scaler, {}, None))
+        return item
     raise ConfigError(
         "ftkit.prepare takes models, optimizers, schedulers, gradient scalers and loaders, but got "
         f"{type(item).__name__}; pass other objects and plain dicts as Manager(state=...)"
