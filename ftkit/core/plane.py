@@ -40,6 +40,12 @@ class Plane(msgspec.Struct, frozen=True, kw_only=True):
         """
         return not self.groups or self.rank == self.groups[self.group].start
 
+    def group_of(self, rank: int, num_groups: int) -> int:
+        """Return the index in the quorum of the replica group to which a rank of this plane belongs."""
+        if self.groups:
+            return next(index for index, ranks in enumerate(self.groups) if rank in ranks)
+        return rank * num_groups // self.size
+
 
 def plane_of(
     quorum: Quorum, records: Mapping[str, Record], replica_id: str, group_rank: int, copies: int = 1

@@ -281,6 +281,16 @@ class BallotBox:
                         return True
         return False
 
+    def hung_up(self) -> list[int]:
+        """Return the neighbors in the voting tree that have closed their connections. Any thread may ask."""
+        parent = [] if self._parent is None else [((self.rank - 1) // FAN_OUT, self._parent)]
+        ranks = {sock.fileno(): rank for rank, sock in (*parent, *self._children)}
+        poll = select.poll()
+        for fd in ranks.keys() - {-1}:
+            poll.register(fd, getattr(select, "POLLRDHUP", select.POLLHUP))  # Only Linux has the first.
+        closed = [ranks[fd] for fd, _ in poll.poll(0)]
+        return closed if self.configured else []
+
     def _reduce(
         self,
         code: str,

@@ -32,3 +32,11 @@ def test_all_ranks_form_one_plane_if_the_layouts_differ() -> None:
     assert {(p.name, p.size, p.groups) for p in found} == {("all", 6, (range(2), range(2, 3), range(3, 6)))}
     assert [plane.rank for plane in found] == list(range(6))
     assert [plane.represents for plane in found] == [True, False, True, True, False, False]
+
+
+def test_each_rank_of_a_plane_leads_back_to_its_group() -> None:
+    alike = {name: record(name, 2, "x") for name in "abc"}
+    for records, copies in ((alike, 1), (alike, 2), (alike | {"b": record("b", 5, "y")}, 1)):
+        for index, (name, own) in enumerate(records.items()):
+            planes = [plane_of(quorum(records), records, name, r, copies) for r in range(len(own.transports))]
+            assert {plane.group_of(plane.rank, 3) for plane in planes} == {index}

@@ -56,6 +56,16 @@ def form(store: RendezvousStore, boxes: list[BallotBox], prefix: str) -> None:
     on_all(size, lambda r: boxes[r].configure(store.address, prefix, r, size, timeout_s=10))
 
 
+def test_only_the_neighbors_of_a_closed_rank_see_it_hang_up(store: RendezvousStore, make: Make) -> None:
+    """Rank 1 has the parent 0 and the child 33."""
+    boxes = make(34)
+    form(store, boxes, "hangup")
+    assert not any(box.hung_up() for box in boxes)
+    boxes[1].close()
+    wait_until(lambda: boxes[0].hung_up() and boxes[33].hung_up())
+    assert {box.rank: box.hung_up() for box in boxes if box.hung_up()} == {0: [1], 33: [1]}
+
+
 @pytest.mark.parametrize("size", [1, 2, 3, 40])
 def test_all_members_read_the_same_answer(store: RendezvousStore, make: Make, size: int) -> None:
     """This also holds when the tree has more than one level."""

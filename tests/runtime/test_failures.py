@@ -85,6 +85,25 @@ def test_the_survivors_do_not_wait_for_the_lease_of_a_group_that_died_with_its_k
     c.check_versions()
 
 
+@pytest.mark.parametrize("victim", [2, pytest.param(0, marks=pytest.mark.extended)])
+@pytest.mark.slow
+def test_the_survivors_of_a_killed_container_regroup_while_they_compute(
+    cluster: MakeCluster, etcd_url: str, victim: int
+) -> None:
+    """The step and the lease outlast the test, so neither a collective nor etcd can report the death."""
+    times = {"lease_ttl": 200, "outage_grace": 600, "takeover_after": 1200, "timeout": 600}
+    c = cluster(etcd_url, **times, expected_replicas=3, init_sync=False)
+    groups = [c.start(name, "--period-ms", 600_000, "--seed", 0) for name in "abc"]
+    c.wait(lambda: all(g.events("configured") for g in groups), "the first quorum", groups)
+    time.sleep(1)  # No event marks the step's start. An earlier kill would only make the test easier.
+    dead = groups.pop(victim)
+    keeper = dead.keeper_pid()
+    os.kill(keeper, signal.SIGSTOP)
+    dead.signal(signal.SIGKILL)
+    os.kill(keeper, signal.SIGKILL)
+    c.wait(lambda: all(len(g.events("want")) > 1 for g in groups), "requests for a new quorum", groups)
+
+
 @pytest.mark.parametrize("what", ["trainer", "host"])
 @pytest.mark.slow
 @pytest.mark.timing
