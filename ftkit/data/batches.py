@@ -332,6 +332,8 @@ class Batches(LoaderProxy):
         with self._runtime.spend(Use.DATA):  # The loader need not be torch's.
             batch = filler[0] if filler else epoch.get(positions[slot % len(positions)], count)
         self._epochs.note_draw(start.epoch, is_first=positions[0] == 0)
+        if self._feed.compares_replicas and not is_shared and self._feed.is_new("replicas", Place()):
+            self._division.refuse_repeats(batch)
         is_stream = isinstance(epoch, StreamedEpoch)
         if positions[0] == 0 and self._epochs.source.is_shared and (is_stream or self._is_plain):
             first = epoch.order.indices(0) if isinstance(epoch, IndexedEpoch) else epoch.get(0, count)

@@ -12,11 +12,10 @@ import zlib
 from contextlib import nullcontext
 from typing import Any, TypeVar
 
-import msgspec
 import torch.distributed as dist
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
-from ftkit.data import probe, ranks, sharding
+from ftkit.data import probe, ranks, replicas, sharding
 from ftkit.data.dealer import Dealer
 from ftkit.data.fingerprints import ALIKE, DATASET, Fingerprint, agreement, differing_parts
 from ftkit.data.indexed import IndexedEpoch, batch_size_of, has_order
@@ -26,7 +25,8 @@ from ftkit.data.proxy import inner_loader, length_of
 from ftkit.data.randomness import Randomness, encode
 from ftkit.data.streamed import StreamedEpoch
 from ftkit.data.streaming_libraries import library_of
-from ftkit.data.verdict import Kind, Reading, Verdict, judge, judge_once
+from ftkit.data.undo import can_repeat
+from ftkit.data.verdict import Kind, Reading, Verdict, are_alike, judge, judge_once
 from ftkit.errors import ConfigError
 from ftkit.manager import Manager, loader_interface
 from ftkit.runtime.reporting import remark
@@ -52,8 +52,19 @@ _WRONG_LENGTH = (
 )
 _NEEDS_ALL = (
     "the script has already divided its {dataset} among the ranks ({evidence}), and ftkit.DataLoader would "
-    "divide it again. Give each rank all data, or pass torch's DataLoader to ftkit.prepare. If the ranks "
-    f"differ only by chance, pass group_rank and group_world_size to ftkit.DataLoader ({_PAGE})"
+    "divide it again. Give each rank all data, or run one replica group and pass torch's DataLoader to "
+    "ftkit.prepare. If the ranks differ only by chance, pass group_rank and group_world_size to "
+    f"ftkit.DataLoader ({_PAGE})"
+)
+_BY_GROUP = (
+    "the script divides {loader} only among the ranks of one replica group, so all replicas would train on "
+    "the same samples. torch.distributed covers only this group. Give the loader torch's DistributedSampler "
+    f"over all data, or give a stream to ftkit.Lanes ({_PAGE})"
+)
+_REPEATED = (
+    "all replicas have read the same first batch from %s, which ftkit does not divide, so they seem to TRAIN "
+    "ON THE SAME SAMPLES. torch.distributed covers only one replica group. Give the loader torch's "
+    f"DistributedSampler over all data, or give a stream to ftkit.Lanes ({_PAGE})"
 )
 _TWICE = (
     "%s seems to be divided twice, because %s. Each rank trains only on a part of its own batches. Give each "
@@ -93,7 +104,6 @@ class Division:
         self._loader = loader = inner_loader(loader)
         self._is_plain = is_plain
         self._is_split = is_split
-        self._is_declared = declared is not None
         self._is_first = not (self._runtime.joined and self._runtime.current_step())
         """False for a loader of a later epoch, which gets no line of its own."""
         self._label = f"the loader {dealer.name!r} ({_parts_named(loader)})"
@@ -106,7 +116,8 @@ class Division:
         self._doubt = ""
         """Why a pass may cover less than the script's own loaders."""
         is_ours = laned_loader(loader) is not None or any(map(library_of, parts_of(loader, in_workers=True)))
-        self._compares = self.num_ranks > 1 and declared is None and not is_ours
+        self._may_measure = declared is None and not is_ours
+        self._compares = self.num_ranks > 1 and self._may_measure
         if declared and is_ours:
             raise ConfigError(f"ftkit always divides {self._label} itself; remove divided=True")
         if declared:
@@ -125,8 +136,8 @@ class Division:
 
     def gather(self, own: T, kind: type[T]) -> list[T]:
         """Return the values of the group's ranks, without the further ranks of tensor parallelism."""
-        parts = self._runtime.gather_in_group(msgspec.msgpack.encode(own))
-        return [msgspec.msgpack.decode(part, type=kind) for part in parts[:: len(parts) // self.num_ranks]]
+        values = replicas.gather(self._runtime.gather_in_group, own, kind)
+        return values[:: len(values) // self.num_ranks]
 
     # -- measuring -------------------------------------------------------------------------------------
 
@@ -151,8 +162,7 @@ class Division:
             return self._judge(
                 loader, sharder, loads=False
             )  # A subclass may have chosen its indices already.
-        # A wrapper may start threads or keep an iterator, so only the loader inside it is read for a test.
-        inner = next((part for part in parts_of(loader)[1:] if isinstance(part, DataLoader)), loader)
+        inner = _unwrapped(loader)
         verdict = self._judge(inner, None)
         is_wrapped = inner is not loader or sharding.has_indices(loader)
         if verdict and verdict.kind is Kind.COMMON and is_wrapped and self._is_plain:
@@ -168,7 +178,7 @@ class Division:
             with sharding.as_rank(sharder, 0, size) if size else nullcontext():
                 return self.gather(probe.read(loader, is_seeded=is_seeded, loads=loads), Reading)
 
-        verdict = judge(read) if all(self.gather(probe.can_repeat(loader), bool)) else None
+        verdict = judge(read) if all(self.gather(can_repeat(loader), bool)) else None
         return verdict if self._is_plain or self._is_split else self._settled(verdict)
 
     def _settled(self, verdict: Verdict | None) -> Verdict:
@@ -205,16 +215,41 @@ class Division:
             text = _NEEDS_ONE_GROUP if self.has_shares else _UNDECIDED
             raise ConfigError(text.format(loader=self._label, evidence=self.verdict.evidence))
 
-    def refuse_parts(self) -> None:
-        """Raise `ConfigError` if the replicas, whose first orders differ, each sample a part of the data."""
-        loader = self._loader
-        if self._is_declared or self._is_split or not has_order(loader) or sharding.sharder_of(loader):
+    def refuse_parts(self, orders_differ: bool) -> None:
+        """Raise `ConfigError` if each replica has its own part of the data. All must call this together."""
+        loader, planned = _unwrapped(self._loader), self._manager.planned_replicas()
+        sharder = sharding.sharder_of(loader)
+        is_as_under_ddp = self._is_split or (
+            sharder is not None and sharding.world_size_of(sharder) > self.num_ranks
+        )
+        if is_as_under_ddp or not self._may_measure:
             return
-        per_step = (batch_size_of(loader) or 0) * self._manager.planned_replicas()
-        size = length_of(loader.dataset) or 0
-        if self._manager.planned_replicas() > 1 and abs(size - len(loader) * per_step) < per_step:
-            evidence = "each replica's sampler yields another part of the dataset"
-            raise ConfigError(_NEEDS_ONE_GROUP.format(loader=self._label, evidence=evidence))
+        if orders_differ and planned > 1 and has_order(loader) and sharder is None:
+            per_step = (batch_size_of(loader) or 0) * planned
+            if abs((length_of(loader.dataset) or 0) - len(loader) * per_step) < per_step:
+                evidence = "each replica's sampler yields another part of the dataset"
+                raise ConfigError(_NEEDS_ONE_GROUP.format(loader=self._label, evidence=evidence))
+        if self._dealer.compares_replicas and replicas.have_shares(
+            self._manager, loader, self._label, orders_differ=orders_differ
+        ):
+            raise ConfigError(_NEEDS_ONE_GROUP.format(loader=self._label, evidence=replicas.EVIDENCE))
+
+    def refuse_repeats(self, batch: object) -> None:
+        """Check that the replicas differ in data that ftkit does not divide. All pass their first batches.
+
+        If all ranks read the same data, they may do so under DDP too, so that gets only a warning.
+        """
+        loader = _unwrapped(self._loader)
+        drawn = Reading(probe.fields_of([batch]))
+        seeded = probe.read(loader, is_seeded=True) if self._compares and can_repeat(loader) else drawn
+        own = self._manager.settings.group_rank, drawn, seeded
+        found = replicas.gather(self._dealer.exchange, own, tuple[int, Reading, Reading])
+        if are_alike([one for _, one, _ in found]):
+            self._warn(_REPEATED % self._label)
+        elif are_alike([one for rank, _, one in found if not rank]) and not are_alike(
+            [one for *_, one in found]
+        ):
+            raise ConfigError(_BY_GROUP.format(loader=self._label))
 
     # -- the account -----------------------------------------------------------------------------------
 
@@ -275,20 +310,28 @@ def tell(manager: Manager, line: str) -> None:
         remark(line)
 
 
-def refuse_shares(manager: Manager, dataset: Any, **options: Any) -> None:
-    """Raise `ConfigError` if the ranks have given different datasets to `ftkit.DataLoader`.
+def refuse_shares(manager: Manager, loader: Any, *, in_group: bool) -> None:
+    """Raise `ConfigError` if a group's ranks, or else the replicas, have given shares to `ftkit.DataLoader`.
 
-    All ranks of the group must call this together. `options` are those of torch's loader.
+    All of them must call this together. `loader` is the one of torch that loads the samples.
     """
-    loader = DataLoader(dataset, 4, sampler=range(0, len(dataset), len(dataset) // 12 + 1), **options)
+    name, exchange = type(loader.dataset).__name__, loader_interface(manager).gather_in_group
+    if in_group:
+        verdict = judge(
+            lambda is_seeded: replicas.gather(
+                exchange, probe.read_dataset(loader, is_seeded=is_seeded), Reading
+            )
+        )
+        if verdict and verdict.kind is Kind.SHARES:
+            raise ConfigError(_NEEDS_ALL.format(dataset=name, evidence=verdict.evidence))
+    elif replicas.have_shares(manager, loader, f"their {name}"):
+        raise ConfigError(_NEEDS_ALL.format(dataset=name, evidence=replicas.EVIDENCE))
 
-    def read(is_seeded: bool) -> list[Reading]:
-        own = msgspec.structs.replace(probe.read(loader, is_seeded=is_seeded), length=len(dataset))
-        parts = loader_interface(manager).gather_in_group(msgspec.msgpack.encode(own))
-        return [msgspec.msgpack.decode(part, type=Reading) for part in parts]
 
-    if (verdict := judge(read)) and verdict.kind is Kind.SHARES:
-        raise ConfigError(_NEEDS_ALL.format(dataset=type(dataset).__name__, evidence=verdict.evidence))
+def _unwrapped(loader: Any) -> Any:
+    """Return the loader to read for a trial. A wrapper around it may start threads or keep an iterator."""
+    inner = [] if has_order(loader) else parts_of(loader)[1:]
+    return next((part for part in inner if isinstance(part, DataLoader)), loader)
 
 
 def _parts_named(loader: Any) -> str:

@@ -90,6 +90,11 @@ def _worker_seeds(stream: Stream, part: Part) -> torch.Tensor:
     return torch.Generator().manual_seed(mixed(stream.seed, part.loaded[0][0], part.draw.slot)).get_state()
 
 
+def _compare_replicas(manager: Manager, cursor: Cursor, loader: Any, has_declared_ranks: bool) -> None:
+    if cursor.compares_replicas and not loader_interface(manager).highest(has_declared_ranks):
+        refuse_shares(manager, loader, in_group=False)
+
+
 class MicroBatches:
     """The batches of one training step. They are loaded one at a time, and `len()` counts them.
 
@@ -313,8 +318,11 @@ class DataLoader:
             **(of_workers if num_workers else {}),
         )
         self._prefetcher = Prefetcher(loader)
-        options = {"collate_fn": collate_fn, **(of_workers if num_workers else {})}
-        self._refuse_shares = partial(refuse_shares, manager, dataset, **options)
+        self._refuse_shares = partial(refuse_shares, manager, loader)
+        if isinstance(cursor, Cursor):
+            self._runtime.on_quorum(
+                partial(_compare_replicas, manager, cursor, loader, self._has_declared_ranks)
+            )
         self._label = f"the loader {name!r} ({type(dataset).__name__})"
         self._has_begun = False
         self._runtime.declare_data(lambda: cursor.finished, self._prefetcher.close)
@@ -366,7 +374,7 @@ class DataLoader:
         manager, cursor = self._manager, self._cursor
         ranks = cursor.takers_per_group if isinstance(cursor, Cursor) else self._runtime.copies
         if 1 < ranks == manager.settings.group_world_size and not self._has_declared_ranks:
-            self._refuse_shares()
+            self._refuse_shares(in_group=True)
         takes = cursor.takes * ranks if isinstance(cursor, Cursor) else self._group_takes
         replicas = manager.planned_replicas()
         steps = -(-self._stream.length // (self._global_batch_size or takes * replicas))

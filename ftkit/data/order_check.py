@@ -53,9 +53,9 @@ def _of_batch(scores: dict[str, float]) -> dict[str, float]:
 class OrderCheck(Feature):
     """Compares the order of one loader with the job's."""
 
-    def __init__(self, manager: Manager, dealer: Dealer, on_other_start: Callable[[], None]) -> None:
-        """All replicas call `on_other_start` if their orders differ in the job's first step."""
-        self._on_other_start = on_other_start
+    def __init__(self, manager: Manager, dealer: Dealer, on_start: Callable[[bool], None]) -> None:
+        """In the job's first step, all replicas tell `on_start` whether their orders differ."""
+        self._on_start = on_start
         self._manager = manager
         self._runtime = loader_interface(manager)
         self._dealer = dealer
@@ -125,10 +125,8 @@ class OrderCheck(Feature):
         if self._judge(_Evidence(epoch, right), source):
             logger.warning(OTHER_ORDER, self._dealer.name)
         found = [agreement(right, msgspec.msgpack.decode(other, type=Fingerprint)) for other in counts]
-        if not self._runtime.current_step() and any(
-            max(_of_batch(one).values(), default=1) < ALIKE for one in found
-        ):
-            self._on_other_start()
+        if not self._runtime.current_step():
+            self._on_start(any(max(_of_batch(one).values(), default=1) < ALIKE for one in found))
         for scores in [one for one in found if not self._is_proof(one)]:  # The other replicas stop.
             for name, score in scores.items():
                 self._is_stable[name] = self._is_stable.get(name, True) and score == 1

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import copy
 import heapq
-import operator
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
-from types import FunctionType
 from typing import Any
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 from torch.utils.data import DataLoader
 
 from ftkit.data import sharding
@@ -24,9 +22,8 @@ from ftkit.data.prefetch import Prefetcher
 from ftkit.data.proxy import length_of
 from ftkit.data.streamed import iterate
 from ftkit.data.torch_inside import KEPT_ITERATOR
+from ftkit.data.undo import undone
 from ftkit.data.verdict import Reading
-from ftkit.data.walk import members, walk
-from ftkit.runtime.state.generators import RandomGenerator, find_generators, is_generator
 
 BATCHES = 3
 """How many batches a reading loads."""
@@ -34,89 +31,33 @@ _INDICES = 2**17
 _LOWEST = 256
 _ROWS = 32
 _DEPTH = 5
-_MOST_BYTES = 2**27
-"""A larger array is not restored. If a loader shuffles it in place, it keeps its samples in another order."""
-_RUNNING = ("queue", "threading", "socket", "multiprocessing.queues", "multiprocessing.connection")
-"""The modules whose objects deliver each item only once."""
 
 
-def _held(holder: Any) -> Iterable[tuple[object, Any]]:
-    return () if type(holder).__module__ == "logging" else members(holder)
+def _set_up(loader: Any, *, is_seeded: bool) -> None:
+    """Let a reading start its own workers. With `is_seeded`, give the seeds the same value on all ranks."""
+    for part in (*parts_of(loader, in_workers=True), *sharding.samplers_of(loader)):
+        attributes = getattr(part, "__dict__", {})
+        if isinstance(part, DataLoader):
+            attributes.update({KEPT_ITERATOR: None, "persistent_workers": False})
+        for name in ("seed", "initial_seed") if is_seeded else ():
+            if isinstance(attributes.get(name), int):
+                attributes[name] = 0
 
 
-def can_repeat(loader: Any) -> bool:
-    """Return whether a loader holds nothing that a reading would use up, such as a generator or a file."""
-    stream, indexed = loader, None
-    if sharding.has_indices(loader):
-        stream, indexed = sharding.samplers_of(loader), loader.dataset
-    elif type(loader) is DataLoader:
-        stream = loader.dataset
-    return not any(
-        type(part).__module__ in _RUNNING
-        or (isinstance(part, FunctionType) and "<locals>" in part.__qualname__)  # It may hide an iterator.
-        or (isinstance(part, Iterator) and not isinstance(type(part).__next__, FunctionType))
-        for _, part in walk({"": stream}, lambda holder: () if holder is indexed else _held(holder))
-    )
-
-
-def _restorer(value: Any) -> Callable[[], object]:
-    """Return a function that gives a container its present items again."""
-    if type(value) is torch.Tensor:
-        with suppress(RuntimeError, TypeError):
-            value = value.numpy()
-    is_array = type(value) is np.ndarray and not value.dtype.hasobject
-    if is_array and value.flags.writeable and value.nbytes <= _MOST_BYTES:
-        array = value.copy()
-        return lambda: np.copyto(value, array, where=value != array)
-    if type(value) not in (list, deque, dict, set):
-        return lambda: None
-    items = copy.copy(value)
-    return partial(_refill, value, items)
-
-
-def _refill(container: Any, items: Any) -> None:
-    """Give a container these items, unless it still has them. Another thread may be using it then."""
-    now, before = (one.values() if isinstance(one, dict) else one for one in (container, items))
-    if len(now) != len(before) or any(map(operator.is_not, now, before)):
-        container.clear()
-        fill = container.update if isinstance(container, dict | set) else container.extend
-        fill(items)
-
-
-@contextmanager
-def _undone(loader: Any, *, is_seeded: bool) -> Iterator[None]:
-    """Undo what a reading does to the random generators, and to the loader, its samplers and its datasets.
-
-    With `is_seeded`, the generators and seeds have the same values on all ranks within the context.
-    """
-    held = [part for _, part in walk({"": loader}, _held)]
-    generators = [RandomGenerator(part) for part in held if is_generator(part)]
-    with ExitStack() as stack:
-        for generator in (*find_generators({}, lambda: None).values(), *generators):
-            stack.callback(generator.set, generator.get())
-            if is_seeded:
-                generator.seed(0)
-        for part in held:
-            has_items = isinstance(part, Iterable) or hasattr(type(part), "__getitem__")
-            if has_items and hasattr(part, "__dict__") and not isinstance(part, torch.nn.Module):
-                for value in (vars(part), *vars(part).values()):
-                    # The arrays of an indexed dataset are its samples, which a reading does not shuffle.
-                    if isinstance(part, Iterable) or not isinstance(value, np.ndarray | torch.Tensor):
-                        stack.callback(_restorer(value))
-        for part in (*parts_of(loader, in_workers=True), *sharding.samplers_of(loader)):
-            attributes = getattr(part, "__dict__", {})
-            if isinstance(part, DataLoader):
-                attributes.update({KEPT_ITERATOR: None, "persistent_workers": False})
-            for name in ("seed", "initial_seed") if is_seeded else ():
-                if isinstance(attributes.get(name), int):
-                    attributes[name] = 0
-        yield
+def read_dataset(loader: Any, *, is_seeded: bool) -> Reading:
+    """Return a reading of some samples of a loader's indexed dataset, whatever its sampler."""
+    size = len(loader.dataset)
+    spread = _with_sampler(loader, range(0, size, size // 12 + 1))
+    return replace(read(spread, is_seeded=is_seeded), length=size)
 
 
 def read(loader: Any, *, is_seeded: bool, loads: bool = True) -> Reading:
     """Return a reading of a loader. Without `loads`, a sampler's indices stand for the samples."""
     try:
-        with _undone(loader, is_seeded=is_seeded):
+        with undone(loader) as generators:
+            _set_up(loader, is_seeded=is_seeded)
+            for generator in generators if is_seeded else ():
+                generator.seed(0)
             if sharding.has_indices(loader):
                 return _read_indexed(loader, loads=loads)
             return Reading(fields_of(islice(iterate(loader), BATCHES)), length_of(loader))
@@ -150,18 +91,21 @@ def _read_indexed(loader: Any, *, loads: bool) -> Reading:
     )
 
 
-def _load(loader: Any, chosen: list[Any]) -> Iterator[Any]:
-    """Load these batches of indices. A dataset that expects to run in a worker gets one."""
+def _with_sampler(loader: Any, sampler: Iterable[Any]) -> Any:
+    """Return a plain loader over the same dataset. A dataset that expects to run in a worker gets one."""
     options = ("collate_fn", "worker_init_fn", "multiprocessing_context", "timeout")
-    prefetcher = Prefetcher(
-        DataLoader(
-            loader.dataset,
-            batch_size=None if loader.batch_sampler is None else 1,
-            sampler=chosen,
-            num_workers=min(loader.num_workers, 1),
-            **{name: getattr(loader, name) for name in options},
-        )
+    return DataLoader(
+        loader.dataset,
+        batch_size=None if loader.batch_sampler is None else 4,
+        sampler=sampler,
+        num_workers=min(loader.num_workers, 1),
+        **{name: getattr(loader, name) for name in options},
     )
+
+
+def _load(loader: Any, chosen: list[Any]) -> Iterator[Any]:
+    """Load these batches of indices."""
+    prefetcher = Prefetcher(_with_sampler(loader, chosen))
     left: deque[tuple[object, Any]] = deque(enumerate(chosen))
     try:
         while left:

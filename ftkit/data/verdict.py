@@ -119,3 +119,17 @@ def judge_once(readings: Sequence[Reading]) -> Verdict:
     if all(any(set(rows).isdisjoint(one.get(name, ())) for name, rows in first.items()) for one in others):
         return Verdict(Kind.SHARES, "the ranks' first batches have no sample in common")
     return Verdict(Kind.UNKNOWN, "the ranks' first batches differ, but have some samples in common")
+
+
+def judge_replicas(first: Sequence[Reading], second: Sequence[Reading]) -> Kind:
+    """Judge two readings with equal seeds. Shares have no sample in common, unlike a damaged copy."""
+    kind = judge_once(first).kind
+    if kind is Kind.COMMON or len(first) != len(second):  # A step that has failed compares again.
+        return Kind.COMMON
+    repeated = _judge_samples(first, second).kind
+    return repeated if repeated in (kind, Kind.COMMON) else Kind.UNKNOWN
+
+
+def are_alike(readings: Sequence[Reading]) -> bool:
+    """Return whether there are several readings, and all show the same samples in the same order."""
+    return len(readings) > 1 and len({one.order for one in readings}) == 1 and bool(_agreeing(readings))

@@ -122,7 +122,7 @@ class ScriptedManager:
 
     def channel(self) -> nullcontext[SimpleNamespace]:
         """Return a channel on which the other replicas contribute nothing."""
-        return nullcontext(SimpleNamespace(exchange=lambda payload: [payload]))
+        return nullcontext(SimpleNamespace(exchange=lambda own: [own], all_gather=lambda own: [own]))
 
     def start_step(self) -> int:
         self.starts += 1

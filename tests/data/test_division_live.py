@@ -75,6 +75,100 @@ def test_several_replicas_refuse_shares_by_name(cluster, etcd_url):
     assert all(rank.process.returncode for rank in ranks)
 
 
+def test_a_loader_that_one_rank_prepares_is_named_on_all_ranks(cluster, etcd_url):
+    job = cluster(etcd_url)
+    job.train_with(
+        "import json, os, torch, ftkit\n"
+        "manager = ftkit.Manager()\n"
+        "ftkit.prepare(manager, torch.nn.Linear(1, 1), torch.utils.data.DataLoader(range(8)))\n"
+        "try:\n"
+        "    if os.environ['RANK'] == '1':\n"
+        "        ftkit.prepare(manager, torch.utils.data.DataLoader(range(4)))\n"
+        "    manager.join()\n"
+        "except ftkit.errors.ConfigError as error:\n"
+        "    print(json.dumps({'error': str(error)}), flush=True)\n"
+    )
+    ranks = job.start_ranks("trainer-0")
+    job.wait(lambda: not any(rank.alive for rank in ranks), "the refusal")
+    assert all(
+        "only the rank(s) [1] of this group have prepared" in rank.rows()[0]["error"] for rank in ranks
+    )
+
+
+UNDIVIDED = """
+import json, os, sys, torch, ftkit
+from ftkit.data.batches import Batches
+
+manager = ftkit.Manager()
+ftkit.prepare(manager, torch.nn.Linear(1, 1))
+rank = int(os.environ["RANK"])
+shares = {"job": range(2 * int(manager.replica_id[-1]) + rank, 64, 4), "group": range(rank, 64, 2)}
+loaders = [
+    Batches(manager, torch.utils.data.DataLoader(share, 4, shuffle=True), lambda _: None, name=name)
+    for name, share in shares.items()
+]
+for loader in loaders:
+    next(loader)
+"""
+
+
+def test_a_frameworks_data_may_be_divided_by_the_jobs_rank_but_not_by_the_groups(cluster, etcd_url):
+    job = cluster(etcd_url, min_replicas=2, expected_replicas=2)
+    job.train_with(UNDIVIDED)
+    ranks = [*job.start_ranks("trainer-0"), *job.start_ranks("trainer-1")]
+    job.wait(lambda: not any(rank.alive for rank in ranks), "the refusal")
+    log = "".join(rank.stderr() for rank in ranks)
+    assert "divides the loader 'group' (range) only among the ranks of one replica group" in log
+    assert "the loader 'job'" not in log
+
+
+RESIZED = """
+import json, os, sys, threading, torch, ftkit
+
+rank, size = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
+own, first = {"rank": rank, "steps": 0}, None if rank else {"steps": 0}
+manager = ftkit.Manager(state={"own": own, "first": first})
+model = torch.nn.Linear(1, 1)
+loader = torch.utils.data.DataLoader(torch.arange(48.0)[rank::size], 2)
+model, optimizer, loader = ftkit.prepare(manager, model, torch.optim.SGD(model.parameters(), 0.0), loader)
+seen = []
+for epoch in manager.epochs(2):
+    for batch in loader:
+        optimizer.zero_grad()
+        model(batch[:, None]).sum().backward()
+        optimizer.step()
+        seen += batch.tolist()
+        for counts in filter(None, (own, first)):
+            counts["steps"] += 1
+        if "stops" in sys.argv and len(seen) * size == 12:
+            assert manager.save_checkpoint()
+            print(json.dumps({"seen": seen}), flush=True)
+            threading.Event().wait()
+print(json.dumps({"done": True, "seen": seen, "own": own, "first": first}))
+"""
+
+
+@pytest.mark.timeout(300)
+def test_shares_and_the_state_of_each_rank_resume_with_other_numbers_of_ranks(cluster, etcd_url, tmp_path):
+    job = cluster(etcd_url, expected_replicas=1, checkpoint_dir=tmp_path / "saved")
+    job.train_with(RESIZED)
+    seen, logs = [], []
+    for size in (2, 3, 1):
+        ranks = job.start_ranks("trainer-0", "stops", ranks=size)
+        job.wait(lambda ranks=ranks: all(rank.rows() for rank in ranks), "a checkpoint", ranks)
+        logs.append(ranks[0].stderr())
+        for rank in ranks:
+            seen += rank.rows()[0]["seen"]
+            rank.process.kill()
+    rows = job.wait_end(job.start_ranks("trainer-0"))
+    assert sorted(seen + rows[0]["seen"] + rows[1]["seen"]) == sorted([*range(48)] * 2)
+    steps = 3 + 2 + 6 + 3 + 12
+    assert [row["own"] for row in rows] == [{"rank": 0, "steps": steps}] * 2
+    assert [row["first"] for row in rows] == [{"steps": steps}, None]
+    assert "was in 2 share(s) at the checkpoint, and is in 3 now" in logs[1]
+    assert "another number of ranks" in logs[1]
+
+
 TRAINER = """
 import json, os, sys, torch, transformers
 from ftkit.transformers import FtkitCallback

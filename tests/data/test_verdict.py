@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler, WeightedRandomSampler
 
-from ftkit.data import probe
+from ftkit.data import probe, undo
 from ftkit.data.verdict import Kind, Reading, judge, judge_once
 
 SIZE = 64
@@ -114,7 +114,59 @@ def test_a_reading_changes_no_later_batch():
 
 def test_a_stream_that_a_reading_would_use_up_is_recognized():
     stream = Changing()
-    assert probe.can_repeat(DataLoader(stream))
+    assert undo.can_repeat(DataLoader(stream))
     stream.items = iter(stream.items)
-    assert not probe.can_repeat(DataLoader(stream))
-    assert not probe.can_repeat(DataLoader(range(SIZE), sampler=stream.items))
+    assert not undo.can_repeat(DataLoader(stream))
+    assert not undo.can_repeat(DataLoader(range(SIZE), sampler=stream.items))
+
+
+PASSES = 0
+ORDER = [*range(SIZE)]
+SHUFFLER = random.Random(0)
+SOURCE = iter(range(SIZE))
+
+
+class Calling(IterableDataset):
+    def __init__(self, function):
+        self.function = function
+
+    def __iter__(self):
+        return iter(self.function())
+
+
+def test_a_reading_leaves_global_and_nonlocal_variables_as_they_were():
+    calls, seen = 0, []
+
+    class Stream(IterableDataset):
+        def __iter__(self):
+            global PASSES
+            nonlocal calls
+            PASSES += 1
+            calls += 1
+            seen.append(calls)
+            SHUFFLER.shuffle(ORDER)
+            return iter(ORDER)
+
+    loader = DataLoader(Stream(), 4)
+    assert undo.can_repeat(loader)
+    assert probe.read(loader, is_seeded=True).fields
+    assert (PASSES, calls, seen, ORDER) == (0, 0, [], [*range(SIZE)])
+    assert SHUFFLER.getstate() == random.Random(0).getstate()
+
+
+def test_an_iterator_in_an_outer_variable_is_not_read_for_a_trial():
+    items, iterator = range(SIZE), iter(range(SIZE))
+    assert undo.can_repeat(Calling(lambda: items))
+    assert not undo.can_repeat(Calling(lambda: iterator))
+    assert not undo.can_repeat(Calling(lambda: (next(SOURCE) for _ in items)))
+
+
+def test_an_array_that_is_too_large_to_copy_is_never_changed(monkeypatch):
+    monkeypatch.setattr(undo, "MOST_BYTES", SIZE)
+    stream = Changing()
+    assert probe.read(DataLoader(stream, 4), is_seeded=False).has_failed
+    assert stream.offsets.tolist() == stream.items == [*range(SIZE)]
+    assert stream.offsets.flags.writeable
+    stream.offsets = torch.arange(SIZE)
+    assert not undo.can_repeat(DataLoader(stream))
+    assert undo.can_repeat(DataLoader(stream.offsets, shuffle=True))

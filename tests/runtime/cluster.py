@@ -131,11 +131,11 @@ class Cluster:
         self.groups.append(group)
         return group
 
-    def start_ranks(self, name: str, *args: object, inside: bool = False) -> list[Group]:
-        """Start both ranks of a group, as torchrun would."""
+    def start_ranks(self, name: str, *args: object, inside: bool = False, ranks: int = 2) -> list[Group]:
+        """Start all ranks of a group, as torchrun would."""
         port, made = free_ports(1)[0], []
-        for rank in range(2):
-            variables = {"RANK": rank, "WORLD_SIZE": 2, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
+        for rank in range(ranks):
+            variables = {"RANK": rank, "WORLD_SIZE": ranks, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
             self.env.update({k: str(v) for k, v in variables.items()})
             made.append(self.start(name, *args, inside=inside))
         return made

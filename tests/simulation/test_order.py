@@ -31,8 +31,9 @@ class Replica:
         self.check = OrderCheck(self, self, self.refuse_start)
         self.sent = self.gathered = None
 
-    def refuse_start(self):
-        raise Violation("false alarm", "the first replicas always have the same order")
+    def refuse_start(self, orders_differ):
+        if orders_differ:
+            raise Violation("false alarm", "the first replicas always have the same order")
 
     def current_step(self):
         return self.step

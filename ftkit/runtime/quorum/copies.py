@@ -27,7 +27,7 @@ import torch
 import torch.distributed as dist
 
 from ftkit.config import Settings
-from ftkit.errors import ConfigError
+from ftkit.errors import ConfigError, GroupError
 from ftkit.runtime.quorum.connections import Connections
 from ftkit.runtime.state.digest import checksum
 from ftkit.runtime.state.optimizer_state import members_of, parameters_of
@@ -36,6 +36,10 @@ from ftkit.runtime.state.torch_inside import has_torch_ddp
 
 logger = logging.getLogger(__name__)
 
+_TOGETHER = (
+    "All ranks must prepare the same loaders in the same order. Leave a loader unprepared if only some ranks "
+    "read it, such as one for validation"
+)
 _OTHER_SHAPES = (
     "the ranks of this group must hold copies of one model (replicated_ranks), but their parameters have "
     "different shapes. Prepare the same models on all ranks, and put a model that only some ranks have, such "
@@ -89,6 +93,7 @@ class Copies:
         """Declare the script's objects and decide for good, before the join. All ranks must call this."""
         self._connect()  # The time limit of the join begins only when the slowest rank is here.
         if not self._is_final:
+            self.gather(b"")
             self._find_own_objects()
             self._state.declare_objects()
         if self._num_ranks > 1 and self._declared is not False and not self._is_final:
@@ -102,9 +107,23 @@ class Copies:
             logger.debug(text, self.number)
 
     def gather(self, payload: bytes) -> list[bytes]:
-        """All-gather bytes over the ranks of this group, also before the group has joined the job."""
+        """All-gather a loader's bytes over the ranks of this group. A rank that begins to join sends none."""
         self._connect()
-        return self._connections.gather_aside(payload)
+        group = self._connections.group_votes
+        if self._is_final or group is None:
+            return self._connections.gather_aside(payload)
+        try:
+            parts = group.all_gather(payload)
+        except GroupError as error:
+            if not payload:
+                raise
+            raise type(error)(
+                f"a rank has exited, or has not prepared this loader ({error}). {_TOGETHER}"
+            ) from None
+        if any(parts) and not all(parts):
+            ranks = [rank for rank, part in enumerate(parts) if part]
+            raise ConfigError(f"only the rank(s) {ranks} of this group have prepared a loader. {_TOGETHER}")
+        return parts
 
     def _find_own_objects(self) -> None:
         """Note the objects that not all ranks have alike, if a wrapper has shown that they hold copies."""

@@ -1,0 +1,139 @@
+"""Undo a trial reading of a loader, and recognize the loaders for which that is impossible.
+
+A reading may change the loader's objects, and the variables that their functions use. Effects on files, on
+other processes and on the global variables of installed packages stay.
+"""
+
+from __future__ import annotations
+
+import copy
+import dis
+import sysconfig
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from types import CodeType, FunctionType
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader
+
+from ftkit.data import sharding
+from ftkit.data.walk import members, walk
+from ftkit.loop.savepoint import Savepoint
+from ftkit.runtime.state.generators import RandomGenerator, find_generators, is_generator
+from ftkit.runtime.state.hidden import attributes_of
+
+MOST_BYTES = 2**27
+"""A larger array is made read-only instead of being copied. A larger tensor prevents the reading."""
+_RUNNING = ("queue", "threading", "socket", "multiprocessing.queues", "multiprocessing.connection")
+"""The modules whose objects deliver each item only once."""
+_PYTHON = (sysconfig.get_path("stdlib"), "<frozen")
+
+
+def _is_of_script(function: object) -> bool:
+    if type(function) is not FunctionType or str(function.__module__).startswith("ftkit."):
+        return False
+    path = function.__code__.co_filename
+    return not (path.startswith(_PYTHON) or "-packages/" in path)
+
+
+def _names(code: CodeType, operation: str) -> Iterator[str]:
+    """Yield the variables to which a function, or one within it, applies a bytecode operation."""
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == operation:
+            yield instruction.argval
+        elif isinstance(instruction.argval, CodeType):
+            yield from _names(instruction.argval, operation)
+
+
+def _cells(function: FunctionType) -> dict[str, Any]:
+    return dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+
+
+def _held(holder: Any) -> Iterator[tuple[object, Any]]:
+    """Yield the outer variables of a function, or the members of an object and the script's methods of it."""
+    if type(holder) is FunctionType:
+        if _is_of_script(holder):
+            yield from (
+                (name, holder.__globals__.get(name)) for name in _names(holder.__code__, "LOAD_GLOBAL")
+            )
+        for name, cell in _cells(holder).items():
+            with suppress(ValueError):  # The variable has no value yet.
+                yield name, cell.cell_contents
+    elif type(holder).__module__ != "logging":
+        yield from members(holder)
+        attributes = attributes_of(holder, with_class=True).items()
+        yield from ((name, one) for name, one in attributes if name != "__init__" and _is_of_script(one))
+
+
+def _changeable(part: Any) -> list[Any]:
+    """Return the values in an object or a function that a reading may change in place."""
+    if type(part) is FunctionType:
+        return [value for _, value in _held(part)] if _is_of_script(part) else []
+    if not hasattr(part, "__dict__") or isinstance(part, torch.nn.Module):
+        return []
+    values = [vars(part), *vars(part).values()]
+    if isinstance(part, Iterable) and not type(part).__module__.startswith("torch."):
+        return values
+    # Neither an indexed dataset nor one of torch's classes shuffles its arrays in place.
+    has_items = isinstance(part, Iterable) or hasattr(type(part), "__getitem__")
+    return [one for one in values if has_items and not isinstance(one, np.ndarray | torch.Tensor)]
+
+
+def _is_large(value: Any) -> bool:
+    return bool(np.prod(value.shape) * value.itemsize > MOST_BYTES)
+
+
+def can_repeat(loader: Any) -> bool:
+    """Return whether a loader holds nothing that a reading would use up, such as a generator or a file."""
+    stream, indexed = loader, None
+    if sharding.has_indices(loader):
+        stream, indexed = sharding.samplers_of(loader), loader.dataset
+    elif type(loader) is DataLoader:
+        stream = loader.dataset
+    return not any(
+        type(part).__module__ in _RUNNING
+        or (isinstance(part, Iterator) and not isinstance(type(part).__next__, FunctionType))
+        or any(
+            type(one) is torch.Tensor and one is not indexed and _is_large(one) for one in _changeable(part)
+        )
+        for _, part in walk({"": stream}, lambda holder: () if holder is indexed else _held(holder))
+    )
+
+
+@contextmanager
+def undone(loader: Any) -> Iterator[list[RandomGenerator]]:
+    """Undo what a reading does within the context. Yield the random generators that it may draw from."""
+    held = [part for _, part in walk({"": loader}, _held)]
+    generators = [
+        *find_generators({}, lambda: None).values(),
+        *map(RandomGenerator, filter(is_generator, held)),
+    ]
+    before = Savepoint(on_host=True)
+    for generator in generators:
+        before.add(generator.get(), generator.set)
+    with ExitStack() as stack:
+        stack.callback(before.restore)
+        for value in (value for part in held for value in _changeable(part)):
+            if type(value) in (list, deque, dict, set):  # `add` would also copy the samples in it.
+                before.copies[id(value)] = value, copy.copy(value)
+            elif type(value) is np.ndarray and (_is_large(value) or value.dtype.hasobject):
+                stack.callback(value.setflags, write=value.flags.writeable)
+                value.setflags(write=False)  # A write makes the reading fail.
+            elif type(value) in (np.ndarray, torch.Tensor):
+                before.add(value, below=MOST_BYTES + 1)
+        for function in filter(_is_of_script, held):
+            _keep_variables(function, stack)
+        yield generators
+
+
+def _keep_variables(function: FunctionType, stack: ExitStack) -> None:
+    """Let `stack` restore the global and nonlocal variables that a function assigns."""
+    scope, cells = function.__globals__, _cells(function)
+    assigned = scope.keys() & _names(function.__code__, "STORE_GLOBAL")
+    stack.callback(scope.update, {name: scope[name] for name in assigned})
+    for name in cells.keys() & _names(function.__code__, "STORE_DEREF"):
+        with suppress(ValueError):
+            stack.callback(setattr, cells[name], "cell_contents", cells[name].cell_contents)
