@@ -29,6 +29,7 @@ from torch.utils.data import DataLoader
 
 from ftkit.data import sharding
 from ftkit.data.proxy import inner_loader, length_of, patched
+from ftkit.data.ranks import in_turn
 from ftkit.data.streamed import Split, iterate, iterate_whole
 from ftkit.data.torch_inside import KEPT_ITERATOR
 from ftkit.errors import ConfigError
@@ -214,13 +215,7 @@ class _Shards(_Stream):
             self._loaders, self._world_size = [_like(self._loader, dataset=s) for s in shards], world_size
         for loader in self._loaders:
             loader.dataset.set_epoch(dataset.epoch)
-        running = [iterate(loader) for loader in self._loaders]
-        while running:
-            for iterator in [*running]:
-                found = [*islice(iterator, 1)]
-                if not found:
-                    running.remove(iterator)
-                yield from found
+        yield from in_turn(map(iterate, self._loaders))
 
 
 def _like(loader: Any, **attributes: Any) -> Any:

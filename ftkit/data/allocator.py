@@ -61,6 +61,8 @@ class SampleAllocator:
     Samples are assigned to the replicas once per synchronization round.
     """
 
+    takers_per_group = 1
+
     def __init__(self, replica_id: str, num_fragments: int, wait: Callable[[], None]) -> None:
         """Create the allocator. `wait` is a function that blocks until the next round has finished."""
         self._replica_id = replica_id
@@ -75,7 +77,8 @@ class SampleAllocator:
         the model.
         """
         self._stream: Stream | None = None
-        self.batch_size = 0
+        self.batch_size = self.takes = 0
+        """How many samples a rank, and the whole replica, take for one batch."""
         self._slot, self._ranks = 0, 1
         self.num_drawn = 0
         self.draws: list[Draw] = []
@@ -124,6 +127,7 @@ class SampleAllocator:
         check_group_rank(group_rank, group_world_size)
         self._stream, self.batch_size = stream, batch_size
         self._slot, self._ranks = group_rank, group_world_size
+        self.takes = batch_size * group_world_size
         return self
 
     def fingerprint(self) -> list[int]:
@@ -165,11 +169,10 @@ class SampleAllocator:
         If the replica has no samples left, this method waits for a synchronization round to assign more.
         Such waits occur at the start and the end of training, and when a round is very late.
         """
-        wanted = self.batch_size * self._ranks
         while not (ended := self._known.allocation.place.ended(self._known.total)) or not self._mine.holes:
             if self.finished:
                 return None
-            if num_positions(self._mine.holes) >= wanted:
+            if num_positions(self._mine.holes) >= self.takes:
                 break
             self._wait()
         drawn = Draw.at(
@@ -186,13 +189,6 @@ class SampleAllocator:
             self.draws, self._step_is_over = [], False
         self.draws.append(drawn)
         return drawn
-
-    def rewind(self) -> None:
-        """Do nothing.
-
-        The loader calls this at the start of each loop. Under LocalSGD and DiLoCo, a batch cannot be put back
-        once it has been drawn.
-        """
 
     def state_dict(self) -> dict[str, object]:
         """Return the job's position in the data. Synchronous training saves it in the same format."""
@@ -233,9 +229,9 @@ class SampleAllocator:
         """
         self._snapshot = fragment, self.num_drawn
         marks = [*self._marks[:fragment], self.num_drawn, *self._marks[fragment + 1 :]]
-        ahead = max(interval * self.batch_size * self._ranks, self.num_drawn - self._before)
+        ahead = max(interval * self.takes, self.num_drawn - self._before)
         wants = self.num_drawn - min(marks) + _MORE * ahead
-        self._report = HeldProgress(min(marks) - self._num_done, wants, self.batch_size * self._ranks)
+        self._report = HeldProgress(min(marks) - self._num_done, wants, self.takes)
 
     def merge(self, allocated: Allocated, *, is_dropped: bool = False) -> None:
         """Switch to the samples that the latest synchronization has assigned to this replica.

@@ -16,6 +16,7 @@ from __future__ import annotations
 import copy
 import logging
 from collections.abc import Callable, Iterator
+from itertools import repeat
 from typing import Any
 
 from torch.utils.data import IterableDataset
@@ -26,7 +27,6 @@ from ftkit.data.epochs import Epoch, Epochs
 from ftkit.data.indexed import IndexedEpoch
 from ftkit.data.lanes.source import LanedSource
 from ftkit.data.ledger import Deal, Place
-from ftkit.data.loader import Iteration
 from ftkit.data.proxy import LoaderProxy, length_of
 from ftkit.data.sharding import has_indices
 from ftkit.data.shares import filler_at
@@ -127,8 +127,6 @@ class Batches(LoaderProxy):
             is_split=not is_plain if is_split is None else is_split,
         )
         self._division = self._epochs.division
-        self._accounted = Place()
-        """The place after the latest commit. It is equal on all ranks."""
         self._loader = self._epochs.loader
         if self._epochs.lanes and manager.settings.planned_epochs:
             logger.warning(_UNPLANNED, name)
@@ -147,9 +145,7 @@ class Batches(LoaderProxy):
         self._note = _NO_LANES if isinstance(getattr(loader, "dataset", loader), IterableDataset) else ""
         if is_plain and has_indices(loader) and length_of(loader) is None:
             self._note = _NO_LENGTH
-        manager.on_commit(self._commit)
-        manager.on_abort(self._abort)
-        self._runtime.on_quorum(self._agree)
+        manager.on_commit(self._warn_of_costs)
         self._runtime.declare_data(lambda: False, self._epochs.close)
 
     def replace(self, loader: Any) -> None:
@@ -211,7 +207,7 @@ class Batches(LoaderProxy):
             if not (has_trained or has_voted or self._is_exhausted):
                 self.put_back()
             elif not self.is_at_end and (has_trained or self._place.index):
-                self._restart(loop + 1)
+                self._epochs.restart(loop + 1)
             elif not self.is_at_end:
                 self._epochs.move_to(self._place)
             elif after is not None and self._feed.has_committed and not (has_trained or self._place.index):
@@ -221,7 +217,7 @@ class Batches(LoaderProxy):
         self._loop = None
         self._votes_before = self._ledger.num_votes
         self._is_exhausted = False
-        return Iteration(self.__next__)
+        return map(next, repeat(self))  # Calling `iter()` on this iterator does not restart the loop.
 
     def put_back(self) -> None:
         """Hand out the batches of the running step again, because the script has only looked at them."""
@@ -277,14 +273,7 @@ class Batches(LoaderProxy):
     def skip_rest(self) -> None:
         """Continue with the next epoch, because the script has left its loop early."""
         if self._loop == self._place.loop and self._ledger.after is None:
-            self._restart(self._loop + 1)
-
-    def _restart(self, loop: int) -> None:
-        """Leave out the rest of the epoch, and begin the loop with this number."""
-        self._epochs.settle(self._place.epoch, self._place.within.position)
-        self._epochs.move_to(self._place.restarted(loop))
-        if self.has_shares:
-            self._epochs.advance(self._place)
+            self._epochs.restart(self._loop + 1)
 
     def _follow_framework(self) -> None:
         """Start a new pass over the data if the framework has started a new epoch.
@@ -298,7 +287,7 @@ class Batches(LoaderProxy):
         elif self._epochs.follow(self._epoch_of()):
             self._loop = None
             if self._place.index:
-                self._restart(self._place.loop + 1)
+                self._epochs.restart(self._place.loop + 1)
 
     def _draw(self, epoch: Epoch, start: Place, owners: list[tuple[str, int]], total: int | None) -> Any:
         count, me = len(owners), self._manager.replica_id
@@ -311,7 +300,7 @@ class Batches(LoaderProxy):
                 lag=after.lag - 1,
                 skipped_before=after.num_skipped + (within.left(total) or 0),
             )
-        is_shared, takers = self._epochs.source.is_shared, self._feed.takers()
+        is_shared, takers = self._epochs.source.is_shared, self._runtime.takers()
 
         def label(share: int) -> str:
             position = positions[share if is_shared else 0]
@@ -335,7 +324,7 @@ class Batches(LoaderProxy):
         if self._feed.compares_replicas and not is_shared and self._feed.is_new("replicas", Place()):
             self._division.refuse_repeats(batch)
         is_stream = isinstance(epoch, StreamedEpoch)
-        if positions[0] == 0 and self._epochs.source.is_shared and (is_stream or self._is_plain):
+        if positions[0] == 0 and is_shared and (is_stream or self._is_plain):
             first = epoch.order.indices(0) if isinstance(epoch, IndexedEpoch) else epoch.get(0, count)
             self._feed.note_first(first)
         if within.ended(total):
@@ -375,38 +364,12 @@ class Batches(LoaderProxy):
         self._follow(0 if draw.is_last else None)
         return copy.copy(draw.batch)  # A repeated step needs the keys that the script pops.
 
-    # -- votes and quorums -----------------------------------------------------------------------------
-
-    def _commit(self) -> None:
-        if self._epochs.lanes:
-            self._epochs.lanes.settle(self._place, self._manager.members())
-        elif self._note and self._ledger.num_votes and not self.has_shares:
+    def _warn_of_costs(self) -> None:
+        if self._note and self._ledger.num_votes and not (self.has_shares or self._epochs.lanes):
             is_shared = self._epochs.source.is_shared
             cost = "each rank reads all of it" if is_shared else "a dead replica's batches are lost"
             logger.warning(self._note, self._name, cost)
             self._note = ""
-        if self._place != self._accounted:
-            if self._accounted == Place():
-                self._division.announce(length_of(self), is_dealt=self._epochs.source.is_shared)
-            self._accounted = self._place
-            self._epochs.advance(self._place)
-        self._feed.iterations.enlist(self._end_iteration)
-
-    def _end_iteration(self, is_kept: bool) -> None:
-        self._epochs.end_iteration(is_kept)
-        if not is_kept:
-            self._accounted = self._place
-
-    def _abort(self) -> None:
-        if self._epochs.lanes:
-            self._epochs.lanes.settle(self._place, ())
-
-    def _agree(self) -> None:
-        self._epochs.agree()
-        # A script that leaves its loop after some batches counts them from where this replica joined.
-        if (loop := self._runtime.highest(self._place.loop)) > self._place.loop:
-            self._restart(loop)
-        self._feed.skip_disputed()
 
     # -- the replicated state --------------------------------------------------------------------------
 

@@ -19,9 +19,9 @@ from typing import Any
 
 import numpy as np
 
-from ftkit.data.helper_generators import generators_of_helpers
 from ftkit.data.streaming_libraries import EPOCH_COUNTERS, library_of
-from ftkit.runtime.state.generators import RandomGenerator
+from ftkit.data.walk import walk
+from ftkit.runtime.state.generators import RandomGenerator, find_generators, is_generator
 from ftkit.runtime.state.hidden import attributes_of, report
 
 Values = dict[str, Any]
@@ -54,7 +54,14 @@ class Counters:
         """
         distinct = {id(part): part for part in parts if hasattr(part, "__dict__")}.values()
         self._owners = {f"{at} {type(part).__name__}": part for at, part in enumerate(distinct)}
-        self._of_helpers = generators_of_helpers(self._owners) if is_shared and is_stream else {}
+        known = [one.generator for one in find_generators({}, lambda: None).values()]
+        known += [one for part in distinct for one in attributes_of(part).values() if is_generator(one)]
+        self._of_helpers = {
+            path: RandomGenerator(one)
+            for path, one in walk(self._owners if is_shared and is_stream else {})
+            if is_generator(one) and one not in known
+        }
+        """The generators in a stream's helpers, such as its transforms and its `collate_fn`."""
         self._left_out = left_out
         self._kinds = (int, *_GENERATORS) if is_shared else (int,)
         self._of_libraries = {

@@ -270,7 +270,7 @@ class Cursor(Feed):
         if self._voted:
             self._forget_draws()
         per_group = self.takers_per_group
-        takers = [member for member in self.takers() for _ in range(per_group)]
+        takers = [member for member in self._runtime.takers() for _ in range(per_group)]
         taker = takers.index(self._manager.replica_id) + self._manager.settings.group_rank % per_group
         drawn = Draw.at(
             start.within,

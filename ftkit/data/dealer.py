@@ -57,7 +57,7 @@ class Dealer(Feed):
 
     def owners(self, *, is_moved: bool = True) -> list[tuple[str, int]]:
         """Return the replica and the rank that take each batch of a draw, or that would without a repeat."""
-        takers = self.takers() if is_moved else self._runtime.step_members()
+        takers = self._runtime.takers() if is_moved else self._runtime.step_members()
         return [(taker, rank) for taker in takers for rank in range(self._ranks.get(taker, self.num_ranks))]
 
     def is_new(self, kind: str, start: Place) -> bool:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import logging
 import zlib
-from contextlib import nullcontext
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
 from typing import Any, TypeVar
 
 import torch.distributed as dist
@@ -253,7 +254,7 @@ class Division:
 
     # -- the account -----------------------------------------------------------------------------------
 
-    def announce(self, num_steps: int | None, *, is_dealt: bool) -> None:
+    def announce(self, num_steps: Callable[[], int], *, is_dealt: bool) -> None:
         """Say who divides the data, after this process's first step on it."""
         if self.verdict and self.has_shares:
             who = f"the script divides {self._label} among {self.num_ranks} rank(s) ({self.verdict.evidence})"
@@ -262,7 +263,9 @@ class Division:
             who = f"ftkit divides {self._label} among {planned} rank(s)"
         else:
             who = f"ftkit does not divide {self._label}, so the script must do that"
-        length = "ends with the data" if num_steps is None else f"has {num_steps} steps of one batch per rank"
+        length = "ends with the data"
+        with suppress(TypeError, NotImplementedError, OverflowError):  # The loader has no length.
+            length = f"has {num_steps()} steps of one batch per rank"
         if self._is_first:
             tell(self._manager, f"{who}; an epoch {length}")
 

@@ -19,7 +19,6 @@ from ftkit.data.dealer import Dealer
 from ftkit.data.division import Division
 from ftkit.data.indexed import IndexedEpoch, IndexedSource, batch_size_of, has_order
 from ftkit.data.lanes.source import LanedSource, laned_loader
-from ftkit.data.lanes.starving import StarvingLanes
 from ftkit.data.ledger import Place
 from ftkit.data.order_check import OrderCheck
 from ftkit.data.positions import OwnPositions, parts_of
@@ -34,6 +33,7 @@ from ftkit.data.streaming_libraries import library_of, undivide
 from ftkit.data.torch_inside import own_iterators
 from ftkit.errors import ConfigError, JobMismatch
 from ftkit.manager import Manager, loader_interface, state_of
+from ftkit.runtime.feature import Feature
 from ftkit.runtime.features.library_check import check_split_by_node
 
 logger = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 Epoch = IndexedEpoch | StreamedEpoch
 
 
-class Epochs:
+class Epochs(Feature):
     """The source of a loader's batches, and its open epochs. `Batches` describes the arguments."""
 
     def __init__(
@@ -81,8 +81,9 @@ class Epochs:
             self._splits = None
             self._is_plain = True
         self._use(loader)
-        if self.lanes and not manager.settings.group_rank:
-            self._runtime.add_feature(StarvingLanes(name, lambda: self.lanes))
+        self._runtime.add_feature(self)
+        self._accounted = Place()
+        """The place after the latest commit. It is equal on all ranks."""
         self._first_epoch = 0
         self._framework_epoch: int | None = None
         self._begun: dict[int, dict[str, Any]] = {}
@@ -206,12 +207,16 @@ class Epochs:
     def _planned_size(self) -> int:
         return self._manager.planned_replicas() * self._dealer.num_ranks
 
-    def agree(self) -> None:
-        """Agree with a new quorum on the world size, and check that the replicas' own streams differ."""
+    def on_quorum(self) -> None:
+        """Agree with a new quorum on the world size and the place, and check that own streams differ."""
         highest = self._runtime.highest
         self._agreed_world_size = highest(self._world_size())
         if not self.source.is_shared and len(self._runtime.step_members()) > 1:
             check_split_by_node(inner_loader(self.loader), highest, is_start=not self._manager.current_step())
+        # A script that leaves its loop after some batches counts them from where this replica joined.
+        if (loop := highest(self._ledger.place.loop)) > self._ledger.place.loop:
+            self.restart(loop)
+        self._dealer.skip_disputed()
 
     def describe_left(self, planned: int) -> str:
         """Describe the data that loops of `planned` draws have left in the queue, if there is any."""
@@ -266,7 +271,7 @@ class Epochs:
             self._counters.end(start.epoch)
         return epoch, self._shares.total(start, total) if self.division.has_shares else total
 
-    def advance(self, place: Place) -> None:
+    def _advance(self, place: Place) -> None:
         """Move to a place that the group's ranks reach together. Now and then, compare their loaders."""
         number, epoch = min(self._open.items(), default=(0, None))
         self.move_to(place)
@@ -418,17 +423,47 @@ class Epochs:
         if isinstance(self.source, IndexedSource) and isinstance(epoch, IndexedEpoch):
             self.source.settle(number, epoch, position)
 
+    def restart(self, loop: int) -> None:
+        """Leave out the rest of the epoch, and begin the loop with this number."""
+        self.settle(self._ledger.place.epoch, self._ledger.place.within.position)
+        self.move_to(self._ledger.place.restarted(loop))
+        if self.division.has_shares:
+            self._advance(self._ledger.place)
+
     def move_to(self, place: Place) -> None:
         """Forget the draws of the running step, and close the epochs before `place`."""
         self._ledger.move_to(place)
         self._close_finished()
 
-    def end_iteration(self, is_kept: bool) -> None:
-        """Follow the ledger, which has made its pending draws final or has put them back."""
+    def on_commit(self) -> None:
+        """Follow the ledger past the batches of a committed step."""
+        place = self._ledger.place
         if self.lanes:
-            self.lanes.end_iteration(is_kept)
-        self._shares.end_iteration(is_kept)
+            self._ledger.on_undo(self.lanes.savepoint())
+            self.lanes.settle(place, self._manager.members())
+            if not (self._manager.settings.group_rank or self._runtime.current_step() % 256):
+                self.lanes.name_waiting(self._name, has_ended=False)
+        if place != self._accounted:
+            if self._accounted == Place():
+                self.division.announce(self.num_steps, is_dealt=self.source.is_shared)
+            self._accounted = place
+            self._advance(place)
+        self._dealer.iterations.enlist(self._end_iteration)
+
+    def on_abort(self) -> None:
+        """Put back the lanes' batches."""
+        if self.lanes:
+            self.lanes.settle(self._ledger.place, ())
+
+    def before_exit(self, *, ended: bool) -> None:
+        """Name the lanes that have never had their turn."""
+        if self.lanes and not self._manager.settings.group_rank:
+            self.lanes.name_waiting(self._name, has_ended=ended)
+
+    def _end_iteration(self, is_kept: bool) -> None:
         self._close_finished()
+        if not is_kept:
+            self._accounted = self._ledger.place
 
     def _close_finished(self) -> None:
         """Close the epochs before the ledger's place, except the one to which an undone iteration returns."""

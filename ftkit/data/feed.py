@@ -40,14 +40,6 @@ class Feed(Feature):
         self._owes_summary = manager.settings.planned_epochs
         self._runtime.add_feature(self)
 
-    def takers(self) -> tuple[str, ...]:
-        """Return the replicas in the order in which they take their shares of the running step.
-
-        The result includes replicas that have died since the step began. This keeps it equal on all
-        survivors, which notice a death at different times.
-        """
-        return self._runtime.takers()
-
     def mobility(self) -> Data:
         """Return how the replicas could swap the running step's batches."""
         found = max((deal.mobility for deal in self.ledger.deals), default=Data.UNKNOWN)

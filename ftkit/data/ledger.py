@@ -122,6 +122,7 @@ class Ledger:
         """The place before the pending draws, or None if there are none."""
         self._passed: set[Entry] = set()
         """The positions that the pending draws have skipped."""
+        self._undo: list[Callable[[], object]] = []
         self.reached = self.place
         """The place that the latest failed step had reached."""
         self.num_votes = 0
@@ -188,13 +189,21 @@ class Ledger:
         self.after = None
         self.deals = []
 
+    def on_undo(self, undo: Callable[[], object]) -> None:
+        """Call `undo` if the draws that are pending now are put back. Later calls are undone first."""
+        if self.start is not None:
+            self._undo.append(undo)
+
     def end_iteration(self, is_kept: bool) -> None:
         """Make the pending draws final, or put them back. What they have skipped stays skipped."""
         if self.start is not None and not is_kept:
             self.move_to(self.start.skipping(self._passed))
             self._agreed |= self._passed  # They may belong to the next epoch.
             self.proposed |= self._passed
+            for undo in reversed(self._undo):
+                undo()
         self.start, self._passed = None, set()
+        self._undo = []
 
     def move_to(self, place: Place) -> None:
         """Continue at `place`, which comes from a received state or from the script's own decision."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import repeat
 from types import EllipsisType
 from typing import Any, cast
 
@@ -122,21 +123,6 @@ class MicroBatches:
             if self._is_lost():
                 return
             yield self._load(part)
-
-
-class Iteration(Iterator[Any]):
-    """The iterator that `iter(loader)` returns.
-
-    Calling `iter()` on this object does not rewind the loader, so `itertools.islice` or a second `for` loop
-    continues where the previous one stopped.
-    """
-
-    def __init__(self, draw: Callable[[], Any]) -> None:
-        self._draw = draw
-
-    def __next__(self) -> Any:
-        """Return the next batch."""
-        return self._draw()
 
 
 class DataLoader:
@@ -298,7 +284,6 @@ class DataLoader:
                 "step independently; to accumulate gradients, call optimizer.step() after several batches"
             )
         cursor = self._cursor
-        self._group_takes = batch_size * (group_world_size or 1) * (accumulate or 1)
         self._sized_for = 0
         """The cursor's `takers_per_group` when the script last read the length, or 0."""
         self._global_batch_size = global_batch_size
@@ -337,8 +322,9 @@ class DataLoader:
                 "this DataLoader has no samples left, because one loop covers all its `epochs`; remove any "
                 "outer loop over epochs"
             )
-        self._cursor.rewind()
-        return Iteration(self.__next__)
+        if isinstance(self._cursor, Cursor):  # Local training cannot put a batch back.
+            self._cursor.rewind()
+        return map(next, repeat(self))  # Calling `iter()` on this iterator does not rewind the loader.
 
     def __next__(self) -> Any:
         """Begin a training step, and return this rank's batch.
@@ -375,9 +361,8 @@ class DataLoader:
         ranks = cursor.takers_per_group if isinstance(cursor, Cursor) else self._runtime.copies
         if 1 < ranks == manager.settings.group_world_size and not self._has_declared_ranks:
             self._refuse_shares(in_group=True)
-        takes = cursor.takes * ranks if isinstance(cursor, Cursor) else self._group_takes
         replicas = manager.planned_replicas()
-        steps = -(-self._stream.length // (self._global_batch_size or takes * replicas))
+        steps = -(-self._stream.length // self._per_step(replicas))
         tell(
             manager,
             f"ftkit divides {self._label} among {replicas * ranks} rank(s); an epoch has {steps} steps",
@@ -414,17 +399,15 @@ class DataLoader:
         computed for `expected_replicas`, so that all replicas get the same length for their learning rate
         schedules. With `global_batch_size` or the setting `planned_epochs`, the result never changes.
         """
-        return -(-(self._stream.total or self._stream.length) // self._per_batch())
-
-    def _per_batch(self) -> int:
-        """Return how many samples all replicas take in a step."""
         present = () if self._manager.settings.planned_epochs else self._runtime.step_members()
         replicas = len(present) or self._manager.planned_replicas()
-        takes = self._group_takes
-        if isinstance(self._cursor, Cursor) and not self._global_batch_size:
+        if not self._global_batch_size:
             self._sized_for = self._cursor.takers_per_group
-            takes = self._cursor.takes * self._sized_for
-        return self._global_batch_size or takes * replicas
+        return -(-(self._stream.total or self._stream.length) // self._per_step(replicas))
+
+    def _per_step(self, replicas: int) -> int:
+        """Return how many samples this many replicas take in a step."""
+        return self._global_batch_size or self._cursor.takes * self._cursor.takers_per_group * replicas
 
     @property
     def indices(self) -> list[int]:

@@ -10,11 +10,11 @@ from __future__ import annotations
 import base64
 import json
 import random
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 import torch
 
 from ftkit.runtime.state.hidden import attributes_of, report
@@ -35,9 +35,11 @@ class Randomness:
     def __init__(self, owners: Iterable[object], *, with_epoch: bool = False) -> None:
         """With `with_epoch`, the value that an owner has got through `set_epoch` counts as a seed."""
         seeds = ("seed", "initial_seed", *["epoch"] * with_epoch)
-        self._sources: dict[str, Any] = {"torch": torch.default_generator, "python": random}
-        if "numpy" in sys.modules:
-            self._sources["numpy"] = sys.modules["numpy"].random
+        self._sources: dict[str, Any] = {
+            "torch": torch.default_generator,
+            "python": random,
+            "numpy": np.random,
+        }
         self._seeds: dict[str, tuple[object, str]] = {}
         for number, owner in enumerate(owners):
             for name, value in attributes_of(owner).items():

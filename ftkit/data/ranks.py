@@ -66,7 +66,8 @@ class _Recorded(list[Any]):
         return map(copy.copy, super().__iter__())  # Accelerate pads batches in place
 
 
-def _in_turn(ranks: Iterable[Iterable[Any]]) -> Iterator[Any]:
+def in_turn(ranks: Iterable[Iterable[Any]]) -> Iterator[Any]:
+    """Yield one batch of each rank in turn, until all have ended."""
     rows = zip_longest(*ranks, fillvalue=_MISSING)
     return (batch for batch in chain.from_iterable(rows) if batch is not _MISSING)
 
@@ -98,7 +99,7 @@ def of_batch_shard(shard: Any, world_size: int) -> Iterator[Any]:
     for rank in range(world_size):
         with patched(shard, batch_sampler=ends), as_rank(shard, rank, world_size):
             ranks.append([*shard][num_done:])
-    yield from _in_turn(ranks)
+    yield from in_turn(ranks)
 
 
 def of_each_rank(
@@ -130,7 +131,7 @@ def of_each_rank(
             number = 64
 
     states = [randomness.get() for _ in range(world_size)]
-    joined = _in_turn(map(read, range(world_size), states))
+    joined = in_turn(map(read, range(world_size), states))
     first = [*islice(joined, 1)]
     randomness.set(states[-1])  # The generators advance as in one run of the sampler.
     return chain(first, joined)

@@ -10,6 +10,7 @@ import copy
 import json
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -56,8 +57,6 @@ class Shares:
         self._rank = dealer.rank
         self._states: list[str] = []
         """Each rank's entries. All ranks hold them all, because a checkpoint may store one rank's state."""
-        self._start: list[str] | None = None
-        """The entries before the ledger's pending draws, if these have changed them."""
         self._longest: dict[int, int] = {}
         """The length of the latest epoch whose end all ranks have seen, by its number."""
         self._has_warned = False
@@ -90,15 +89,8 @@ class Shares:
 
     def collect(self, state: dict[str, Any]) -> None:
         """Exchange the ranks' entries of their loaders' states. All ranks must call this together."""
-        if self._dealer.ledger.start is not None and self._start is None:
-            self._start = self._states
+        self._dealer.ledger.on_undo(partial(setattr, self, "_states", self._states))
         self._states = self._division.gather(json.dumps({key: state[key] for key in _OF_RANK}), str)
-
-    def end_iteration(self, is_kept: bool) -> None:
-        """Return to the entries from the start of an iteration that is undone."""
-        if self._start is not None and not is_kept:
-            self._states = self._start
-        self._start = None
 
     def save(self) -> dict[str, Any]:
         """Return the entries to add to the loader's state."""

@@ -53,9 +53,6 @@ def renew_iterators(loader: Any) -> None:
 
 def iterate_whole(loader: Any) -> Iterator[Any]:
     """Iterate over the batches of all ranks, as a single process would."""
-    if sharding.sharder_of(loader) is None:
-        yield from iterate(loader)
-        return
     batches = None
     while True:
         with sharding.unsharded(loader):  # not across a `yield`, where the script may train on this loader
@@ -166,10 +163,10 @@ class StreamedSource:
         self._loader, self._split = inner_loader(loader), split
         self.is_shared = self.follows_first = split is not None
         self.world_size = world_size
-        self._now: States | None = None
+        self._now: States = {}
         """A separate copy of the global random states, which only the loader uses.
 
-        The script's own random numbers then cannot change the order of the data. It is None until first
+        The script's own random numbers then cannot change the order of the data. It is empty until first
         needed.
         """
         self._starts: dict[int, States] = {}
@@ -194,18 +191,14 @@ class StreamedSource:
             sampler for inner in parts_of(self._loader)[1:] for sampler in sharding.samplers_of(inner)
         ]
 
-    def _private(self) -> States:
-        if self._now is None:
-            self._now = Randomness(()).get()
-        return self._now
-
     def _snapshot(self) -> States:
         """Return the random states that determine the order of the samples.
 
         The result includes the private copy of the global generators. It also includes the generators and
         seeds of the dataset and the loader.
         """
-        return Randomness(self._owners()).get() | self._private()
+        self._now = self._now or Randomness(()).get()
+        return Randomness(self._owners()).get() | self._now
 
     def _restore(self, states: States) -> None:
         self._now = {name: state for name, state in states.items() if name in GLOBAL}

@@ -34,7 +34,7 @@ _readers: set[int] = set()
 """The threads that are reading a lane."""
 
 
-class Division(NamedTuple):
+class LaneLayout(NamedTuple):
     """How a source is divided."""
 
     open: Callable[[int, int], Iterable[object]]
@@ -71,7 +71,7 @@ def _refuse(is_used: object, what: str, advice: str) -> None:
         raise ConfigError(f"ftkit.Lanes cannot divide {what}; {advice} (docs/data.md)")
 
 
-def divide(source: Any) -> Division:
+def divide(source: Any) -> LaneLayout:
     """Return the division of a library's stream or of the user's function."""
     advice = "pass a function from (lane, num_lanes) to the samples of that lane"
     if _is(source, "datasets", "IterableDataset"):
@@ -86,7 +86,7 @@ def divide(source: Any) -> Division:
         weights = {id(one): one for one in found if one is not None}
         files, source = _files(source), copy.copy(source)
         source._ex_iterable = _flattened(source._ex_iterable)
-        return Division(
+        return LaneLayout(
             partial(_shard, source),
             source.num_shards,
             bool(seeds),
@@ -107,9 +107,11 @@ def divide(source: Any) -> Division:
         note_divided(first)
         repeats = resamples or source.repetitions > 1
         order = partial(_ranks, first.urls)
-        return Division(partial(_archives, source), len(first.urls), shuffles, repeats, order, _files(source))
+        return LaneLayout(
+            partial(_archives, source), len(first.urls), shuffles, repeats, order, _files(source)
+        )
     _refuse(not callable(source), f"an object of type {type(source).__name__}", advice)
-    return Division(source)
+    return LaneLayout(source)
 
 
 def _with_seeds(seeds: list[float], number: int) -> object:

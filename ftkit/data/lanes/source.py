@@ -8,8 +8,10 @@ table, which replaces the table when the step commits.
 from __future__ import annotations
 
 import copy
+import logging
 import zlib
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
@@ -25,9 +27,18 @@ from ftkit.data.positions import parts_of
 from ftkit.data.proxy import inner_loader
 from ftkit.errors import ConfigError, JobMismatch
 
+logger = logging.getLogger(__name__)
+
+_LONG = 10_000
+"""From this many batches on, a lane may be endless."""
 _MOST_LOST_DRAWS = 4096
 """A lost step learns nothing from the other ranks. A loop that never votes must still end."""
 
+_WAITING = (
+    "%d of the %d lanes of the loader %r wait for the end of other lanes, of which one has run for %d "
+    "batches. If the lanes are endless, the waiting ones are never trained; pass interleave=True to "
+    "ftkit.Lanes"
+)
 _FEW_LANES = (
     "the stream has only %d lane(s), so several ranks read each lane in full. Give it more lanes, "
     "for example with reshard() of `datasets` (docs/data.md)"
@@ -68,7 +79,7 @@ def _dataset_of(loader: Any) -> Any:
     return dataset.dataset if type(dataset).__name__ == "IterableDatasetShard" else dataset  # Accelerate's
 
 
-class Draw(NamedTuple):
+class LaneDraw(NamedTuple):
     """The result of drawing one batch for each rank that has one."""
 
     table: LaneTable
@@ -106,25 +117,19 @@ class LanedSource:
         self._lanes: Lanes = _dataset_of(loader)
         self._exchange = exchange
         self._pool = Pool(loader, self._lanes, on_progress)
-        self.is_function = self._lanes.is_function
         self.revision = self._lanes.revision
         self._committed: dict[int, LaneTable] = {}
         """The table of the latest committed step, by the number of its epoch."""
-        self._draws: dict[tuple[int, int], Draw] = {}
+        self._draws: dict[tuple[int, int], LaneDraw] = {}
         """The step's draws by epoch and index. A draw that repeats a peek must not exchange reports again."""
         self._is_running = False
         self._spots: dict[tuple[int, int], Spot] = {}
         """The batches of all ranks since the last committed draw, by epoch and position in the ledger."""
-        self._start: dict[int, LaneTable] | None = None
-        """The value of `_committed` before the ledger's pending draws, or None if there are none."""
-        self._pending_spots: dict[tuple[int, int], Spot] = {}
+        self._has_named_waiting = False
 
-    @property
-    def table(self) -> LaneTable | None:
-        """The table of the latest committed step, if there is one. Callers must not change it."""
-        return next(iter(self._committed.values()), None)
-
-    def deal(self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner] = ()) -> Draw:
+    def deal(
+        self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner] = ()
+    ) -> LaneDraw:
         """Make the draw at the ledger's place `start`. All ranks must call this together.
 
         In a trial of `check_gradients`, each of `takers` gets the batch of the owner at the same index.
@@ -166,7 +171,7 @@ class LanedSource:
             raise JobMismatch(f"ranks share lanes, so this epoch needs a batch size of {table.batch_size}")
         return replace(table, batch_size=size)
 
-    def _draw(self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner]) -> Draw:
+    def _draw(self, start: Place, owners: Sequence[Owner], me: Owner, takers: Sequence[Owner]) -> LaneDraw:
         before = self._draws.get((start.epoch, start.index - 1))
         table = before.table.copy() if before else self._committed_table(start.epoch)
         self._pool.begin(start.epoch, table.block)
@@ -202,7 +207,7 @@ class LanedSource:
             batch = copy.deepcopy(self._pool.filler(me))
         is_last = table.has_ended or (not offers and len(self._draws) >= _MOST_LOST_DRAWS)
         spots = [cursor.spot for cursor in cursors.values()]
-        return Draw(table, served, is_last, batch, place, spots, num_skipped)
+        return LaneDraw(table, served, is_last, batch, place, spots, num_skipped)
 
     def _borrow(self, lent: dict[int, Cursor], own: Any) -> Any:
         """Return the batch at another rank's cursor, or `own` without one. All ranks wait for the replays."""
@@ -256,8 +261,6 @@ class LanedSource:
     def settle(self, place: Place, voters: Collection[str]) -> None:
         """End the step, after which the ledger is at `place`. A failed step has no voters."""
         if voters and self._draws:  # Another optimizer's step may precede the draw that skips a batch.
-            self._start = self._committed if self._start is None else self._start
-            self._pending_spots |= self._spots
             self._spots = {}
         if voters and (draw := self._draws.get((place.epoch, place.index - 1))):
             draw.table.settle(voters)
@@ -267,12 +270,28 @@ class LanedSource:
             self._pool.release(draw.table.cursors)
         self._draws = {}
 
-    def end_iteration(self, is_kept: bool) -> None:
-        """Make the pending draws final, or put them back."""
-        if self._start is not None and not is_kept:
-            self._committed, self._draws = self._start, {}
-            self._spots = self._pending_spots | self._spots
-        self._start, self._pending_spots = None, {}
+    def savepoint(self) -> Callable[[], None]:
+        """Return a function that undoes the next call of `settle`."""
+        return partial(self._return_to, self._committed, self._spots)
+
+    def _return_to(self, committed: dict[int, LaneTable], spots: dict[tuple[int, int], Spot]) -> None:
+        self._committed, self._draws = committed, {}
+        self._spots = spots | self._spots
+
+    def name_waiting(self, name: str, *, has_ended: bool) -> None:
+        """Warn once about lanes that wait for one that may be endless.
+
+        That is a very long lane, or one of a function if the training `has_ended` before any lane has.
+        """
+        for table in () if self._has_named_waiting else self._committed.values():
+            longest = (
+                max((cursor.position for cursor in table.cursors.values()), default=0) // table.batch_size
+            )
+            are_all_open = table.num_begun == len({cursor.number for cursor in table.cursors.values()})
+            is_suspect = longest >= _LONG or (has_ended and are_all_open and self._lanes.is_function)
+            if is_suspect and (waiting := table.num_waiting()):
+                self._has_named_waiting = True
+                logger.warning(_WAITING, waiting, table.num_lanes, name, longest)
 
     def close(self) -> None:
         """Stop the workers."""

@@ -3,7 +3,7 @@
 All such searches use this module, and each decides only what it looks for:
 
 * `data/positions.py`: the streams and samplers of a loader;
-* `data/counters.py`, `data/helper_generators.py` and `data/randomness.py`: what determines their order;
+* `data/counters.py` and `data/randomness.py`: what determines their order;
 * `data/undo.py`: what a trial reading of the data may change, so that it can be undone;
 * `lightning/attributes.py` and `transformers/state.py`: the attributes that hooks change.
 
