@@ -42,7 +42,7 @@ from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Codec
 from ftkit.manager import Manager, passes_of, state_of, wrapper_interface
 from ftkit.runtime.state.host_copy import HostCopy, to_device
-from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id
+from ftkit.runtime.state.torch_inside import OUTSIDE, backward_id, is_inside_torch_ddp
 from ftkit.runtime.step.collectives import Collective
 
 logger = logging.getLogger(__name__)
@@ -294,6 +294,8 @@ class Replica:
                 return
             if self._redirected_in != self._passes.step:
                 self._after_forward()
+            # A wrapper around this module would overwrite the job's average with that of its group.
+            self._model.has_ddp |= is_inside_torch_ddp()
             mutes = self._passes.is_muted and self._runtime.in_step
             if not watch_backward(output, begun, self._passes.end_backward, mutes):
                 self._passes.end_backward()  # the output has no tensor on which a backward pass could be seen

@@ -59,7 +59,7 @@ NAMES = {
             "_non_persistent_buffers_set _parameters _save_to_state_dict _state_dict_hooks"
         ),
         ".nn:SyncBatchNorm": "_check_input_dim _check_non_zero_input_channels",
-        ".nn.parallel:DistributedDataParallel": "_ddp_params_and_buffers_to_ignore",
+        ".nn.parallel:DistributedDataParallel": "_active_ddp_module _ddp_params_and_buffers_to_ignore",
         ".nn.parallel.distributed:": "_find_tensors",
         ".nn.utils.prune:BasePruningMethod": "_tensor_name",
         ".optim:Optimizer": "_optimizer_step_post_hooks _optimizer_step_pre_hooks",

@@ -94,6 +94,11 @@ def has_torch_ddp(roots: Iterable[nn.Module]) -> bool:
     return any(type(m) is nn.parallel.DistributedDataParallel for root in roots for m in root.modules())
 
 
+def is_inside_torch_ddp() -> bool:
+    """Return whether torch's DDP is running a forward pass."""
+    return nn.parallel.DistributedDataParallel._active_ddp_module is not None
+
+
 def ignored_by_ddp(module: nn.Module) -> Collection[str]:
     """Return the names of the parameters and buffers that the script has told DDP to ignore."""
     return getattr(module, "_ddp_params_and_buffers_to_ignore", ())
