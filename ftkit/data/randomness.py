@@ -58,6 +58,10 @@ class Randomness:
         for name, source in self._sources.items():
             if name == "python":
                 states[name] = source.getstate()
+            elif name == "numpy" and not isinstance(source.get_bit_generator(), np.random.MT19937):
+                states[name] = json.loads(
+                    json.dumps(source.get_state(legacy=False), default=np.ndarray.tolist)
+                )
             elif name == "numpy":
                 kind, key, *rest = source.get_state()
                 states[name] = (kind, key.tolist(), *rest)
@@ -73,7 +77,7 @@ class Randomness:
             elif name == "python":
                 random.setstate((state[0], tuple(state[1]), state[2]))
             elif name in self._sources:
-                self._sources[name].set_state(state if isinstance(state, torch.Tensor) else tuple(state))
+                self._sources[name].set_state(tuple(state) if isinstance(state, list) else state)
 
     @contextmanager
     def using(self, states: States) -> Iterator[None]:

@@ -4,6 +4,7 @@ import itertools
 import random
 import tracemalloc
 
+import numpy as np
 import pytest
 import torch
 from accelerate.data_loader import BatchSamplerShard
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, Sampler
 
 from ftkit.data import order, ranks
+from ftkit.data.randomness import Randomness, decode, encode
 from ftkit.data.streamed import StreamedSource
 from tests.data.jobs import Script
 from tests.data.test_batches import CASES, Job, case
@@ -178,3 +180,13 @@ def test_the_order_of_ten_million_samples_takes_little_memory():
             assert tracemalloc.get_traced_memory()[1] < 20e6
         finally:
             tracemalloc.stop()
+
+
+@pytest.mark.parametrize("kind", [np.random.MT19937, np.random.PCG64, np.random.Philox])
+def test_numpys_global_state_is_restored_with_any_bit_generator(kind, request):
+    before = np.random.get_bit_generator()
+    request.addfinalizer(lambda: np.random.set_bit_generator(before))
+    np.random.set_bit_generator(kind(0))
+    saved, drawn = encode(Randomness(()).get()), np.random.random()
+    Randomness(()).set(decode(saved))
+    assert np.random.random() == drawn
