@@ -318,8 +318,9 @@ def refuse_shares(manager: Manager, loader: Any, *, in_group: bool) -> None:
 
     All of them must call this together. `loader` is the one of torch that loads the samples.
     """
-    name, exchange = type(loader.dataset).__name__, loader_interface(manager).gather_in_group
+    name = type(loader.dataset).__name__
     if in_group:
+        exchange = loader_interface(manager).gather_in_group
         verdict = judge(
             lambda is_seeded: replicas.gather(
                 exchange, probe.read_dataset(loader, is_seeded=is_seeded), Reading
