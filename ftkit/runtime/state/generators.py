@@ -8,6 +8,7 @@ import json
 import random
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, TypeAlias
 from zlib import crc32
 
@@ -18,6 +19,8 @@ import torch
 AnyGenerator: TypeAlias = torch.Generator | random.Random | np.random.RandomState | np.random.Generator
 
 _ENCODER = msgspec.json.Encoder(enc_hook=np.ndarray.tobytes)
+_tuple_as_text = lru_cache(maxsize=8)(json.dumps)
+"""The state of Python's generator is read several times for each change, and encoding it is slow."""
 
 
 class RandomGenerator:
@@ -56,6 +59,8 @@ class RandomGenerator:
         """Return the generator's state as text."""
         if torch.is_tensor(state := self.get()):
             return base64.b64encode(state.numpy().tobytes()).decode()
+        if type(self.generator) is random.Random:
+            return _tuple_as_text(state)
         return json.dumps(state, default=np.ndarray.tolist)
 
     def load_state_dict(self, state: str) -> None:
@@ -72,6 +77,8 @@ class RandomGenerator:
             generator.manual_seed(seed)
         elif isinstance(generator, np.random.Generator):
             generator.bit_generator.state = type(generator.bit_generator)(seed).state
+        elif generator is getattr(np.random.get_state, "__self__", None):
+            np.random.seed(seed)  # Unlike the method, this also works after `set_bit_generator`.
         else:
             generator.seed(seed)
 
@@ -113,6 +120,8 @@ def _used_by(save: Callable[[], object]) -> Iterator[tuple[str, object]]:
     owner = getattr(save, "__self__", None)
     yield "self", owner
     yield from getattr(owner, "__dict__", {}).items()
+    if owner is not None and str(getattr(save, "__module__", "")).startswith(("ftkit.", "torch.")):
+        return  # The methods of these libraries name no variable of the script, and the search is slow.
     with suppress(TypeError, ValueError):  # It is no Python function, or a variable has no value yet.
         variables = inspect.getclosurevars(save)
         yield from sorted({**variables.globals, **variables.nonlocals}.items())

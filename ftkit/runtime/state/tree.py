@@ -10,6 +10,8 @@ import torch
 
 from transport.state.subclasses import clone, is_wrapper
 
+_LEAVES = frozenset({torch.Tensor, int, float, bool, str, type(None)})
+
 
 def walk(state: object) -> Iterator[object]:
     """Yield a state and everything in it. The order does not depend on the order of a dict's keys."""
@@ -17,7 +19,7 @@ def walk(state: object) -> Iterator[object]:
     if isinstance(state, Mapping):
         state = [state[key] for key in sorted(state, key=str)]
     for item in state if isinstance(state, (list, tuple)) else ():
-        yield from (item,) if type(item) is torch.Tensor else walk(item)
+        yield from (item,) if type(item) in _LEAVES else walk(item)
 
 
 def tensors_in(state: object) -> Iterator[torch.Tensor]:
