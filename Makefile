@@ -118,6 +118,7 @@ soak: $(STAMP)
 generated: JOURNALS = build/results/generated-$(shell $(BIN)/python -m tests.results)
 generated: $(STAMP)
 	@mkdir -p $(JOURNALS)
+	@$(BIN)/python scripts/fault_points.py --start $(SEED) --sample 40 --total 20000 --journal $(JOURNALS)/points.jsonl
 	@$(BIN)/python scripts/generate.py --seeds 2000 --start $(SEED) --shrink --journal $(JOURNALS)/seeds.jsonl $(ARGS)
 	@$(BIN)/python scripts/wrong_ports.py --output $(JOURNALS)/ports
 	@$(BIN)/python scripts/generate.py --pairs --journal $(JOURNALS)/pairs.jsonl $(ARGS)

@@ -1,7 +1,7 @@
 """Try each kind of fault at every point of short generated scripts, and compare each job with plain torch.
 
 python scripts/fault_points.py --seconds 600
-python scripts/fault_points.py --start 100 --seeds 50 --sample 10
+python scripts/fault_points.py --start 100 --sample 40 --total 20000 --journal points.jsonl
 python scripts/fault_points.py --shape "Shape(body='turns')" --fault death --point 9 --verbose
 """
 
@@ -9,16 +9,13 @@ from __future__ import annotations
 
 import argparse
 import ast
+import math
+import os
 import random
 import sys
 import tempfile
 import time
-from collections import Counter
-from collections.abc import Iterator
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing
-from functools import partial
-from itertools import chain
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -26,10 +23,13 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from ftkit.launcher.guardian import die_with_parent
 from tests.generated.job import Broken
+from tests.generated.points.journal import Entry, Journal
 from tests.generated.points.oracle import judge
 from tests.generated.points.pair import Pair, Run, preload
 from tests.generated.points.shape import FAULTS, Shape, draw
 from tests.generated.spec import FRONTS
+
+_PROGRESS_S = 60
 
 
 def read_shape(text: str) -> Shape:
@@ -41,74 +41,118 @@ def read_shape(text: str) -> Shape:
         raise argparse.ArgumentTypeError(f"the shape cannot be read ({error})") from None
 
 
-def outcomes(shape: Shape, folder: Path, arguments: argparse.Namespace) -> Iterator[tuple[str, str]]:
-    """Run a script without a fault, and then with each one. Yield the fault and the kind of each verdict."""
-    pair, cases = Pair(folder), [("", -1, "")]
-    try:
-        for fault, at, place in cases:
-            run, reason = Run(pair, shape, fault, at), "equal"
-            try:
-                run.run()
-                judge(shape, run.results, run.log)
-            except Broken as error:
-                reason = str(error)
-                where = f" --fault {fault} --point {at} ({place})" if fault else ""
-                print(f'--shape "{shape}"{where}: {reason[:200]}', flush=True)
-                if arguments.verbose:
-                    print("", *run.log, sep="\n    ")
-            if reason.startswith(("hang", "crash")):
-                if arguments.verbose:
-                    print(*pair.describe(), sep="\n")
-                pair.close()
-                pair = Pair(folder)
-            yield fault, reason.partition(":")[0]
-            if not fault and reason == "equal":
-                found = [
-                    (kind, number, run.points[number])
-                    for kind in shape.faults
-                    for number in shape.protected(run.points)
-                    if kind in arguments.fault and number in (arguments.point or [number])
-                ]
-                dice = random.Random(f"{arguments.start} {shape}")
-                cases += dice.sample(found, min(arguments.sample, len(found)))
-    finally:
-        pair.close()
+class Search:
+    """The scripts that remain. Each forked process takes the next one until the search is over."""
 
+    def __init__(self, arguments: argparse.Namespace, shapes: list[Shape], journal: Journal) -> None:
+        self._arguments, self._shapes, self._journal = arguments, shapes, journal
+        self._deadline = time.monotonic() + arguments.seconds
+        self._num_taken = get_context("fork").Value("q")
 
-def try_script(arguments: argparse.Namespace, deadline: float, shape: Shape) -> list[tuple[str, str]]:
-    """Return the outcomes of a script up to the deadline. A script that has begun gets at least one fault."""
-    found: list[tuple[str, str]] = []
-    with tempfile.TemporaryDirectory() as folder, closing(outcomes(shape, Path(folder), arguments)) as jobs:
-        while (len(found) == 1 or time.monotonic() < deadline) and (outcome := next(jobs, None)):
-            found.append(outcome)
-    return found
+    def run(self) -> bool:
+        """Print the progress, and return whether all processes have ended normally."""
+        processes = [
+            get_context("fork").Process(target=self._work, args=(number, die_with_parent()))
+            for number in range(self._arguments.workers)
+        ]
+        for process in processes:
+            process.start()
+        for process in processes:
+            while process.is_alive():
+                process.join(_PROGRESS_S)
+                self._journal.refresh()
+                if process.is_alive():
+                    print(f"so far: {self._journal}", flush=True)
+        self._journal.refresh()
+        return not any(process.exitcode for process in processes)
+
+    def _is_over(self) -> bool:
+        """A slow machine gets the time for one fault."""
+        journal = self._journal
+        is_late = time.monotonic() > self._deadline and bool(journal.num_points or journal.failures())
+        return is_late or journal.num_points >= self._arguments.total
+
+    def _work(self, number: int, follow_parent) -> None:
+        follow_parent()
+        cores = sorted(os.sched_getaffinity(0))
+        if self._arguments.workers >= len(cores):  # Waking a thread on another core is costly.
+            os.sched_setaffinity(0, [cores[number % len(cores)]])
+        while not self._is_over():
+            with self._num_taken.get_lock():
+                index = self._num_taken.value
+                self._num_taken.value += 1
+            if index >= len(self._shapes):
+                return
+            with tempfile.TemporaryDirectory() as folder, closing(Pair(Path(folder))) as pair:
+                self._try_script(pair, self._shapes[index])
+
+    def _try_script(self, pair: Pair, shape: Shape) -> None:
+        """Run a script without a fault, and then with each one."""
+        arguments, undisturbed = self._arguments, self._try_job(pair, shape, "", -1)
+        if undisturbed.verdict != "equal":
+            return
+        cases = [
+            (fault, point)
+            for fault in FAULTS
+            for point in shape.protected(undisturbed.points)
+            if fault in arguments.fault and point in (arguments.point or [point])
+        ]
+        random.Random(f"{arguments.start} {shape}").shuffle(cases)
+        for fault, point in cases[: arguments.sample]:
+            if not self._is_over():
+                self._try_job(pair, shape, fault, point)
+
+    def _try_job(self, pair: Pair, shape: Shape, fault: str, point: int) -> Entry:
+        shape = shape.under(fault)
+        if known := self._journal.entries.get((repr(shape), fault, point)):
+            return known
+        run = Run(pair, shape, fault, point)
+        try:
+            run.run()
+            judge(shape, run.results, run.log)
+            entry = Entry(repr(shape), fault, point, "equal", () if fault else tuple(run.points))
+        except Broken as error:
+            entry = Entry(repr(shape), fault, point, str(error))
+            is_stuck = entry.verdict.startswith(("hang", "crash"))
+            details = [*run.log, *(pair.describe() if is_stuck else ())] if self._arguments.verbose else []
+            print("\n".join([str(entry), *details]).replace("\n", "\n    "), flush=True)
+            pair.close()
+        self._journal.add(entry)
+        return entry
 
 
 def main() -> int:
     """Print each failure and a summary. Return 1 if a job has failed, or if no fault was tried."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--seeds", type=int, default=100, help="how many scripts to draw")
+    parser.add_argument("--seeds", type=int, default=2000, help="how many scripts to draw")
     parser.add_argument("--start", type=int, default=0, help="the first seed")
     parser.add_argument("--shape", type=read_shape, nargs="+", help="run these scripts instead")
     parser.add_argument("--front", choices=FRONTS, nargs="+", default=FRONTS, help="skip other front ends")
     parser.add_argument("--fault", choices=FAULTS, nargs="+", default=FAULTS, help="skip other faults")
     parser.add_argument("--point", type=int, nargs="+", help="skip other points")
     parser.add_argument("--sample", type=int, default=sys.maxsize, help="try so many points of each script")
-    parser.add_argument("--seconds", type=float, default=float("inf"), help="start no job after this time")
-    parser.add_argument("--workers", type=int, default=2, help="how many scripts run at once")
+    parser.add_argument("--seconds", type=float, default=math.inf, help="start no job after this time")
+    parser.add_argument("--total", type=int, default=20000, help="start no job after so many points")
+    parser.add_argument("--journal", type=Path, help="skip and count the jobs in this file, and add to it")
+    workers = 2 * len(os.sched_getaffinity(0))  # A job also waits for timers.
+    parser.add_argument("--workers", type=int, default=workers, help="how many scripts run at once")
     parser.add_argument("--verbose", action="store_true", help="print the log of each failure")
     arguments = parser.parse_args()
     shapes = arguments.shape or map(draw, range(arguments.start, arguments.start + arguments.seeds))
     chosen = [shape for shape in shapes if shape.front in arguments.front]
     preload({shape.front for shape in chosen})
-    began = time.monotonic()
-    with ProcessPoolExecutor(arguments.workers, get_context("fork"), die_with_parent()) as pool:
-        found = [*chain(*pool.map(partial(try_script, arguments, began + arguments.seconds), chosen))]
-    num_points, counts = sum(bool(fault) for fault, _ in found), Counter(kind for _, kind in found)
-    verdicts = ", ".join(f"{count} {kind}" for kind, count in counts.most_common())
-    scripts, seconds = counts.total() - num_points, time.monotonic() - began
-    print(f"{num_points} fault points of {scripts} scripts in {seconds:.0f} s; jobs: {verdicts}")
-    return int(set(counts) != {"equal"} or not num_points)
+    with tempfile.NamedTemporaryFile() as file:
+        journal = Journal(arguments.journal or Path(file.name))
+        for failure in journal.failures():
+            print(failure, flush=True)
+        began, num_earlier = time.monotonic(), journal.num_points
+        is_complete = Search(arguments, chosen, journal).run()
+    seconds, cpu_s = time.monotonic() - began, os.times().children_user + os.times().children_system
+    print(
+        f"this run: {journal.num_points - num_earlier} fault points in {seconds:.0f} s and {cpu_s:.0f} CPU s"
+    )
+    print(f"total: {journal}")
+    return int(bool(journal.failures()) or not (journal.num_points and is_complete))
 
 
 if __name__ == "__main__":

@@ -36,13 +36,16 @@ def preload(fronts: Iterable[str]) -> None:
 
 
 class Pair:
-    """Two forked workers. Create it in a process without threads."""
+    """Two forked workers. Use it in a process without threads."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.pipes: list[Connection] = []
         self._processes = []
-        for index in range(2):
+
+    def open(self) -> None:
+        """Start the workers, unless they are running."""
+        for index in range(len(self.pipes), 2):
             ours, theirs = multiprocessing.Pipe()
             arguments = index, theirs, die_with_parent()
             self._processes.append(
@@ -68,12 +71,19 @@ class Pair:
             if process.is_alive():
                 os.kill(process.pid, signal.SIGQUIT)
                 process.join(0.3)
-        return [(self.folder / f"{name}.log").read_text()[-3000:] for name in NAMES]
+        return [(self.folder / f"{name}.log").read_text()[-9000:] for name in NAMES]
 
     def close(self) -> None:
         for process in self._processes:
             process.kill()
             process.join()
+        self.pipes, self._processes = [], []
+
+    def times(self) -> tuple[float, float]:
+        """Return for how many seconds the training threads have run, and have waited for a core."""
+        paths = [Path(f"/proc/{process.pid}/schedstat") for process in self._processes]
+        rows = [path.read_text().split() for path in paths if path.exists()]
+        return sum(int(row[0]) for row in rows) / 1e9, sum(int(row[1]) for row in rows) / 1e9
 
 
 class Run:
@@ -85,6 +95,7 @@ class Run:
         self._settings = {"job": uuid.uuid4().hex, "bind": "127.0.0.1", "handle_sigterm": False}
         self._settings |= {"expected_replicas": 2, "min_replicas": self._least}
         self._settings |= {"rehearse": False, "copy_ahead": False, "check_gradients": shape.poisoned}
+        self._settings["timeout"] = 100 * PATIENCE_S  # A job that needs a timeout to go on counts as hung.
         if shape.planned:
             self._settings["planned_epochs"] = True
         if fault in _RESUMES:
@@ -100,10 +111,13 @@ class Run:
         self._quorum: Quorum | None = None
         self._planned: Quorum | None = None
         self._number = self._num_starts = self._num_arrived = 0
-        self._frozen: Record | None = None
+        self._frozen: dict[int, Record | None] = {}
+        self._kept_step = 0
+        """The step at the end of the last iteration before the fault."""
         self._is_due = self._is_over = False
 
     def run(self) -> None:
+        self._pair.open()
         shutil.rmtree(self._pair.folder / "checkpoints", ignore_errors=True)
         self._run_both(self._fault, self._at)
         if self._fault and self._num_arrived < 2:
@@ -113,12 +127,17 @@ class Run:
             self._run_both("", -1)
 
     def _run_both(self, fault: str, at: int) -> None:
-        pipes, deadline = self._pair.pipes, time.monotonic() + PATIENCE_S
+        pipes = self._pair.pipes
+        began, (had_run_s, had_waited_s) = time.monotonic(), self._pair.times()
         for index in range(2):
             self._start(index, fault, at)
         while self._running:
-            if time.monotonic() > deadline or not (ready := wait(pipes, PATIENCE_S)):
-                raise Broken("hang: the job does not end")
+            if (took_s := time.monotonic() - began) > PATIENCE_S:
+                ran_s, waited_s = self._pair.times()
+                if max(ran_s - had_run_s, took_s - (waited_s - had_waited_s)) > PATIENCE_S:
+                    raise Broken("hang: the job does not end")
+            if not (ready := wait(pipes, 1.0)):
+                continue
             try:
                 kind, value = ready[0].recv()
             except EOFError:
@@ -145,13 +164,20 @@ class Run:
     def _on_points(self, index: int, points: list[str]) -> None:
         self.points = points
 
-    def _on_strikes(self, *_: object) -> None:
+    def _on_computes(self, index: int, step: int) -> None:
+        if step < self._kept_step:  # A job that begins again would end with a correct trace.
+            raise Broken(f"progress: {NAMES[index]} continues at step {step}, not at {self._kept_step}")
+
+    def _on_strikes(self, index: int, where: tuple[str, int]) -> None:
+        name, step = where
         self._num_arrived += 1
         if self._num_arrived == 2:
+            self._kept_step = step
+            self.log.append(f"the fault strikes at the point {name!r}")
             self._send(range(2), "go")
 
     def _on_frozen(self, index: int, _: None) -> None:
-        self._frozen = self._records[index]
+        self._frozen[index] = self._records.get(index)  # It may not have joined yet.
         self._remove(index)
 
     def _on_due(self, *_: object) -> None:
@@ -173,7 +199,8 @@ class Run:
         if self._frozen and (self._is_due or self._is_over):
             self._send([victim] * self._is_over, "kill")
             self._send([victim], "go")
-            self._records[victim], self._frozen = self._frozen, None
+            if record := self._frozen.pop(victim):
+                self._records[victim] = record
         elif is_gone and (self._is_due or self._fault == "replacement"):
             self._start(victim)
 
@@ -217,7 +244,8 @@ class Run:
             self._plan()
             self._is_due = False
             self._send([1 - self._shape.victim], "planned")
-        if not wants or (self._quorum is None and len(wants) < 2):
+        is_gathering = self._quorum is None and self._running - self._frozen.keys() - wants.keys()
+        if not wants or is_gathering:
             return
         if not self._members <= wants.keys():
             self._plan()

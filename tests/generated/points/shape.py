@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 
 from tests.generated.spec import FRONTS, OWN_LOOP
 
@@ -50,19 +50,19 @@ class Shape:
         """The planned number of iterations in all epochs."""
         return EPOCHS * -(-self.batches // (4 if self.body == "accumulate" else 2))
 
-    @property
-    def faults(self) -> list[str]:
-        return [kind for kind in FAULTS if kind != "save" or self.front != "trainer"]
+    def under(self, fault: str) -> Shape:
+        """Reset the fields that this fault does not use, so that no job counts under two names."""
+        victim = Shape.victim if fault in ("", "preemption", "save") else self.victim
+        absence = self.absence if fault in ("restart", "freeze") else Shape.absence
+        return replace(self, victim=victim, absence=absence)
 
     def protected(self, points: list[str]) -> range:
         """Return the points at which a fault must do no harm, given those of a job without faults.
 
         Unless a loop counts its rounds, ftkit learns only from the first one that they need a savepoint.
-        The first head of a `Trainer` precedes its join, and `Run` needs both replicas for the first quorum.
         """
-        first = int(self.front == "trainer")
         is_learned = (self.body, self.loop) == ("round", "epochs")
-        return range(points.index("end of an iteration") if is_learned else first, len(points))
+        return range(points.index("end of an iteration") if is_learned else 0, len(points))
 
     def __repr__(self) -> str:
         changed = (field.name for field in fields(self) if getattr(self, field.name) != field.default)

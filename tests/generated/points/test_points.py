@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.generated.job import Broken
+from tests.generated.points.journal import Entry, Journal
 from tests.generated.points.oracle import judge
 from tests.generated.points.shape import Shape
 from tests.simulation.seeds import commit
@@ -36,6 +37,18 @@ def test_a_round_and_a_tail_survive_the_loss_of_a_replica():
     """Point 9 is within the second round, and point 13 is the first validation of the loop over epochs."""
     shapes = Shape(body="round", absence=10), Shape(loader="lanes", loop="iterations", body="round")
     try_points("--shape", *shapes, "--point", 9, 13, "--fault", "restart", "freeze")
+
+
+def test_a_journal_counts_each_point_once_and_keeps_its_failure(tmp_path):
+    path, failure = tmp_path / "journal", Entry("Shape()", "death", 1, "hang: the job does not end")
+    first, second = Journal(path), Journal(path)
+    first.add(Entry("Shape()", "", -1, "equal", ("head", "tail")))
+    first.add(failure)
+    second.add(Entry("Shape()", "death", 1, "equal"))
+    path.write_bytes(path.read_bytes() + b'{"shape":"Sha')
+    Journal(path).add(Entry("Shape()", "death", 0, "equal"))
+    assert str(Journal(path)) == "2 fault points of 1 scripts; jobs: 2 equal, 1 hang"
+    assert Journal(path).failures() == [failure]
 
 
 @pytest.mark.parametrize(

@@ -19,13 +19,14 @@ import ftkit
 from ftkit.core import events as ev
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Record
-from ftkit.errors import AlreadyFinished, FtkitError, Left
+from ftkit.errors import FtkitError, Left
 from ftkit.keeper import messages as msg
 from ftkit.runtime import bootstrap
 from ftkit.runtime.alone import LoneKeeper
 from ftkit.runtime.checkpoints import claim
 from tests.generated.points.script import Script
 from tests.generated.points.shape import Shape
+from tests.generated.points.shortcuts import take_shortcuts
 
 _MOST_POINTS = 1000
 
@@ -67,6 +68,7 @@ class Worker(logging.Handler):
         torch.set_num_threads(1)
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # gloo's thread spins if it preempts.
         logging.getLogger("ftkit").addHandler(self)
+        take_shortcuts()
         create = ftkit.Manager.__init__
 
         def create_and_keep(manager, *arguments, **settings):
@@ -98,8 +100,9 @@ class Worker(logging.Handler):
         """Return the script's result, the traceback of its error, or None after a planned exit."""
         self._points: list[str] = []
         self._is_dead, self.manager = False, None
+        self._kept_step = 0
         bootstrap._trainings.clear()
-        torch.manual_seed(self._order.seed)
+        torch.default_generator.manual_seed(self._order.seed)
         try:
             try:
                 found = Script(self._order.shape, self._point, self._order.settings).run()
@@ -107,10 +110,13 @@ class Worker(logging.Handler):
                 if self.manager is not None:
                     self.manager.shutdown()
         except BaseException as error:
-            is_planned = self._is_dead or isinstance(error, Left | AlreadyFinished)
+            is_planned = self._is_dead or self._may_exit(error)
             return None if is_planned else traceback.format_exc()
         self.tell("points", self._points)
         return None if self._is_dead else found
+
+    def _may_exit(self, error: BaseException) -> bool:
+        return isinstance(error, Left) and self._order.fault == "preemption"
 
     def _disconnect(self) -> None:
         """End the replica as SIGKILL would: it closes its sockets, and neither saves nor says goodbye."""
@@ -118,17 +124,21 @@ class Worker(logging.Handler):
         self.engine.mailbox.fail(FtkitError("killed"))
         self.engine.step.abort(0, "killed", left_out=True)
 
-    def _ask(self, kind: str) -> str:
-        self.tell(kind)
+    def _ask(self, kind: str, value: object = None) -> str:
+        self.tell(kind, value)
         return self._answers.get()
 
     def _point(self, name: str) -> None:
         order, past = self._order, len(self._points) - self._order.at
+        if name == "forward pass" and name not in self._points and not self._is_dead:
+            self.tell("computes", self.engine.step.rank.version.step)
+        elif name == "end of an iteration" and past <= 0:
+            self._kept_step = self.engine.step.rank.version.step
         self._points.append(name)
         assert len(self._points) < _MOST_POINTS, "the script repeats an iteration forever"
         is_victim = self.index == order.shape.victim
         if past == 0 and order.fault:
-            self._ask("strikes")  # Both replicas are at this point when the fault strikes.
+            self._ask("strikes", (name, self._kept_step))  # It returns when both replicas are at this point.
             if order.fault == "preemption":
                 self.engine.step.leave("a planned fault")
             elif is_victim or order.fault == "save":
@@ -155,7 +165,7 @@ class Worker(logging.Handler):
         quorums = self.engine.step.quorums
         if self._ask("due") == "planned":
             while quorums.rank.following is not None and not (quorums.rank.error or quorums.enterable()):
-                time.sleep(0.001)
+                time.sleep(0.005)
 
 
 class PipeKeeper(LoneKeeper):

@@ -1,0 +1,65 @@
+"""Keep the verdict of each job in a file, so that several processes and several runs share one total."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+
+class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The verdict of one job. A job without a fault also lists the points of its script."""
+
+    shape: str
+    fault: str
+    point: int
+    verdict: str
+    points: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        where = f" --fault {self.fault} --point {self.point}" if self.fault else ""
+        return f'--shape "{self.shape}"{where}: {self.verdict[:200]}'
+
+
+class Journal:
+    """The entries of a file. A job counts once, and a later success does not replace its failure."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._offset = 0
+        self.entries: dict[tuple[str, str, int], Entry] = {}
+        self.num_points = 0
+        self._append(b"")  # This ends a line that an interrupted run has cut off.
+
+    def add(self, entry: Entry) -> None:
+        self._append(msgspec.json.encode(entry))
+
+    def _append(self, line: bytes) -> None:
+        with self._path.open("ab", buffering=0) as file:
+            file.write(line + b"\n")
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Read the lines that any process has added."""
+        with self._path.open("rb") as file:
+            file.seek(self._offset)
+            *lines, _ = file.read().split(b"\n")
+        for line in lines:
+            self._offset += len(line) + 1
+            with suppress(msgspec.DecodeError):
+                entry = msgspec.json.decode(line, type=Entry)
+                key = entry.shape, entry.fault, entry.point
+                self.num_points += bool(entry.fault) and key not in self.entries
+                if key not in self.entries or entry.verdict != "equal":
+                    self.entries[key] = entry
+
+    def failures(self) -> list[Entry]:
+        return [entry for entry in self.entries.values() if entry.verdict != "equal"]
+
+    def __str__(self) -> str:
+        counts = Counter(entry.verdict.partition(":")[0] for entry in self.entries.values())
+        verdicts = ", ".join(f"{count} {kind}" for kind, count in counts.most_common())
+        num_scripts = len(self.entries) - self.num_points
+        return f"{self.num_points} fault points of {num_scripts} scripts; jobs: {verdicts}"
