@@ -12,18 +12,24 @@ _MOST_UPDATES = 64
 
 
 class Net(nn.Module):
-    """A regression. The gradient of `tally` is the weight of each sample, and the mean of `drawn`."""
+    """A regression. The gradient of `tally` is the weight of each sample, and the mean of `drawn`.
+
+    A step's second micro-batch has its own half of `tally`, because it may come from the next pass. A filler
+    shares the places of the batch that it copies, and so counts as no further use.
+    """
 
     def __init__(self, shape: Shape) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.ones(2))
-        self.tally = nn.Parameter(torch.zeros(shape.samples + 1))
+        self.tally = nn.Parameter(torch.zeros(2 * shape.samples + 1))
 
     def losses(self, rows: torch.Tensor) -> torch.Tensor:
         return (self.weight[0] * rows.sin() + self.weight[1] - rows.cos()).square()
 
     def forward(self, rows: torch.Tensor, drawn: float) -> torch.Tensor:
-        return (self.losses(rows) + self.tally[rows]).mean() + self.tally[-1] * drawn
+        is_second = self.tally.grad is not None and bool(self.tally.grad.any())
+        places = rows + is_second * (len(self.tally) // 2)
+        return (self.losses(rows) + self.tally[places]).mean() + self.tally[-1] * drawn
 
     def shrink(self) -> None:
         self.weight.data.mul_(SHRINK)

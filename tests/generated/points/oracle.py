@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter
+from functools import lru_cache
 from typing import NamedTuple
 
 import torch
@@ -22,13 +23,17 @@ class Update(NamedTuple):
 
     rate: float
     epoch: int
-    weights: dict[int, float]
+    samples: tuple[int, ...]
+    weights: tuple[float, ...]
     drawn: float
 
     @classmethod
-    def read(cls, row: list[float]) -> Update:
+    def read(cls, shape: Shape, row: list[float]) -> Update:
         rate, epoch, *weights, drawn = row
-        return cls(rate, int(epoch), {n: one for n, one in enumerate(weights) if one}, drawn / sum(weights))
+        for half in (weights[: shape.samples], weights[shape.samples :]):
+            _check_mean(shape, [*filter(None, half)])
+        uses = sorted((place % shape.samples, one) for place, one in enumerate(weights) if one)
+        return cls(rate, int(epoch), *zip(*uses, strict=True), drawn / sum(weights))
 
 
 def _require(condition: object, otherwise: str) -> None:
@@ -44,12 +49,12 @@ def judge(shape: Shape, results: list[list[dict]], log: list[str]) -> None:
     is_early = shape.front == "lightning" and all("at version 0-0" in line for line in drifts)
     _require(is_early or not drifts, "drift: the replicas have diverged")
     for result in results:
-        first, *others = traces = [[*map(Update.read, one["trace"])] for one in result]
+        first, *others = traces = [tuple(Update.read(shape, row) for row in one["trace"]) for one in result]
         log.append(
-            f"epochs and samples: {[[(one.epoch, *one.weights) for one in trace] for trace in traces]}"
+            f"epochs and samples: {[[(one.epoch, *one.samples) for one in trace] for trace in traces]}"
         )
         for other in others:
-            is_equal = [one.weights for one in other] == [one.weights for one in first]
+            is_equal = [one.samples for one in other] == [one.samples for one in first]
             _require(is_equal, "turns: the optimizers have trained on different samples")
         size = BATCH if shape.body == "round" else 1
         _require(len(first) % size == 0, "rounds: a round is incomplete")
@@ -66,17 +71,19 @@ def _has_fixed_length(shape: Shape) -> bool:
     return shape.planned or shape.loop == "iterations" or shape.front == "trainer"
 
 
-def _check_samples(shape: Shape, iterations: list[list[Update]]) -> None:
+def _check_mean(shape: Shape, weights: list[float]) -> None:
+    """Require equal weights in a micro-batch. With accumulation, their sum depends on the front end."""
+    is_equal = all(math.isclose(one, weights[0]) for one in weights)
+    is_whole = shape.body == "accumulate" or math.isclose(sum(weights), 1)
+    _require(not weights or (is_equal and is_whole), f"mean: a batch has the weights {weights}")
+
+
+def _check_samples(shape: Shape, iterations: list[tuple[Update, ...]]) -> None:
     """Require that no sample gets ahead of another by more than one pass, and that each epoch is complete."""
     wanted = [n for n in range(shape.samples) if not (shape.poisoned and n // BATCH == POISON // BATCH)]
     uses = Counter(dict.fromkeys(wanted, 0))
     for number, updates in enumerate(iterations):
-        for update in updates:
-            uses.update([*update.weights])
-            is_mean = all(math.isclose(one * len(update.weights), 1) for one in update.weights.values())
-            _require(
-                is_mean or shape.body == "accumulate", f"mean: an update has the weights {update.weights}"
-            )
+        uses.update(sample for update in updates for sample in update.samples)
         least, most, epoch = min(uses.values()), max(uses.values()), updates[0].epoch
         _require(most - least <= 1, f"samples: after iteration {number}, their uses are {[*uses.values()]}")
         is_last = number + 1 == len(iterations) or iterations[number + 1][0].epoch != epoch
@@ -99,7 +106,8 @@ def _check_rates(shape: Shape, rates: list[float]) -> None:
     _require(calls == [min(n, last) for n in range(len(calls))], f"rate: the schedule has taken {calls}")
 
 
-def _replay(shape: Shape, trace: list[Update], *, has_ends: bool) -> list[float]:
+@lru_cache
+def _replay(shape: Shape, trace: tuple[Update, ...], *, has_ends: bool) -> list[float]:
     """Return the weights after these updates. With `has_ends`, each head and each tail shrinks them."""
     net, dice = model.Net(shape).double(), random.Random(model.SEED)
     optimizer = model.optimizer_of(net)
@@ -109,7 +117,7 @@ def _replay(shape: Shape, trace: list[Update], *, has_ends: bool) -> list[float]
             net.shrink()
         for update in (one for one in trace if one.epoch == epoch):
             _require(math.isclose(update.drawn, drawn), f"draws: {drawn} is due in {update}")
-            rows, weights = torch.tensor([*update.weights.items()], dtype=torch.float64).T
+            rows, weights = torch.tensor([update.samples, update.weights], dtype=torch.float64)
             optimizer.param_groups[0]["lr"] = update.rate
             optimizer.zero_grad()
             net.losses(rows).dot(weights).backward()

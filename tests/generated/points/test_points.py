@@ -9,7 +9,7 @@ import pytest
 
 from tests.generated.job import Broken
 from tests.generated.points.journal import Entry, Journal
-from tests.generated.points.oracle import judge
+from tests.generated.points.oracle import Update, judge
 from tests.generated.points.shape import Shape
 from tests.simulation.seeds import commit
 
@@ -49,6 +49,13 @@ def test_a_journal_counts_each_point_once_and_keeps_its_failure(tmp_path):
     Journal(path).add(Entry("Shape()", "death", 0, "equal"))
     assert str(Journal(path)) == "2 fault points of 1 scripts; jobs: 2 equal, 1 hang"
     assert Journal(path).failures() == [failure]
+
+
+def test_the_oracle_counts_a_sample_in_each_micro_batch():
+    shape = Shape(body="accumulate", batches=1)
+    assert Update.read(shape, [0.1, 0, 0.5, 0.5, 0.5, 0.5, 0.0]).samples == (0, 0, 1, 1)
+    with pytest.raises(Broken, match=r"^mean"):
+        Update.read(shape, [0.1, 0, 0.5, 0.5, 0.25, 0.75, 0.0])
 
 
 @pytest.mark.parametrize(
