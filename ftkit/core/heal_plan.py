@@ -54,7 +54,8 @@ def plan(
 
     `new` names the members that have not trained since they started. Such a member may have loaded a
     checkpoint, and a checkpoint can lack parts of the training state. The member therefore copies the state
-    from any peer that has reached the same version by training.
+    from any peer that has reached the same version by training. Before the first commit, it copies a peer
+    that was in an earlier quorum, because that peer may have run the head of the first epoch.
 
     Raises:
         KeyError: `replica_id` is not a member of the quorum.
@@ -68,10 +69,10 @@ def plan(
         highest = max(held)
         sources = [r for r, version in zip(ids, held, strict=True) if version == highest]
     is_initial_sync = highest == FRESH and init_sync
+    if new and (highest > FRESH or is_initial_sync):
+        sources = [r for r in sources if r not in new] or sources
     if is_initial_sync:
         sources = sources[:1]
-    elif highest > FRESH and new:
-        sources = [r for r in sources if r not in new] or sources
     healing = [] if sources is ids else list(filterfalse(set(sources).__contains__, ids))
     return Plan(
         quorum_id=quorum.id,

@@ -2,13 +2,15 @@
 
 An iteration may make several updates, as a GAN does for its discriminator and then for its generator. Each
 vote commits weights, but the iteration is kept only if all of its updates are committed, and if no replica
-that holds one of its batches is lost between them. Replicas join and leave only at the top of the loop.
+that holds one of its batches is lost between them. Otherwise it is *spoiled*. Replicas join and leave only
+at the *top* of the loop, before the first update.
 
 A failure can interrupt one replica in the discriminator's step before another replica has begun that step.
 The first replica then moves on to the generator, and they would average gradients of different parameters. A
 replica that is *out of step* in this way skips the remaining updates of its iteration.
 
-The module has no I/O. `Rank` reports the commits, and `loop/iterations.py` carries out the outcome.
+The module has no I/O. `Rank` reports the commits, and `loop/iterations.py` carries out the outcome for
+plain loops and for all adapters.
 """
 
 from __future__ import annotations
@@ -33,12 +35,13 @@ class Progress(Enum):
 
 
 class Outcome(Enum):
-    """What happens to the committed updates of an iteration that ends now."""
+    """What happens to an iteration that ends now."""
 
     KEEP = auto()
     REPEAT = auto()
+    """It is undone, and its batches are drawn again."""
     KEEP_PART = auto()
-    """The iteration is spoiled, but it has no savepoint."""
+    """It is spoiled but has no savepoint, so its failed updates are skipped."""
 
 
 _AFTER_COMMIT = {Progress.OPEN: Progress.COMMITTED, Progress.FAILED: Progress.SPOILED}
@@ -128,14 +131,19 @@ class Iteration:
     @property
     def is_repeated(self) -> bool:
         """Whether the iteration runs again, whatever its further votes decide."""
-        return self.can_undo and self.progress in (Progress.FAILED, Progress.SPOILED)
+        return self.can_undo and self.outcome is Outcome.REPEAT
 
     @property
     def outcome(self) -> Outcome:
         """What happens if the iteration ends now."""
-        if self.progress is not Progress.SPOILED:
-            return Outcome.KEEP
-        return Outcome.REPEAT if self.can_undo else Outcome.KEEP_PART
+        if self.progress is Progress.SPOILED:
+            return Outcome.REPEAT if self.can_undo else Outcome.KEEP_PART
+        return Outcome.REPEAT if self.progress is Progress.FAILED else Outcome.KEEP
+
+    def receive(self) -> None:
+        """Record that a heal has replaced the state, and with it the savepoint and the committed updates."""
+        self.progress = Progress.FAILED if self.outcome is Outcome.REPEAT else Progress.CLOSED
+        self.can_undo, self._holders = False, set()
 
     def close(self) -> None:
         """End the iteration."""
@@ -166,7 +174,7 @@ class Iteration:
     @property
     def position(self) -> int:
         """This rank's position in the training loop, for its `Greeting`."""
-        return 2 * self.place + self._has_begun if self.has_top else 0
+        return 2 * self.place + self._has_begun if self.has_top or self.can_undo else 0
 
     def met(self, greetings: Greeting) -> None:
         """Check whether all replicas are at the same position in the training loop.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import count, islice, takewhile
 from typing import Any, cast
@@ -37,7 +37,6 @@ from ftkit.loop.iterations import part_of
 from ftkit.loop.pace import Batch, Rest
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of, state_of
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.state.objects import PlainDict
 from ftkit.runtime.state.optimizer_state import is_zero
 
 _UNCOUNTED_OVERRUN = (
@@ -162,7 +161,7 @@ class Prepared:
         If one update is committed and another fails, these objects are restored before the batch is repeated.
         """
         runtime = adapter_interface(self.manager)
-        self._loops.iterations.cover(runtime, self._undone_parts)
+        self._loops.iterations.cover(runtime, lambda: self.parts)
         self._loops.on_epoch.append(OptimizerCheck(self.manager).end_epoch)
         self.has_trained = False
         """Whether this process has committed a step on the batches of any loader."""
@@ -177,16 +176,6 @@ class Prepared:
         runtime.add_feature(self.read_ahead)
         self.unread = UnreadLoaders()
         runtime.add_feature(self.unread)
-
-    def _undone_parts(self) -> list[Any]:
-        """Return `parts` and the other objects in `state`, such as an EMA. The loaders rewind any stream."""
-        objects = adapter_interface(self.manager).objects().values()
-        others = [
-            item
-            for item in objects
-            if isinstance(item, nn.Module) or not isinstance(item, Iterable | PlainDict)
-        ]
-        return [*self.parts, *others]
 
     def _save_epoch(self) -> dict[str, Any]:
         return {"ranks": self.manager.settings.group_world_size}
@@ -428,7 +417,7 @@ class PreparedLoader(LoaderProxy):
             if self._whole_length and self._whole_length != len(self._batches):
                 self._loops.warn(_WHOLE_LENGTH, self._whole_length, len(self._batches))
         if self._is_open and self._batches.has_committed_end:
-            self._loops.commit_last_batch(self._source)
+            self._loops.script.commit_last_batch(self._source.name)
 
     def _end_epoch(self) -> None:
         if self._was_left:

@@ -64,15 +64,14 @@ class _Job:
         if is_added:
             vars(metric)[_IS_DIVIDED] = is_divided
 
-    def begin_step(self, repeats: bool) -> None:
-        """Start a step with no metric snapshots.
-
-        If `repeats` is True, the previous step has failed. Its metric updates are undone first.
-        """
-        if repeats:
-            for before in [*self._before.values()]:
-                before.restore()
+    def begin_iteration(self) -> Callable[[], None]:
+        """Forget the snapshots, and return the function that undoes the new iteration's metric updates."""
         self._before = {}
+        return self._take_back
+
+    def _take_back(self) -> None:
+        for before in [*self._before.values()]:
+            before.restore()
 
     def gather(self, tensor: torch.Tensor, group: Any = None) -> list[torch.Tensor]:
         """Return a metric's state from each process."""
@@ -88,7 +87,8 @@ def connect_metrics(prepared: Prepared) -> None:
     """
     if importlib.util.find_spec("torchmetrics"):
         job = _Job(prepared)
-        loops_of(prepared.manager).on_batch, _Job.latest = job.begin_step, weakref.ref(job)
+        loops_of(prepared.manager).on_iteration = job.begin_iteration
+        _Job.latest = weakref.ref(job)
         _Job.unwrap = _Job.unwrap or wrap_all_metrics(_before_update, _gather_for)
         undo_at_shutdown(prepared.manager, partial(_disconnect, _Job.latest))
 

@@ -1,7 +1,7 @@
 """Read and set the progress counters of Lightning's fit loop.
 
-Replicas exchange their state only between steps. Before a failed step is repeated, its batches are subtracted
-from the counters. A replica that joins at that moment therefore starts at the beginning of the failed step.
+Replicas exchange their state only between steps. Before a failed step is repeated, the counters return to its
+start. A replica that joins at that moment therefore starts there too.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from ftkit.lightning.lightning_inside import fetcher_of
+from ftkit.loop.savepoint import Savepoint
 
 
 def save_progress(trainer: Any) -> dict[str, Any]:
@@ -93,27 +94,36 @@ def unpack_scores(state: Any) -> Any:
     return [unpack_scores(value) for value in state] if type(state) is list else state
 
 
-def count_batches(trainer: Any, *, begun: int = 0, ended: int = 0) -> None:
-    """Adjust Lightning's counters of started and finished batches by `begun` and `ended`.
+def save_counters(trainer: Any, *, is_counted: bool) -> Savepoint:
+    """Return the counters before the batch that was just drawn, which may already be counted as ready."""
+    batches = trainer.fit_loop.epoch_loop.batch_progress
+    found = Savepoint().add(_updates_of(trainer)).add({"is_last_batch": False}, vars(batches).update)
+    for counts in (batches.total, batches.current):
+        found.add(vars(counts) | {"ready": counts.ready - is_counted}, vars(counts).update)
+    return found
 
-    Negative values remove the batches of a failed step from the counters.
-    """
+
+def count_batches(trainer: Any, *, begun: int = 0, ended: int = 0) -> None:
+    """Add `begun` and `ended` to Lightning's counters of started and finished batches."""
     progress = trainer.fit_loop.epoch_loop.batch_progress
     for counts in (progress.total, progress.current):
         counts.ready += begun
         counts.started += begun
         counts.processed += ended
         counts.completed += ended
-    progress.is_last_batch = begun >= 0 and fetcher_of(trainer).done
+    progress.is_last_batch = fetcher_of(trainer).done
+
+
+def _updates_of(trainer: Any) -> Any:
+    loop = trainer.fit_loop.epoch_loop
+    if trainer.lightning_module.automatic_optimization:
+        return loop.automatic_optimization.optim_progress.optimizer.step
+    return loop.manual_optimization.optim_step_progress
 
 
 def count_updates(trainer: Any, *, begun: int = 0, ended: int = 0) -> None:
     """Add `begun` and `ended` to Lightning's counters of started and completed optimizer steps."""
-    loop = trainer.fit_loop.epoch_loop
-    if trainer.lightning_module.automatic_optimization:
-        progress = loop.automatic_optimization.optim_progress.optimizer.step
-    else:
-        progress = loop.manual_optimization.optim_step_progress
+    progress = _updates_of(trainer)
     for counts in (progress.total, progress.current):
         counts.ready += begun
         counts.completed += ended

@@ -162,7 +162,7 @@ class SharedState:
         self._load_tensors(state, final=not state["in_epoch"])
         if not self.script.is_stale:
             self._load_trainer(state, final=not state["in_epoch"])
-            if self.script.is_running:  # The first step after a resume may load a final checkpoint again.
+            if self.script.is_running:  # A running loop may receive the final state of a fit.
                 progress.open_epoch(self._trainer)
 
     def enter_epoch(self) -> None:

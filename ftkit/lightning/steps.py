@@ -1,7 +1,8 @@
 """Apply each optimizer step of the Trainer only if all replicas commit it, and repeat it otherwise.
 
 Lightning cannot retry a batch. ftkit therefore draws the batches again and repeats a failed step before it
-returns control to Lightning. Lightning's loops and callbacks see only committed steps.
+returns control to Lightning. Lightning's loops and callbacks see only committed steps. `Iterations` says
+whether to repeat, and undoes the attempt.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from ftkit.lightning.batch_hooks import BatchHooks
 from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import metrics_of, save_totals
-from ftkit.lightning.progress import count_batches, count_updates
+from ftkit.lightning.progress import count_batches, count_updates, save_counters
 from ftkit.loop.iterations import Iterations
 from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
@@ -67,14 +68,6 @@ class Steps(CommonStrategy):
         A repeated step reads a new batch, but Lightning still passes the old one. These arguments are used
         until Lightning starts its next batch.
         """
-        self._stepped: list[int] = []
-        """One entry for each `optimizer.step()` in the current call of `training_step`.
-
-        The entry is the number of batches whose gradients that update has used. The list is used only with
-        manual optimization.
-        """
-        self._spans_epochs = False
-        """With manual optimization: whether the current step includes gradients from an earlier epoch."""
         self._failed: list[Savepoint] = []
         """Snapshots of the LR schedulers, taken after an optimizer step that failed and was skipped.
 
@@ -111,14 +104,17 @@ class Steps(CommonStrategy):
         super().on_train_batch_start(batch, batch_idx)
         self._accumulates = self.lightning_module.automatic_optimization
         self._substitute = None
-        if self._accumulates:
-            self._num_batches = batch_idx % self.lightning_module.trainer.accumulate_grad_batches
-        self._spans_epochs = self._num_batches > 0 and (self._spans_epochs or batch_idx == 0)
-        if not self._num_batches:
-            module = self.lightning_module
+        module = self.lightning_module
+        is_first = not self._num_batches
+        if self._accumulates:  # A fit may resume in the middle of a step.
+            self._num_batches = batch_idx % module.trainer.accumulate_grad_batches
+        if is_first or not self._num_batches:
             if self._torchmetrics is None or batch_idx == 0:
                 self._torchmetrics = metrics_of(module)
             self._metrics_before = save_totals(self._torchmetrics, inside.logged_totals(module.trainer))
+            self.iterations.begin(partial(self._take_back, save_counters(module.trainer, is_counted=True)))
+        elif batch_idx == 0:
+            self.iterations.keep()  # Lightning cannot return to the step's batches in the previous epoch.
         self._num_batches += 1
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
@@ -164,8 +160,7 @@ class Steps(CommonStrategy):
         """
         update = partial(super().optimizer_step, optimizer, model=model, **kwargs)
         automatic = self.lightning_module.automatic_optimization
-        assert self.manager is not None, "a fit is running"
-        runtime = adapter_interface(self.manager)
+        runtime = adapter_interface(self._fit_manager)
         while True:
             self._accumulates = False
             # A pre-hook of the optimizer precedes the closure, and so the backup of the step's forward pass.
@@ -174,24 +169,22 @@ class Steps(CommonStrategy):
             try:
                 output = self._vote_and_update(optimizer, closure, update)
             except _NotCommitted:
-                if not self.manager.iteration_counts() and automatic:
+                if self._in_training_step and not runtime.counts and runtime.awaits_optimizer:
+                    return None  # The other optimizers get their turns too.
+                if self._in_training_step and (self.iterations.must_repeat or not runtime.counts):
+                    raise  # `_run_manually` repeats the batches.
+                if automatic and not runtime.counts:
                     raise _Uncounted from None
-                if not self.manager.iteration_counts() and self._in_training_step:
-                    if runtime.awaits_optimizer:
-                        return None  # The other optimizers get their turns too.
-                    raise
-                if automatic:
+                if automatic and self.iterations.must_repeat:
                     buffers.restore()
                     self._repeat_accumulation(optimizer, closure)
                     continue
-                can_repeat = self.iterations.can_undo or not self._stepped
-                if can_repeat and not self._spans_epochs and self._in_training_step:
-                    raise  # `_run_manually` repeats the batches
                 self._drop(optimizer)
                 output = None
             if not automatic:
-                self._stepped.append(self._num_batches)
                 self._hold_schedulers(optimizer)
+            if not self._in_training_step:
+                self.iterations.keep()
             self._num_batches = 0
             self.batch_hooks.clear()
             return output
@@ -255,34 +248,35 @@ class Steps(CommonStrategy):
             return advance(fetcher)
         except _Uncounted:
             fetcher.done = False
-        self._metrics_before.restore()
-        for optimizer in self.optimizers:
-            optimizer.zero_grad()
-        adapter_interface(self._fit_manager).restart_turns()
-        self._num_batches = 0
+        self._end_attempt()
         return advance(fetcher)
 
     # -- repeating a step ------------------------------------------------------------------------------
 
-    def _begin_again(self) -> None:
-        """Start a failed step again with the replicas that are now available.
-
-        Lightning's counters and the metrics are first reset to their values from before the step.
-        """
-        trainer = self.lightning_module.trainer
-        count_batches(trainer, begun=-self._num_batches, ended=1 - self._num_batches)
-        count_updates(trainer, begun=-1)
-        self._num_batches, self._substitute = 0, None
+    def _take_back(self, counters: Savepoint) -> None:
+        """Undo Lightning's part of an iteration. A heal or a checkpoint may need that between two updates."""
+        counters.restore()
         self._metrics_before.restore()
-        self._fit_manager.start_step()
-        if not inside.skips_backward(trainer):
+
+    def _end_attempt(self) -> None:
+        """Undo an iteration that has failed or does not count."""
+        self.iterations.end()
+        adapter_interface(self._fit_manager).restart_turns()
+        self._num_batches = 0
+        self._substitute = None
+        self._failed.clear()
+        if not inside.skips_backward(self.lightning_module.trainer):
             for optimizer in self.optimizers:
                 optimizer.zero_grad()
 
     def _draw(self) -> OrderedDict[str, Any]:
         """Draw and count the next batch, and return the arguments of `training_step` for it."""
         trainer = self.lightning_module.trainer
+        if not self._num_batches:
+            self._fit_manager.start_step()
         batch = inside.draw_batch(trainer)
+        if not self._num_batches:
+            self.iterations.begin(partial(self._take_back, save_counters(trainer, is_counted=False)))
         self._num_batches += 1
         count_batches(trainer, begun=1)
         return inside.step_arguments(trainer, batch)
@@ -294,7 +288,7 @@ class Steps(CommonStrategy):
         """
         trainer = self.lightning_module.trainer
         self.batch_hooks.num_done = max(self.batch_hooks.num_done, self._num_batches - 1)
-        self._begin_again()
+        self._end_attempt()
         self._accumulates = True
         arguments = self._draw()
         while (output := inside.accumulate(trainer, arguments, optimizer)) is not None:
@@ -315,26 +309,21 @@ class Steps(CommonStrategy):
         module = self.lightning_module
         runtime, trainer, owed = adapter_interface(self._fit_manager), module.trainer, 0
         while True:
-            self._stepped = []
-            if self._num_batches == 1:
-                self.iterations.begin(is_batch=True)
+            num_batches = self._num_batches
+            if num_batches == 1:
+                self.iterations.protect(is_batch=True)
             try:
                 output = self._forward(*args)
             except _NotCommitted:
                 trainer.profiler.stop("optimizer_step")
                 inside.untoggle(module)
-                if not self._fit_manager.iteration_counts():
-                    raise _Uncounted from None
-                self.iterations.end()
-                runtime.restart_turns()
-                count_updates(trainer, begun=-len(self._stepped), ended=-len(self._stepped))
-                self._num_batches = self._stepped[0] if self._stepped else self._num_batches
-                owed += self._num_batches
-                self._begin_again()
+            if not (runtime.counts or runtime.in_step):
+                raise _Uncounted
+            if self.iterations.must_repeat and runtime.counts:
+                owed += num_batches
+                self._end_attempt()
             else:
-                if not (self._fit_manager.iteration_counts() or runtime.in_step):
-                    raise _Uncounted
-                if self._stepped:
+                if not self._num_batches:
                     self.iterations.keep()
                 while self._failed:
                     self._failed.pop().restore()

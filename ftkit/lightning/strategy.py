@@ -124,6 +124,7 @@ class ReplicaStrategy(Steps, Collectives):
         )
         manager.register_state(declared)
         self.loaders = TrainingLoaders(manager, trainer, splits=self._splits_data, on_step=self._follow)
+        loops_of(manager).declare_trainer()
         self.iterations = loops_of(manager).iterations
         self.iterations.cover(adapter_interface(manager), self._updated_parts)
         adapter_interface(manager).on_quorum(self._share_folders)

@@ -112,8 +112,8 @@ class Loops(Feature):
         self.iterations = Iterations(step, self.pace, self.warn)
         self.on_epoch: list[Callable[[], None]] = []
         """The callbacks that run when the body of an epoch has ended."""
-        self.on_batch: Callable[[bool], None] = lambda repeats: None
-        """It runs before a prepared loader begins a step, and learns whether that repeats a failed one."""
+        self.on_iteration: Callable[[], Callable[[], None]] = lambda: lambda: None
+        """It runs when an iteration begins, and returns the function that undoes an adapter's part of it."""
         self._mark = self._tail_mark = Savepoint()
         self._repeats = ExitStack()
         """Closing it ends an uncounted step, and undoes the effects of repeated code on the whole state."""
@@ -125,7 +125,7 @@ class Loops(Feature):
         self._tail_numbers: dict[str, Any] = {}
         self._last_tail_numbers: dict[str, Any] = {}
         """The numbers in the dicts before the last tail that the job has run to its end."""
-        self._has_steps = self._has_failed = self._read_before_join = self._saved_after_break = False
+        self._has_steps = self._read_before_join = self._saved_after_break = False
         self._warned: set[str] = set()
         watch.is_own = lambda: not (watch.is_managed or step.passes.has_framework)
         # A peer may be healed before the next batch, for example while the script reduces its loss.
@@ -214,6 +214,10 @@ class Loops(Feature):
                 if script.num_commits > before and not has_position:
                     self.warn(_NO_POSITION)
                 self._carry_out(script.end_epoch())
+
+    def declare_trainer(self) -> None:
+        """Record that a Trainer joins before it checks its limits, so that a resume need discard no step."""
+        self._watch.is_managed = True
 
     def begin_head(self, *, is_repeated: bool) -> None:
         """Tell the features that the head of an epoch follows. A Trainer's adapter calls this itself."""
@@ -328,11 +332,8 @@ class Loops(Feature):
             self._driver.end_data()
         # An iteration that the script counts is undone as a whole, and not batch by batch.
         is_first = is_led and not self._step.started and script.iteration is None
-        if is_first:
+        if is_first or self._step.passes.turns.has_overrun:  # The last body may have begun this batch's step.
             self._end_iteration()
-        if is_first and not source.repeats_steps:
-            self.on_batch(self._has_failed)
-            self._has_failed = False
         if not is_led:
             self._hold_schedulers(is_batch_over=self.pace.waits)
         elif not self._begin_step(name, lambda: source.has_ended(script.epoch)):
@@ -397,10 +398,6 @@ class Loops(Feature):
         if Do.MARK_TAIL in actions and may_repeat and not (self._is_rehearsal or self._driver.is_local):
             self._state.rewind.mark(lambda: self.script.has_tail_mark and "stage" in self._position())
 
-    def commit_last_batch(self, source: Source[Any]) -> None:
-        """Record that the last step of the source's data loop is committed."""
-        self.script.commit_last_batch(source.name)
-
     def break_out(self) -> None:
         """Record that the script has broken out of a data loop, possibly after a failed step."""
         if name := self.script.uncounted_loop:
@@ -427,15 +424,15 @@ class Loops(Feature):
         self._before_waiting = None if is_batch_over else self._before_waiting
 
     def _begin_iteration(self) -> None:
-        self.iterations.begin(self._savepoint, is_batch=self.script.is_in_epoch)
+        self.iterations.begin(self.on_iteration())
+        self.iterations.protect(self._savepoint, is_batch=self.script.is_in_epoch)
 
     def _savepoint(self) -> Savepoint:
         return self.small.savepoint().add(self.script.progress(), self.script.return_to)
 
     def _take_back_batch(self) -> None:
         """Undo a failed step, and any updates that were committed in the same iteration."""
-        if self._step.passes.has_loop:  # Lightning's strategy also has to set its counters back.
-            self.iterations.take_back()
+        self.iterations.take_back()
         self._carry_out(self.script.take_back())
         self._hold_schedulers(is_batch_over=False)
 
@@ -502,7 +499,6 @@ class Loops(Feature):
     def on_abort(self) -> None:
         """Prepare to undo the loop body of a failed step."""
         self.pace.abort()
-        self._has_failed = True
         if self._step.passes.has_loop:
             self._carry_out(self.script.abort())
 
@@ -557,7 +553,7 @@ class Loops(Feature):
         self.epoch_loaders.were_used |= position.get("renews_loaders", False)
         self._last_tail_numbers = position.get("last_tail", {})
         self._step.passes.turns.lengths[:] = position.get("updates", self._step.passes.turns.lengths)
-        self._step.passes.turns.per_batch = position.get("updates_per_batch", 0)
+        self._step.passes.turns.per_batch = position.get("updates_per_batch", [])
         self._received_tail, self._saved = position.get("rewind"), None
 
     def _protect_received(self) -> None:

@@ -4,6 +4,9 @@ A GAN or a round of PPO makes several updates from one batch, and the replicas c
 replica can join only at the top of the loop, so the iteration is the unit that repeats. This module owns the
 savepoint from its start. A loader *enlists* when an update on its batches is committed. Those batches stay
 *pending* until the iteration ends, and return if it is undone. Without a savepoint, each commit is final.
+
+A script's own loop repeats an iteration by asking for the next batch. A Trainer cannot do that, so its
+adapter runs the batches again for as long as the outcome is `REPEAT`.
 """
 
 from __future__ import annotations
@@ -13,19 +16,22 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch.nn.parameter import is_lazy
 
-from ftkit.core.iteration import Outcome
+from ftkit.core.iteration import Outcome, Progress
 from ftkit.core.rank import Phase
 from ftkit.errors import FtkitError
 from ftkit.loop.host_savepoint import HostSavepoint, WriteHistory
 from ftkit.loop.pace import Pace
 from ftkit.loop.savepoint import Savepoint
 from ftkit.runtime.feature import Feature
-from ftkit.runtime.interfaces.base import StepInterface
-from ftkit.runtime.state.objects import load_object, save_object
-from ftkit.runtime.state.optimizer_state import load_optimizer_state
+from ftkit.runtime.interfaces.adapters import AdapterInterface
+from ftkit.runtime.state.objects import PlainDict, load_object, save_object
+from ftkit.runtime.state.optimizer_state import load_optimizer_state, parameters_of
 from ftkit.runtime.step.training_step import TrainingStep
 
+FIRST_BATCH_BYTES = 2**30
+"""Up to this size of the trained weights, a job's first batch gets a savepoint in case it needs one."""
 _BEFORE_HEAL = (Phase.COMPARING, Phase.HEALING)
 _LOST_BATCH = "a replica has left between two updates on its batch, so the iteration is repeated"
 _NOT_REPEATED = (
@@ -41,19 +47,25 @@ def part_of(owner: Any) -> tuple[Callable[[Any], None], Callable[[], Any]]:
     return partial(load_object, owner), owner.state_dict
 
 
+def _is_undone(item: object) -> bool:
+    """Return whether to copy an object in `state`. Loaders rewind streams, and dicts are small state."""
+    return isinstance(item, torch.nn.Module) or not isinstance(item, Iterable | PlainDict)
+
+
 class Iterations(Feature):
-    """The iterations of one script. `Loops` and Lightning's strategy declare where each begins and ends."""
+    """The iterations of one script. `Loops` or a Trainer's adapter declares where each begins and ends."""
 
     def __init__(self, step: TrainingStep, pace: Pace, warn: Callable[[str], None]) -> None:
         self._quorums = step.quorums
         self._machine = step.rank.loop
-        self._passes = step.passes
+        self._updates = step.passes.updates
         self._turns = step.passes.turns
         self._pace = pace
         self._warn = warn
         self._parts: list[Callable[[], Iterable[Any]]] = []
         self._start = Savepoint()
         self._small: Callable[[], Savepoint] = Savepoint
+        self._undo: Callable[[], None] = lambda: None
         self._enlisted: dict[Callable[[bool], None], None] = {}
         self._writes = WriteHistory()
         self._was_healed = self._has_received_start = False
@@ -61,37 +73,51 @@ class Iterations(Feature):
         """Whether an iteration has had several updates. Other scripts need a savepoint only at first."""
         step.quorums.features.add(self)
 
-    def cover(self, runtime: StepInterface, parts: Callable[[], Iterable[Any]]) -> None:
-        """Include the objects that `parts` returns in each savepoint. Without any, nothing can be undone."""
-        self._parts.append(parts)
+    def cover(self, runtime: AdapterInterface, parts: Callable[[], Iterable[Any]]) -> None:
+        """Include `parts()` and the objects in `state` in each savepoint. Until then, none is taken."""
+        self._parts.append(lambda: [*parts(), *filter(_is_undone, runtime.objects().values())])
         runtime.on_quorum(lambda: self._follow_heal(runtime))
 
     @property
-    def can_undo(self) -> bool:
-        """Whether the running iteration has a savepoint."""
-        return self._machine.can_undo
+    def must_repeat(self) -> bool:
+        """Whether `end` would undo the running iteration."""
+        return self._machine.outcome is Outcome.REPEAT
 
-    def begin(self, small: Callable[[], Savepoint] = Savepoint, *, is_batch: bool = False) -> None:
-        """Begin an iteration within its first step. If it may have several updates, also save `small()`.
+    def begin(self, undo: Callable[[], None]) -> None:
+        """Begin an iteration within its first step. `undo` resets an adapter's state, and may run twice."""
+        self.keep()
+        self._undo = undo
+        self._machine.open(can_undo=False)
+
+    def protect(self, small: Callable[[], Savepoint] = Savepoint, *, is_batch: bool) -> None:
+        """Take a savepoint, which includes `small()`, if the new iteration may have several updates.
 
         `is_batch` means that it is the body of a data loop, which ends at the next batch.
         """
-        self.keep()
-        if is_batch and self._parts:
-            self._turns.begin_batch()
         self._small = small
-        self._open(can_undo=bool(self._parts) and self._turns.has_top)
+        if self._parts and is_batch:
+            self._turns.begin_batch(self._is_small)
+        if self._parts and (self._turns.has_top or self._turns.is_measuring):
+            self._save()
 
-    def _open(self, *, can_undo: bool) -> None:
-        self._machine.open(can_undo=can_undo)
-        if can_undo:
-            parts = [*{id(part): part for find in self._parts for part in find()}.values()]
-            states = [(save(), load) for load, save in map(part_of, [*parts, self._pace])]  # FSDP2 reshards.
-            self._start = HostSavepoint(self._writes, parts, pins=self._is_recurring)
-            small = self._small()
-            self._start.add(self._turns.lengths).add(None, lambda _: small.restore())
-            for state, load in states:
-                self._start.add(state, load)
+    def _is_small(self) -> bool:
+        return sum(p.numel() * p.itemsize for p in self._trained()) <= FIRST_BATCH_BYTES
+
+    def _trained(self) -> list[torch.Tensor]:
+        owned = (p for wrapper in self._updates.wrappers for p in parameters_of(wrapper.optimizer))
+        return [p for p in owned if p.requires_grad and not is_lazy(p)]
+
+    def _save(self) -> None:
+        self._machine.open(can_undo=True)
+        parts = [*{id(part): part for find in self._parts for part in find()}.values()]
+        states = [(save(), load) for load, save in map(part_of, [*parts, self._pace])]  # FSDP2 reshards.
+        self._start = HostSavepoint(self._writes, parts, pins=self._is_recurring)
+        small = self._small()
+        self._start.add(self._turns.lengths).add(None, lambda _: small.restore())
+        for state, load in states:
+            self._start.add(state, load)
+        # A state that is saved in the generator's turn must not record the critic as frozen.
+        self._start.add(self._trained(), lambda trained: [p.requires_grad_() for p in trained], below=0)
 
     def enlist(self, end: Callable[[bool], None], holders: Collection[str] = ()) -> None:
         """Call `end(is_kept)` when it is known whether the update that was just committed stays.
@@ -99,33 +125,35 @@ class Iterations(Feature):
         `holders` are the replicas whose batches the further updates need.
         """
         self._machine.rely_on(holders)
-        if self.can_undo:
+        if self._machine.can_undo:
             self._enlisted[end] = None
         else:
             end(True)
 
     def take_back(self) -> None:
-        """Return to the savepoint if the iteration must be repeated."""
-        if self._machine.outcome is Outcome.REPEAT:
-            self._start.restore()
-            self._release(is_kept=False)
+        """Return to the start of the iteration if it must be repeated."""
+        if self.must_repeat:
+            if self._machine.progress is Progress.SPOILED:
+                self._start.restore()
+                self._release(is_kept=False)
+            self._undo()
 
     def end(self) -> None:
         """End the iteration, and undo it unless all of its updates were committed."""
-        self.take_back()
-        if self._machine.is_repeated:
-            self._close()
+        if self.must_repeat:
+            self.take_back()
+            self._machine.close()
         self.keep()
 
     def keep(self) -> None:
         """End the iteration with whatever it has committed, because the script cannot repeat it."""
-        if self._machine.outcome is not Outcome.KEEP:
+        if self._machine.progress is Progress.SPOILED:
             self._warn(_NOT_REPEATED)
         self._turns.end_batch(is_whole=self._machine.is_intact)
-        self._close()
-
-    def _close(self) -> None:
         self._machine.close()
+        self._drop_savepoint()
+
+    def _drop_savepoint(self) -> None:
         self._start, self._has_received_start = Savepoint(), False
         self._release(is_kept=True)
 
@@ -150,30 +178,33 @@ class Iterations(Feature):
 
     def met(self, quorum: object, records: object, reduced: object) -> None:
         """Repeat the iteration, so that the heal carries its start. A receiver has no savepoint of that."""
-        if self._passes.has_loop and self.can_undo and self._quorums.rank.phase in _BEFORE_HEAL:
+        if self._machine.can_undo and self._quorums.rank.phase in _BEFORE_HEAL:
             self._machine.cut_short()
 
     def save_entries(self) -> Mapping[str, object]:
         """Return whether the state is the start of an iteration that is still running."""
-        return {"repeats_iteration": self._passes.has_loop and self._machine.is_repeated}
+        return {"repeats_iteration": self._machine.is_repeated}
 
     def load_entries(self, entries: Mapping[str, Any]) -> None:
         """Discard the savepoint, because it belongs to the state that a heal replaces."""
-        is_start = entries.get("repeats_iteration", False) and (self.can_undo or self._has_received_start)
-        self._close()
+        had_savepoint = self._machine.can_undo or self._has_received_start
+        is_start = had_savepoint and entries.get("repeats_iteration", False)
+        self._machine.receive()
+        self._drop_savepoint()
         self._writes.forget_values()
         self._has_received_start, self._was_healed = is_start, not is_start
 
     def on_heal(self) -> None:
         """Take a new savepoint if the peers will undo the remaining updates."""
         if self._has_received_start:
-            self._open(can_undo=True)
+            self._save()
             self._machine.fail()
 
-    def _follow_heal(self, runtime: StepInterface) -> None:
+    def _follow_heal(self, runtime: AdapterInterface) -> None:
         """Discard the savepoint on all replicas if a heal has left one of them without it."""
         if runtime.highest(int(self._was_healed)):
             if self._machine.is_repeated:
                 self._warn(_NOT_REPEATED)
-            self._close()
+            self._machine.close()
+            self._drop_savepoint()
         self._was_healed = False

@@ -26,7 +26,6 @@ from ftkit.frameworks.group import any_in_group, first_rank_folders
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.prepared import place_of, replicate_model
 from ftkit.frameworks.saving import LoadFailure
-from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, adapter_interface, is_main_process, loops_of, passes_of
 from ftkit.runtime.state.registry import reshard
 from ftkit.transformers import checkpoints
@@ -73,7 +72,7 @@ class Run:
         self._before_evaluation: dict[str, Any] = {}
         """What a checkpoint needs to repeat the running evaluation; see `TrainerParts.unfinished`."""
         self._runtime.declare_validation()
-        self._before_step = Savepoint()
+        self._iterations = loops_of(manager).iterations
         self._repeated_inputs: Any = None
         """The last batch of a step that had to be repeated.
 
@@ -200,7 +199,7 @@ class Run:
         self._parts.unfinished = {}  # a step has begun, so it is too late for that evaluation
         self._processes.distribute(True)
         self._loader.begin_step()
-        self._before_step = self._parts.savepoint()
+        self._iterations.begin(self._parts.savepoint().restore)
         return method(*args, **kwargs)
 
     def training_step(self, method: Method, *args: Any, **kwargs: Any) -> Any:
@@ -214,7 +213,7 @@ class Run:
             with self._replica.no_sync():
                 return method(*args, **kwargs)
         loss = method(*args, **kwargs)
-        while not self._manager.should_commit():
+        while not self._manager.should_commit() and self._iterations.must_repeat:
             loss = self._repeat_step(method)
         return loss
 
@@ -225,7 +224,7 @@ class Run:
         same calls as that loop, so that callbacks and collectives match on all replicas.
         """
         trainer, args = self._trainer, self._trainer.args
-        self._before_step.restore()
+        self._iterations.end()
         trainer.model.zero_grad()
         self._repeated_inputs = None
         most = args.gradient_accumulation_steps

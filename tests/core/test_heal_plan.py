@@ -46,6 +46,12 @@ def test_a_partly_written_state_is_never_a_source_next_to_a_complete_one() -> No
     assert plan(quorum(a=BROKEN, b=FRESH), "a", init_sync=False).heals
 
 
+def test_a_newcomer_does_not_overwrite_a_member_that_has_begun_the_first_epoch() -> None:
+    assert plan(quorum(a=FRESH, b=FRESH, c=FRESH), "a", new={"a"}).sources == ("b",)
+    assert plan(quorum(a=FRESH, b=FRESH), "a", new={"a", "b"}).sources == ("a",)
+    assert not plan(quorum(a=FRESH, b=FRESH), "a", new={"a"}, init_sync=False).heals
+
+
 def test_a_replica_outside_of_the_quorum_has_no_plan() -> None:
     with pytest.raises(KeyError, match="x is not a member of quorum 9"):
         plan(quorum(a=FRESH), "x")

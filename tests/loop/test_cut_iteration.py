@@ -35,19 +35,23 @@ def test_only_an_iteration_that_is_cut_short_causes_a_warning(limit_s, updates, 
     assert caplog.text.count("of an iteration that may have more") == (updates == 7)
 
 
-def test_a_resume_repeats_an_iteration_that_was_cut_short(tmp_path, monkeypatch):
+@pytest.mark.parametrize("update", [1, 5])
+@pytest.mark.parametrize("num_models", [1, 2])
+def test_a_resume_repeats_an_iteration_that_was_cut_short(num_models, update, tmp_path, monkeypatch):
     monkeypatch.setattr(rank, "ITERATION_S", 0.0)
 
     def train(leaves_at):
         with ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
-            turns = Turns(manager)
+            turns = Turns(manager, num_models=num_models)
             for batch in by_epochs(manager, LOADERS["prepared"](manager)):
                 turns.update(0, batch)
                 if turns.num_updates == leaves_at:
                     manager._engine.step.leave("on purpose")
-                turns.update(1, batch)
+                turns.nets[0].requires_grad_(num_models == 1)  # A GAN freezes its critic.
+                turns.update(-1, batch)
+                turns.nets[0].requires_grad_()
         return turns.sums()
 
     with pytest.raises(ftkit.Left):
-        train(5)
-    assert train(None) == [42, 42]
+        train(update)
+    assert train(None) == [84 / num_models] * num_models

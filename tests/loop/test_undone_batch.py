@@ -7,6 +7,7 @@ import torch
 
 import ftkit
 from ftkit.errors import StepFailed
+from ftkit.loop import iterations
 from tests.data.jobs import Crash
 
 SAMPLES = torch.arange(1.0, 7.0)[:, None]
@@ -151,7 +152,7 @@ def test_a_state_from_an_undone_last_batch_does_not_end_the_epoch(loader, tmp_pa
     assert (turns.sums(), turns.num_updates) == ([42, 42], 14)
 
 
-@pytest.mark.parametrize("fails_at", [3, 4, 5, 16, 18, 35])
+@pytest.mark.parametrize("fails_at", [0, 1, 2, 3, 4, 5, 16, 18, 35])
 @pytest.mark.parametrize("loader", LOADERS)
 def test_one_optimizer_makes_all_its_updates_on_each_batch_of_an_epoch(loader, fails_at, caplog):
     with ftkit.Manager(alone=True) as manager:
@@ -163,9 +164,44 @@ def test_one_optimizer_makes_all_its_updates_on_each_batch_of_an_epoch(loader, f
     assert "no savepoint" not in caplog.text
 
 
+@pytest.mark.parametrize("fails_at", range(8))
+def test_the_number_of_updates_may_vary_between_batches(fails_at):
+    with ftkit.Manager(alone=True) as manager:
+        turns = Turns(manager, fails_at, num_models=1)
+        for batch in by_epochs(manager, LOADERS["prepared"](manager)):
+            for _ in range(3 if batch % 2 else 1):
+                turns.update(0, batch)
+    assert turns.sums() == [2 * (3 * 9 + 12)]
+
+
+def test_a_first_batch_whose_second_update_always_fails_ends_the_job():
+    def train(manager):
+        turns = Turns(manager, num_models=1)
+        for batch in by_epochs(manager, LOADERS["prepared"](manager)):
+            turns.fails_at = turns.num_updates + 1
+            turns.update(0, batch)
+            turns.update(0, batch)
+
+    with pytest.raises(StepFailed, match="on purpose"), ftkit.Manager(alone=True) as manager:
+        train(manager)
+
+
+@pytest.mark.parametrize("fails_at", [0, 1, 3])
+def test_a_step_that_begins_before_its_batch_is_no_further_update_of_the_previous_one(fails_at):
+    with ftkit.Manager(alone=True) as manager:
+        turns = Turns(manager, fails_at, num_models=1)
+        for batch in by_epochs(manager, LOADERS["prepared"](manager)):
+            turns.update(0, batch)
+            manager.start_step()
+    assert (turns.sums(), turns.num_updates) == ([42], 13)
+
+
 @pytest.mark.parametrize(("num_updates", "fails_at"), [(1, 0), (1, 3), (3, 0), (3, 1)])
-def test_only_a_partial_iteration_without_a_savepoint_gets_a_warning(num_updates, fails_at, caplog):
-    """Before the first batch has ended, nothing shows that the script makes several updates."""
+def test_only_a_partial_iteration_without_a_savepoint_gets_a_warning(
+    num_updates, fails_at, caplog, monkeypatch
+):
+    """A large model is not copied before a batch has shown that the script makes several updates."""
+    monkeypatch.setattr(iterations, "FIRST_BATCH_BYTES", 3)
     with ftkit.Manager(alone=True) as manager:
         turns = Turns(manager, fails_at, num_models=1)
         for batch in by_epochs(manager, LOADERS["prepared"](manager)):

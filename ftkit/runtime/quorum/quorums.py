@@ -638,7 +638,7 @@ class Quorums:
             logger.warning(
                 "%s leaves after update %d of an iteration that may have more. A leaving replica gets at "
                 "most %g s to complete its iteration. A job that resumes from this step repeats the "
-                "iteration, but skips its rest under Lightning or without a savepoint",
+                "iteration, but skips its rest if it has no savepoint",
                 self.settings.replica_id,
                 self.rank.loop.place,
                 ITERATION_S,

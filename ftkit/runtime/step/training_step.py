@@ -212,7 +212,8 @@ class TrainingStep:
         if self.committing:
             self.finish()
         self._salvager.wait_idle()
-        if self.rank.loop.place != self.passes.turns.following:  # Another optimizer has shared the vote.
+        self.passes.turns.begin_step()
+        if self.rank.loop.place != self.passes.turns.following:  # The last vote's prediction was wrong.
             self.rank.loop.end(self.passes.turns.following)
         if self.rank.lacks_members:
             self.quorums.fail(GroupError("fewer than min_replicas replica groups are left"))

@@ -3,14 +3,18 @@
 A joining replica starts at the top of the loop, with the first optimizer. If its peers continued with the
 second optimizer, the replicas would average the gradients of different parameters. A script that counts its
 iterations declares that top, and may then also step one optimizer many times, as in PPO. So may the
-body of a data loop within `epochs` or Lightning, which is expected to do so as often as for the last batch.
+body of a data loop within `epochs` or Lightning, which is expected to do so as often as for recent batches.
+
+A job *measures* its first batch. That batch has a savepoint, but is expected to make one update, as in most
+scripts. It *overruns* if a second step begins in it. A join or an exit that was agreed too early then repeats
+the batch.
 
 All guesses about the updates of an iteration are in this module.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from weakref import WeakSet
 
@@ -79,9 +83,9 @@ class Turns:
 
         The longest one predicts the end of an iteration, because a join must be agreed in its last vote.
         """
-        self.per_batch = 0
-        """How often the script has stepped its only optimizer for the last batch. This is replicated."""
-        self._is_in_batch = False
+        self.per_batch: list[int] = []
+        """The same for the recent batches of a data loop, with the latest one last."""
+        self._is_in_batch = self.is_measuring = self._first_goes_on = False
         self._num_taken = 0
 
     @property
@@ -95,7 +99,7 @@ class Turns:
         if self.is_declared:
             return max(self.lengths) != 1 or self.following > 0
         if len(self.optimizers) < 2:
-            return self.per_batch > 1
+            return max(self.per_batch, default=1) > 1
         return self._knows_top or self._num_votes < ALONE
 
     def merge(self, optimizer: object) -> None:
@@ -123,17 +127,28 @@ class Turns:
             self.is_declared = False
             self.restart()
 
-    def begin_batch(self) -> None:
-        """Record that the body of a data loop begins. With several optimizers, their order shows its end."""
-        self._is_in_batch = len(self.optimizers) < 2
+    def begin_batch(self, may_measure: Callable[[], bool]) -> None:
+        """Record that the body of a data loop begins. `may_measure()` says if a savepoint is affordable."""
+        self._is_in_batch, self._num_taken = True, 0
+        self.is_measuring = not self.per_batch and (self.has_top or may_measure())
+
+    def begin_step(self) -> None:
+        """Record that a step is about to begin, which shows whether the measured batch goes on."""
+        if self.is_measuring and len(self.optimizers) < 2 and 0 < self._num_taken < PATIENCE:
+            self.following, self._first_goes_on = self._num_taken, True
+
+    @property
+    def has_overrun(self) -> bool:
+        """Whether a further step has begun in the measured batch."""
+        return self.is_measuring and self._first_goes_on and self._num_taken > 0
 
     def end_batch(self, *, is_whole: bool) -> None:
         """Record that such a body has ended, if one was running. `is_whole` means that no update failed."""
-        if self._is_in_batch:
-            if is_whole:
-                self.per_batch = self._num_taken if self._num_taken < PATIENCE else 0
-            self._is_in_batch = False
+        if self._is_in_batch and is_whole:
+            self.per_batch = [*self.per_batch[-7:], self._num_taken if self._num_taken < PATIENCE else 0]
+        if self._is_in_batch and len(self.optimizers) < 2:  # Otherwise their order shows the iteration's end.
             self.restart()
+        self._is_in_batch = self.is_measuring = False
 
     def commit(self, iteration: int) -> None:
         """Record that an update of a counted iteration is committed."""
@@ -142,14 +157,16 @@ class Turns:
 
     def take(self, optimizer: object) -> None:
         """Record that `optimizer` is stepping now, and predict whether a new loop iteration follows."""
+        self._num_taken += 1
         if self.is_declared:
-            self._num_taken += 1
             self.following = 0 if self._num_taken == max(self.lengths) else self._num_taken
+        elif len(self.optimizers) > 1:
+            self._follow_order(optimizer)
         elif self._is_in_batch:
-            self._num_taken += 1
-            self.following = self._num_taken if self._num_taken < self.per_batch else 0
-        if self.is_declared or len(self.optimizers) < 2:
-            return
+            expected = max(self.per_batch, default=PATIENCE if self._first_goes_on else 1)
+            self.following = self._num_taken if self._num_taken < expected else 0
+
+    def _follow_order(self, optimizer: object) -> None:
         number, (before, times) = id(optimizer), self._place
         self._first = self._first or number
         self._num_votes += 1
