@@ -94,7 +94,7 @@ class Search:
         cases = [
             (fault, point)
             for fault in FAULTS
-            for point in shape.protected(undisturbed.points)
+            for point in range(len(undisturbed.points))
             if fault in arguments.fault and point in (arguments.point or [point])
         ]
         random.Random(f"{arguments.start} {shape}").shuffle(cases)

@@ -44,10 +44,7 @@ def _require(condition: object, otherwise: str) -> None:
 def judge(shape: Shape, results: list[list[dict]], log: list[str]) -> None:
     """Raise `Broken` unless each replica that has reached its end holds a model that plain torch trains."""
     _require(results, "end: no replica has reached the end of its script")
-    # Before the first commit, a survivor may get a newcomer's state without the head, and heal again.
-    drifts = [line for line in log if "diverged from" in line]
-    is_early = shape.front == "lightning" and all("at version 0-0" in line for line in drifts)
-    _require(is_early or not drifts, "drift: the replicas have diverged")
+    _require(not any("diverged from" in line for line in log), "drift: the replicas have diverged")
     for result in results:
         first, *others = traces = [tuple(Update.read(shape, row) for row in one["trace"]) for one in result]
         log.append(

@@ -56,14 +56,6 @@ class Shape:
         absence = self.absence if fault in ("restart", "freeze") else Shape.absence
         return replace(self, victim=victim, absence=absence)
 
-    def protected(self, points: list[str]) -> range:
-        """Return the points at which a fault must do no harm, given those of a job without faults.
-
-        Unless a loop counts its rounds, ftkit learns only from the first one that they need a savepoint.
-        """
-        is_learned = (self.body, self.loop) == ("round", "epochs")
-        return range(points.index("end of an iteration") if is_learned else 0, len(points))
-
     def __repr__(self) -> str:
         changed = (field.name for field in fields(self) if getattr(self, field.name) != field.default)
         return f"Shape({', '.join(f'{name}={getattr(self, name)!r}' for name in changed)})"

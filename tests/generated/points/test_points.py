@@ -39,6 +39,14 @@ def test_a_round_and_a_tail_survive_the_loss_of_a_replica():
     try_points("--shape", *shapes, "--point", 9, 13, "--fault", "restart", "freeze")
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_lightning_survives_the_loss_of_a_replica_in_its_first_round():
+    """Point 1 precedes the job's first commit, and point 3 is between two updates."""
+    shape = Shape(front="lightning", body="round", victim=0)
+    try_points("--shape", shape, "--point", 1, 3, "--fault", "replacement", "freeze")
+
+
 def test_a_journal_counts_each_point_once_and_keeps_its_failure(tmp_path):
     path, failure = tmp_path / "journal", Entry("Shape()", "death", 1, "hang: the job does not end")
     first, second = Journal(path), Journal(path)
