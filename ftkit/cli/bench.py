@@ -92,10 +92,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     goodput.add_argument(
         "--failure",
-        choices=("process", "host", "both", "silence"),
+        choices=("process", "host", "both", "kill", "silence"),
         default="process",
         help="kill the training process, all processes of its host, or each in turn (default process); "
-        "--trace kills hosts, or with `silence` suspends them, so that their sockets stay open",
+        "--trace kills hosts without and with notices; `kill` omits the notices, and `silence` suspends the "
+        "hosts, so that their sockets stay open",
     )
     goodput.add_argument(
         "--systems",

@@ -191,7 +191,7 @@ def test_a_trace_refuses_the_flags_of_kills_even_with_their_defaults(refusal, wo
     assert f"{words.split()[0]} has no meaning with --trace" in refusal(f"--trace missing.csv {words}")
 
 
-@pytest.mark.parametrize("words", ["--failure silence", "--transfer-ms 1000"])
+@pytest.mark.parametrize("words", ["--failure kill", "--failure silence", "--transfer-ms 1000"])
 def test_single_kills_refuse_the_flags_of_a_trace(refusal, words):
     assert "need --trace" in refusal(words)
 

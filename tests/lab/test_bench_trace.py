@@ -18,6 +18,7 @@ from ftkit.lab.bench.comparison.accounting import Commit
 from ftkit.lab.bench.comparison.losses import Life, Recording, Span
 from ftkit.lab.bench.comparison.plot import Curve, median_curves, trace_as_svg
 from ftkit.lab.bench.comparison.trace import Node, Period
+from ftkit.lab.bench.workloads.counted import marks, used_slots
 from ftkit.lab.bench.workloads.padded import order
 
 FOUR = "".join(f"0,add,{name}\n" for name in "abcd")
@@ -135,6 +136,24 @@ def causes(*arguments, **options):
 def test_a_step_that_is_shorter_with_fewer_nodes_is_no_gain():
     commits = steps(-2, 0, 6, 4, step_s=2.0) + steps(11, 6, 9, 3)
     assert causes(commits, Life(began_at=-9, ended_at=10)) == {"regrouping": 3 * 1}
+
+
+def test_a_slow_second_step_is_part_of_the_loss_and_not_the_usual_step():
+    commits = steps(-1, 0, 11, 4) + steps(10, 11, 1, 3) + steps(11.25, 12, 2, 3)
+    assert causes(commits, Life(began_at=-9, ended_at=10)) == {"regrouping": 3 * 0.25}
+
+
+@pytest.mark.parametrize("num_slots", [2, 32, 33, 100])
+def test_the_averaged_gradient_names_the_used_slots_and_refutes_a_wrong_sample(num_slots):
+    dice = random.Random(num_slots)
+    for _ in range(50):
+        samples = dice.sample(range(1 << 24), num_slots)
+        used = sorted(dice.sample(range(num_slots), dice.randint(1, num_slots)))
+        gradients = [marks(slot, samples[slot], num_slots) for slot in used]
+        average = [sum(value / len(used) for value in column) for column in zip(*gradients, strict=True)]
+        assert used_slots(average, samples) == used
+        samples[dice.choice(used)] += 1
+        assert used_slots(average, samples) == []
 
 
 def test_a_death_costs_the_wait_for_the_last_survivor_and_the_repeated_step():

@@ -74,8 +74,8 @@ def measure(args: Namespace, progress: Progress) -> Row:
     vars(args).update(args.kill_defaults | given)
     if args.trace:
         return _measure_trace(args, given, progress)
-    if args.failure == "silence" or args.transfer_ms:
-        raise ConfigError("--failure silence and --transfer-ms need --trace")
+    if args.failure in ("kill", "silence") or args.transfer_ms:
+        raise ConfigError("--failure kill, --failure silence and --transfer-ms need --trace")
     if args.trials is not None:
         raise ConfigError("--trials needs --trace; use --kills to measure more faults")
     args.systems = args.systems or (group_systems.NAMES if args.groups == 1 else systems.NAMES)
@@ -126,8 +126,8 @@ def _measure_trace(args: Namespace, given: Row, progress: Progress) -> Row:
     `given` has those flags of the kills that the user has given.
     """
     for flag, value in given.items():
-        if flag != "groups" and value not in ("host", "silence"):
-            hint = "; only `host` and `silence` apply" if flag == "failure" else ""
+        if flag != "groups" and value not in ("host", "kill", "silence"):
+            hint = "; only `host`, `kill` and `silence` apply" if flag == "failure" else ""
             raise ConfigError(
                 f"--{flag.replace('_', '-')} has no meaning with --trace, which sets the faults{hint}"
             )
@@ -143,7 +143,6 @@ def _measure_trace(args: Namespace, given: Row, progress: Progress) -> Row:
     workload["groups"] = max(node.slot for node in nodes) + 1
     flags = workload | {
         "workload": "counted:Counted",
-        "num_nodes": max(node.number for node in nodes) + 1,
         "loader_options": {"shuffle": False},
     }
     # A node with a notice never falls silent, and a notice changes no transfer.

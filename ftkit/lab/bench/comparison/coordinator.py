@@ -13,11 +13,13 @@ import sys
 from types import SimpleNamespace
 
 from ftkit.groups.torch_inside import TCPStore
+from ftkit.lab.bench.comparison.resolver import use_hosts_file
 
 
 def main() -> None:
     """Start the server that the command line describes."""
     flags = SimpleNamespace(**json.loads(sys.argv[1]))
+    use_hosts_file()
     if flags.lighthouse is not None:
         lighthouse = importlib.import_module("torchft.coordination").LighthouseServer
         _server = lighthouse(bind=f"{flags.host}:{flags.port}", **flags.lighthouse)

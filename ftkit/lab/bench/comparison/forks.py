@@ -15,6 +15,7 @@ import traceback
 from pathlib import Path
 
 from ftkit.lab.bench.calls import answer
+from ftkit.lab.bench.comparison.resolver import use_hosts_file
 
 NUMBER = -1
 """The number under which this process answers calls. The trainers' numbers begin at 0."""
@@ -47,6 +48,9 @@ def _run(command: list[str]) -> None:
 def main() -> None:
     """Answer calls until this process is killed."""
     folder, *modules = sys.argv[1:]
+    use_hosts_file()
+    # gloo's I/O thread spins if it preempts the holder of a lock, which is rare with a machine per node.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     for name in modules:
         importlib.import_module(name)
     gc.freeze()  # Otherwise each node's garbage collector would copy the memory of all imported objects.

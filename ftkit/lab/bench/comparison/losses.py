@@ -2,8 +2,8 @@
 
 A node loses all the time in which it exists, except one usual step for each lasting step that has used its
 gradient. The usual step depends on the number of nodes, so it is measured for each number, from the calm
-steps. A step is calm if it and its predecessor have used the same nodes, and no other node exists. Calm steps
-lose nothing unless they stall, like the quiet time that the replay skips.
+steps. A step is calm if it and its two predecessors have used the same nodes, and no other node exists. Calm
+steps lose nothing unless they stall, like the quiet time that the replay skips.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ CAUSES = ("floor", "setup", "joiners_wait", "detection", "regrouping", "transfer
 SPANS = "spans.jsonl"
 """The file beside the journal in which the nodes log their `Span`s."""
 UNCOUNTED = "could not count"
+CALM_FROM = 3
+"""Which step after a change is the first calm one. The second may still be slow, for example to clean up."""
 STALL = 1.5
 """A calm step counts as a loss if it takes this many usual steps."""
 LEAVING_STEPS = 3
@@ -73,9 +75,15 @@ class Recording:
         """Return the nodes that have existed between two times."""
         return {n: life for n, life in self.lives.items() if life.began_at < until and life.ended_at > since}
 
-    def is_calm(self, before: Commit, step: Commit) -> bool:
-        """Return whether two steps have used all nodes, and none came or went between them."""
-        return before.nodes == step.nodes == self.present(before.monotonic, step.monotonic).keys()
+    def calm_steps(self, steps: Sequence[Commit]) -> dict[Commit, float]:
+        """Return the calm ones of some consecutive steps, and their seconds."""
+        found = {}
+        for end in range(CALM_FROM, len(steps) + 1):
+            run = steps[end - CALM_FROM : end]
+            everyone = self.present(run[0].monotonic, run[-1].monotonic).keys()
+            if all(step.nodes == everyone for step in run):
+                found[run[-1]] = run[-1].monotonic - run[-2].monotonic
+        return found
 
 
 def evaluate(recording: Recording, periods: Sequence[Period]) -> tuple[Row, list[Row]]:
@@ -114,11 +122,10 @@ def _usual_steps_s(recording: Recording) -> dict[int, float]:
     calm = defaultdict(list)
     for since, until in itertools.pairwise(recording.edges):
         steps = useful(commit for commit in recording.commits if since <= commit.monotonic <= until)
-        for before, step in itertools.pairwise(steps):
-            if recording.is_calm(before, step):
-                calm[len(step.nodes)].append(step.monotonic - before.monotonic)
+        for step, seconds in recording.calm_steps(steps).items():
+            calm[len(step.nodes)].append(seconds)
     if not calm:
-        raise FtkitError("the job never trained two steps without a fault; use an idle machine")
+        raise FtkitError("the job never trained three steps without a fault; use an idle machine")
     return {size: statistics.median(calm[size]) for size in sorted(calm)}
 
 
@@ -132,10 +139,11 @@ def _lost_in_steps(
         steps = [Commit(monotonic=first, step=0, batches=0), *steps]
     if last - steps[-1].monotonic > STALL * max(usual_steps_s.values()):  # The job stood still at the end.
         steps = [*steps, Commit(monotonic=last, step=0, batches=0)]
+    calm = recording.calm_steps(steps)
     for before, step in itertools.pairwise(steps):
         since, until = before.monotonic, step.monotonic
         usual_s = float(np.interp(len(step.nodes), [*usual_steps_s], [*usual_steps_s.values()]))
-        if until <= first or (recording.is_calm(before, step) and until - since < STALL * usual_s):
+        if until <= first or calm.get(step, math.inf) < STALL * usual_s:
             continue
         nearby = [span for span in spans if span.began_at < until and span.ended_at > since]
         for node, life in recording.present(since, until).items():

@@ -7,14 +7,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape
 
+from ftkit.lab.bench.comparison import losses
 from ftkit.lab.bench.comparison.schedule import Schedule
-from ftkit.lab.bench.comparison.trace import Period, available_s
+from ftkit.lab.bench.comparison.trace import Period, available_s, floor_s
 
 WIDTH, HEIGHT = 880, 340
 LEFT, RIGHT, TOP, FLOOR = 60, 600, 56, 306
 LABEL_HEIGHT = 36
+MOST_LINES = 20
+"""With more kills than this, each gets a short mark, because lines would hide the curves."""
 GREY = "#768390"
 COLOURS = {
+    "floor": GREY,
     "ftkit": "#2b7de9",
     "ftkit-cold": "#1b9e8f",
     "ftkit-stored": "#6e7fd1",
@@ -62,11 +66,14 @@ def as_svg(curves: Sequence[Curve], schedule: Schedule) -> str:
 
 
 def trace_as_svg(curves: Sequence[Curve], periods: Sequence[Period]) -> str:
-    """Return the SVG chart of a replay. Each dashed line is a preemption."""
+    """Return the SVG chart of a replay. Each mark above it is a preemption."""
     times = [0.0, *itertools.accumulate(period.seconds for period in periods)]
     marks = [at_s for at_s, period in zip(times, periods, strict=False) if period.lost]
-    title, legend = "Machine time lost without notices", "trains {:.2f}% of the machine time"
-    return _chart(curves, title, legend, marks, times[-1], available_s(periods))
+    title, legend = "Machine time lost to preemptions and joins", "trains {:.2f}% of the machine time"
+    starts = [{"seconds": period.seconds, "lost_s": floor_s([period])} for period in periods]
+    lost_s = losses.curve(starts, len(curves[0].lost_s) - 1)
+    floor = Curve(system="floor", label="floor: only the start of new nodes", lost_s=lost_s)
+    return _chart([*curves, floor], title, legend, marks, times[-1], available_s(periods))
 
 
 def _chart(
@@ -92,6 +99,10 @@ def _chart(
         parts.append(f'<text x="{LEFT - 8}" y="{y(value) + 4:.1f}" text-anchor="end">{value} s</text>')
     for at in range(0, int(length_s / unit_s) + 1, _tick(length_s / unit_s, 8)):
         parts.append(f'<text x="{x(at * unit_s)}" y="{FLOOR + 24}" text-anchor="middle">{at} {unit}</text>')
+    if len(kills) > MOST_LINES:
+        parts += [f'<path d="M{x(at_s)} {TOP - 16}v8" stroke="{GREY}"/>' for at_s in kills]
+        parts.append(f'<text x="{LEFT - 8}" y="{TOP - 8}" text-anchor="end">kills</text>')
+        kills = ()
     for at_s in kills:
         parts.append(f'<path d="M{x(at_s)} {TOP - 8}V{FLOOR}" stroke="{GREY}" stroke-dasharray="3 3"/>')
         if all(x(at_s) + 24 < x(later) for later in kills if later > at_s):

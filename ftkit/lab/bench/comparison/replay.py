@@ -22,8 +22,8 @@ from ftkit.errors import FtkitError
 from ftkit.lab.bench import calls
 from ftkit.lab.bench.comparison import forks
 from ftkit.lab.bench.comparison.accounting import Commit
-from ftkit.lab.bench.comparison.job import SETTLE_STEPS, Job
-from ftkit.lab.bench.comparison.losses import SPANS, Life, Recording, Span
+from ftkit.lab.bench.comparison.job import Job
+from ftkit.lab.bench.comparison.losses import CALM_FROM, SPANS, Life, Recording, Span
 from ftkit.lab.bench.comparison.trace import NOTICE_S, START_S, Node, Period
 from ftkit.lab.bench.comparison.trace_systems import TraceSystem
 from ftkit.lab.bench.figures import Progress, Row
@@ -33,8 +33,8 @@ from ftkit.lab.processes import children_of
 class Replay:
     """A job whose nodes come and go. A new node has a new name, so nothing proves its predecessor dead.
 
-    `failure` says how a node is lost. A "host" is killed, which closes its sockets. With "silence" it is
-    suspended, so they stay open. With "notice" it gets SIGTERM some time before it is killed.
+    `failure` says how a node is lost. With "silence" it is suspended, so its sockets stay open. Otherwise it
+    is killed, which closes them. With "notice" it gets SIGTERM some time before that.
     """
 
     def __init__(self, job: Job, system: TraceSystem, workload: Row, failure: str) -> None:
@@ -58,7 +58,7 @@ class Replay:
         self._start(periods[0].nodes)
         self._job.wait(partial(self._has_recovered, math.inf), "all nodes to train together")
         edges.append(time.monotonic())
-        time.sleep(undisturbed_s + (1 + dice.random()) * self._system.cycle_s)
+        time.sleep(undisturbed_s + self._rest_s(dice))
         for number, period in enumerate(periods[1:], 1):
             edges.append(time.monotonic())
             if period.nodes != self._pids.keys():
@@ -66,7 +66,7 @@ class Replay:
             end = time.monotonic() + period.seconds
             if not self._has_recovered(end):
                 self._job.wait(partial(self._has_recovered, end), "all nodes to train together")
-                time.sleep(max(0.0, min((1 + dice.random()) * self._system.cycle_s, end - time.monotonic())))
+                time.sleep(max(0.0, min(self._rest_s(dice), end - time.monotonic())))
                 took_s = time.monotonic() - edges[-1]
                 progress(f"period {number} of {len(periods) - 1}: {len(period.nodes)} nodes, {took_s:.1f} s")
         self._read_journal()
@@ -74,6 +74,10 @@ class Replay:
         lines = self._job.journal.with_name(SPANS).read_bytes().split(b"\n")[:-1]
         self._recording.spans = [msgspec.json.decode(line, type=Span) for line in lines]
         return self._recording
+
+    def _rest_s(self, dice: random.Random) -> float:
+        """Return the time until the next change, which hits a random moment between two steps or saves."""
+        return self._system.lag_s + dice.random() * self._system.cycle_s
 
     def _change(self, period: Period) -> None:
         if self._failure == "notice":
@@ -116,7 +120,7 @@ class Replay:
         self._read_journal()
         self._restart_exited()
         is_forgotten = not self._pids and time.monotonic() > self._changed_at + self._system.forgets_s
-        if len(self._full_steps) >= SETTLE_STEPS:
+        if len(self._full_steps) >= CALM_FROM:
             _signal(self._silent, signal.SIGKILL)  # Nobody waits for them any more, and they hold memory.
             self._silent.clear()
             return True

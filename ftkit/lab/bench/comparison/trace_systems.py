@@ -1,7 +1,7 @@
 """The commands and settings with which ftkit, torchft and elastic torchrun replay a trace.
 
-Each node is a fork. With ftkit and torchft it is the trainer itself, and ftkit then starts its keeper as a
-new process. With torchrun it is the agent, which forks its workers.
+Each node is a fork. With ftkit and torchft it is the trainer itself, and ftkit then forks its keeper.
+With torchrun it is the agent, which forks its workers.
 """
 
 from __future__ import annotations
@@ -13,19 +13,22 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from ftkit.core.notice import EXIT_S
-from ftkit.lab.bench.comparison import forks, systems
+from ftkit.lab.bench.comparison import forked_keeper, forks, systems
 from ftkit.lab.bench.comparison.trace import START_S, Period
 from ftkit.lab.bench.figures import Row, write_flags
 from ftkit.lab.bench.harness import OVER_SOCKETS, script
 
 TRAINER = "ftkit.lab.bench.trainers.replayed"
 AGENT = "ftkit.lab.bench.comparison.agent"
-FTKIT = {"lease_ttl": 2, "rehearse": False, "outage_grace": 3, "takeover_after": 4}
+LATE_IMPORTS = ("torch.distributed.pipelining", "cryptography.hazmat.primitives.ciphers.aead")
+"""The modules that ftkit imports only in a script's setup."""
+FTKIT = {"lease_ttl": 2, "suspect_grace": 0.05, "rehearse": False, "outage_grace": 3, "takeover_after": 4}
 """The best settings of ftkit. The script does not compile, so a rehearsal cannot pay."""
-GLOO_TIMEOUT_S = 2.0
-"""After how long the tuned peers give up a collective. It equals ftkit's lease.
+GLOO_TIMEOUT_S = 1.0
+"""After how long the tuned peers give up a collective. torchft waits for at least one step.
 
-The peers notice a silent node only through this timeout. It must also cover the connection of all ranks.
+Most of their nodes notice a lost node only through this timeout. With half a step, 32 nodes of torchft keep
+timing out, because a failure lets them begin the next step at different times.
 """
 HEARTBEAT_TIMEOUT_MS = 500
 """When tuned torchft's heartbeats expire. Dozens of replicas on few cores send theirs irregularly."""
@@ -63,6 +66,7 @@ def describe(name: str, periods: Sequence[Period], port: int, workload: Row) -> 
     return TraceSystem(
         label=systems.label(system, variant, "best settings"),
         cycle_s=max(1, every) * period_s,
+        lag_s=every * period_s,
         **make(own, port, {**workload, "first_size": len(periods[0].nodes)}, is_tuned=variant != "default"),
     )
 
@@ -75,6 +79,7 @@ def _forks(*modules: str) -> Callable[[int, Row], list[str]]:
 
 def _ftkit(own: Row, port: int, workload: Row, *, is_tuned: bool) -> Row:
     notice_s = EXIT_S + NOTICE_STEPS * workload["period_ms"] / 1e3
+    own = own | {"keeper_s": forked_keeper.start_s()}
     settings: Row = {**OVER_SOCKETS}
     if is_tuned:
         settings |= {**FTKIT, "sigterm_notice": notice_s}
@@ -90,7 +95,7 @@ def _ftkit(own: Row, port: int, workload: Row, *, is_tuned: bool) -> Row:
     return {
         "settings": own | settings,
         "coordinator": None,
-        "replica": _forks("ftkit.preparation", "ftkit.data.loader", "torch.distributed.pipelining"),
+        "replica": _forks("ftkit.preparation", "ftkit.data.loader", *LATE_IMPORTS),
         "node": node,
         "forgets_s": 17.0 if is_tuned else 107.0,
         "notice_s": notice_s,
@@ -102,7 +107,7 @@ def _torchft(own: Row, port: int, workload: Row, *, is_tuned: bool) -> Row:
     if is_tuned:
         # The members wait in gloo for the part of a transfer that outlasts their step.
         late_s = max(0.0, workload["transfer_ms"] - workload["period_ms"]) / 1e3
-        own = own | {"gloo_timeout_s": GLOO_TIMEOUT_S + late_s}
+        own = own | {"gloo_timeout_s": max(GLOO_TIMEOUT_S, workload["period_ms"] / 1e3) + late_s}
         # A member whose collective fails at once must wait for those that run into the timeout.
         lighthouse["join_timeout_ms"] = math.ceil(1e3 * own["gloo_timeout_s"] + workload["period_ms"])
         lighthouse |= {"heartbeat_timeout_ms": HEARTBEAT_TIMEOUT_MS, "quorum_tick_ms": 10}

@@ -14,6 +14,7 @@ from datetime import timedelta
 from typing import Any
 
 from ftkit.groups.torch_inside import TCPStore
+from ftkit.lab.bench.comparison import forked_keeper
 from ftkit.lab.bench.trainers.base import read_flags
 from ftkit.lab.bench.trainers.with_ftkit import WithFtkit
 from ftkit.lab.bench.trainers.with_torchft import WithTorchft
@@ -27,6 +28,7 @@ class Ftkit(WithFtkit):
 
     def __init__(self, flags: Any) -> None:
         self._began_at = {"setup": time.monotonic()}
+        forked_keeper.fork(flags.keeper_s)
         super().__init__(flags)
         self.work.model.register_load_state_dict_post_hook(lambda *_: time.sleep(flags.transfer_ms / 1e3))
 
