@@ -17,7 +17,7 @@ from torch.distributed.algorithms.join import Joinable
 
 from ftkit.algorithms.ddp_options import DDPOptions
 from ftkit.algorithms.replica import Replica
-from ftkit.algorithms.torch_inside import ignored_names, move_inputs
+from ftkit.algorithms.torch_inside import ModuleHook, ignored_names, move_inputs
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.groups.quantized import Quantize, codec_of
 from ftkit.manager import Manager, wrapper_interface
@@ -60,6 +60,9 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         ConfigError: an argument or a feature of the model is not supported.
     """
 
+    _around_forward = ModuleHook(), ModuleHook()
+    """The hooks that `forward` calls itself, because a script may call that method directly, as with DDP."""
+
     def __init__(
         self,
         manager: Manager,
@@ -86,7 +89,10 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
             options=options,
             by_wrapper=True,
         )
-        self._replica.watch(self)
+        if type(self).forward is DistributedDataParallel.forward:
+            self._around_forward = self._replica.forward_hooks()
+        else:  # A subclass may never call that method.
+            self._replica.watch(self)
         wrapper_interface(manager).declare_model(module, sent=self._replica.sent, is_ddp=True)
         self.device = next(module.parameters()).device
         self.device_type = self.device.type
@@ -132,10 +138,14 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         """Run the module; with `device_ids`, first move the inputs to its device."""
+        before, after = self._around_forward
+        before(self, inputs)
         if self.device_ids:
             inputs, kwargs = move_inputs(inputs, kwargs, next(self.module.parameters()).device)
         module: Any = self._modules["module"]  # `self.module` would go through two `__getattr__`
-        return module(*inputs, **kwargs)
+        output = module(*inputs, **kwargs)
+        after(self, inputs, output)
+        return output
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:

@@ -258,6 +258,13 @@ class Replica:
 
         The hooks also report when a backward pass through the module begins and ends.
         """
+        before, after = self.forward_hooks()
+        # A heal may happen in the first hook, so it must run before FSDP gathers the weights.
+        self._hooks.append(module.register_forward_pre_hook(before, prepend=True))
+        self._hooks.append(module.register_forward_hook(after))
+
+    def forward_hooks(self) -> tuple[ModuleHook, ModuleHook]:
+        """Return the hooks of `watch`, for a wrapper that calls them before and after its forward pass."""
         self._passes.watch()
 
         def begun() -> None:
@@ -273,6 +280,8 @@ class Replica:
                 self._begin(number)
 
         def start(module: nn.Module, _: object) -> None:
+            if self._is_removed:
+                return
             self.buffers.adopt()
             if module.training and torch.is_grad_enabled() and not self._in_schedule:
                 self._runtime.start_step()
@@ -290,7 +299,7 @@ class Replica:
                 self.buffers.set_due(False)  # DDP does not broadcast after a pass without gradients either
 
         def follow(module: nn.Module, _: object, output: object) -> None:
-            if not torch.is_grad_enabled() or self._in_schedule:
+            if not torch.is_grad_enabled() or self._in_schedule or self._is_removed:
                 return
             if self._redirected_in != self._passes.step:
                 self._after_forward()
@@ -300,11 +309,7 @@ class Replica:
             if not watch_backward(output, begun, self._passes.end_backward, mutes):
                 self._passes.end_backward()  # the output has no tensor on which a backward pass could be seen
 
-        # A heal may happen in `start`, so it must run before FSDP gathers the weights.
-        self._hooks.append(
-            module.register_forward_pre_hook(ModuleHook(outside_compiler(start)), prepend=True)
-        )
-        self._hooks.append(module.register_forward_hook(ModuleHook(outside_compiler(follow))))
+        return ModuleHook(outside_compiler(start)), ModuleHook(outside_compiler(follow))
 
     # -- the model -----------------------------------------------------------------------------------
 

@@ -68,6 +68,26 @@ def test_small_buckets_are_divided_after_the_copy_and_large_ones_during_it() -> 
             assert bias.eq(1).all()
 
 
+class OwnForward(DistributedDataParallel):
+    def forward(self, x):
+        return self.module(x)
+
+
+@pytest.mark.parametrize(("kind", "method"), [(DistributedDataParallel, "forward"), (OwnForward, "__call__")])
+def test_the_backward_pass_averages_however_the_wrapper_is_called(kind, method) -> None:
+    """`model.forward(x)` skips a module's hooks, but works under DDP. A script may clip right afterwards."""
+
+    def train(manager: GlooManager) -> list[torch.Tensor]:
+        ddp = kind(manager, model())
+        manager.begin()
+        getattr(ddp, method)(batch(manager.rank)).square().mean().backward()
+        return grads(ddp)
+
+    with replicas(2) as on_all:
+        for found in on_all(train):
+            torch.testing.assert_close(found, expected(range(2)))
+
+
 def test_gradients_are_averaged_in_eval_mode_too() -> None:
     """A script may fine-tune in evaluation mode to disable dropout."""
 
