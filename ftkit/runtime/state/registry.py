@@ -26,6 +26,7 @@ from ftkit.runtime.state.generators import RandomGenerator, find_generators
 from ftkit.runtime.state.hyperparameters import Hyperparameters
 from ftkit.runtime.state.layers import loading_all_entries
 from ftkit.runtime.state.objects import Stateful, StateObjects
+from ftkit.runtime.state.optimizer_objects import pack_objects, unpack_objects
 from ftkit.runtime.state.optimizer_state import nested_optimizers, parameters_of, prepare_optimizer_state
 from ftkit.runtime.state.rewind import Rewind
 from ftkit.runtime.state.sharding import boxes_of, is_elementwise, sharding_of
@@ -259,7 +260,7 @@ class StateRegistry:
         if not self._has_looked:
             self._has_looked = True
             self._look_for_schedules(state)
-        return state | structure
+        return pack_objects(state, self._optimizers) | structure
 
     def for_joiner(self, saved: object) -> object:
         """Return what a heal sends, given the result of `save`."""
@@ -380,6 +381,7 @@ class StateRegistry:
         restoration = self._restoration(state)
         if restoration is not None:
             restoration.restore(is_same=is_same)
+        state = unpack_objects(state, self._optimizers, self.gpu)
         owners = [getattr(load, "__self__", None) for load, _ in self._parts.values()]
         layers = loading_all_entries(() if self.beside_training else [*self.models(), *owners])
         with self._calling(edits, self.around_load), layers:
