@@ -118,7 +118,7 @@ MISTAKES = {
     "steps random seed-before-loop": ("absent replica", ".* repeats its earlier batches", "manager.seed"),
     "steps same-seed": ("absent replica", "step 0: all replicas train on the same batches", "manager.seed"),
     "steps private-counter": (EITHER, RATE, "manager.steps"),
-    "steps rate-from-live-size": ("absent replica", f"{RATE} 0.01 ", "planned_replicas"),
+    "steps rate-from-live-size": ("absent replica", f"{RATE} 0.01 ", "planned_world_size"),
     "rate-from-enumerate": (EITHER, RATE, "ftkit.enumerate"),
     "rate-by-hand whole-passes": ("absent replica", f"{RATE} -", "planned_epochs"),
     "ema-in-a-list": (EITHER, r"step \d+: a copy of the weights", "state="),

@@ -623,3 +623,14 @@ def test_forced_settings_override_arguments_and_variables():
     environ = {FORCED: json.dumps({"job": "check", "alone": None}), "FTKIT_ALONE": "1"}
     settings = Settings.resolve(environ, job="real", timeout=7)
     assert (settings.job, settings.alone, settings.timeout) == ("check", False, 7)
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_a_collective_of_one_number_is_blamed_only_if_the_port_has_kept_it_before_the_backward_pass(is_kept):
+    """It may count the tokens that normalize the loss, whereas one that the port has dropped may be a log."""
+    ours = {GRADIENTS: tensor(0.5), WEIGHTS: tensor()}
+    base = make(trained=lambda s: ours, combines_in_replica=lambda s: is_kept)
+    reference = make(
+        Kind.REFERENCE, trained=lambda s: ours | {GRADIENTS: tensor()}, num_collectives=lambda s: 1
+    )
+    assert ("manager.allreduce" in fix(base, reference)) == is_kept

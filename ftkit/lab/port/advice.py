@@ -55,7 +55,7 @@ ALIKE = (
 METRIC = "update it on every replica, from values that have passed through {manager}.average_metrics"
 ALL_REDUCE = "replace the original's all_reduce or all_gather with {collectives}"
 PLANNED = "set planned_epochs=True"
-WORLD_SIZE = "take the world size from {manager}.planned_replicas()"
+WORLD_SIZE = "take the world size from {manager}.planned_world_size"
 LENGTH = "take len(loader) from the prepared loader"
 
 _PLAIN = {

@@ -10,7 +10,7 @@ import torch
 
 from ftkit.data.lanes.table import LaneTable
 from ftkit.frameworks.prepared import PreparedLoader
-from ftkit.lab.port.recorder import Recorder
+from ftkit.lab.port.recorder import COLLECTIVES, Recorder
 from ftkit.lab.port.torch_inside import surround
 from ftkit.lab.port.variables import callers, is_script
 from ftkit.loop.driver import Loops
@@ -73,6 +73,15 @@ def watch_calls(recorder: Recorder) -> None:
         recorder.update.reads_lanes_in_order |= not table.interleaves
         return original(table, *args)
 
+    def combine(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        update = recorder.update
+        has_group = any(isinstance(one, torch.distributed.ProcessGroup) for one in (*args, *kwargs.values()))
+        if update.batch and not (update.num_backwards or has_group):
+            update.combines_in_replica |= is_script(callers()[0])
+        return original(*args, **kwargs)
+
+    for name in COLLECTIVES:
+        surround(torch.distributed, name, combine)
     surround(torch.utils.data.DataLoader, "__len__", length)
     surround(PreparedLoader, "__init__", prepare)
     surround(LaneTable, "assign", assign)

@@ -36,8 +36,12 @@ from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.tree import tensors_in
 
-_COLLECTIVES = ("all_reduce", "all_gather", "reduce")
-"""The beginnings of the names of torch's collectives that combine the values of all ranks."""
+COLLECTIVES = [
+    name
+    for name, function in vars(dist).items()
+    if name.startswith(("all_reduce", "all_gather", "reduce")) and callable(function)
+]
+"""The names of torch's collectives that combine the values of all ranks."""
 _LOGGED = 8
 """How many numbers a collective may combine only for a log."""
 
@@ -56,6 +60,7 @@ class Recorder:
         self._delivered: list[torch.Tensor] = []
         """The latest batch of any loader, until a training forward pass follows."""
         self._first_evaluated: torch.nn.Module | None = None
+        self._begins_with_positions = False
         self._lasting: set[str] = set()
         """The variables from before the first forward pass. Later ones hold only a step's results."""
         self._unoptimized = torch.jit.optimized_execution(False)  # type: ignore[attr-defined]
@@ -84,9 +89,8 @@ class Recorder:
                 np.random, lambda: np.random.get_state(legacy=False)["state"]["key"].tolist(), "set_state"
             )
         if self.plan.kind is Kind.REFERENCE:
-            for name, function in vars(dist).copy().items():
-                if name.startswith(_COLLECTIVES) and callable(function):
-                    surround(dist, name, self._communicate)
+            for name in COLLECTIVES:
+                surround(dist, name, self._communicate)
         if self.plan.seeds:
             surround(torch.optim.Optimizer, "__init__", self._replay_seed)
             for module, name in ((torch, "manual_seed"), (random, "seed"), (np.random, "seed")):
@@ -187,7 +191,10 @@ class Recorder:
             self._delivered = []
             for tensor in plain_tensors(one for one in tensors_in(args) if not one.requires_grad):
                 self.update.batch.append(_hash(tensor))
+                if len(self.update.batch) == 2 and self._begins_with_positions:
+                    self.update.batch.reverse()
                 if len(self.update.batch) == 1:
+                    self._begins_with_positions = _are_positions(module, tensor)
                     self.update.seed = GENERATORS.seed_of_script()
                     if weights[0].requires_grad:
                         self._seed()
@@ -236,6 +243,13 @@ def samples_of(batch: object) -> list[int]:
     """Return a hash of each row of a batch."""
     columns = (one.cpu() for one in plain_tensors(tensors_in(batch)) if one.ndim)
     return [hash(tuple(map(_hash, row))) for row in zip(*columns, strict=False)]
+
+
+def _are_positions(layer: torch.nn.Module, tensor: torch.Tensor) -> bool:
+    """Return whether a layer embeds the positions of a sequence, which are equal in all batches."""
+    if not (isinstance(layer, torch.nn.Embedding) and tensor.ndim):
+        return False
+    return bool((tensor.diff() == 1).all()) and tensor.shape[-1] > 1
 
 
 def _gradients(optimizer: torch.optim.Optimizer) -> Fingerprint:

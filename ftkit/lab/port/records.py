@@ -94,7 +94,7 @@ class Update(msgspec.Struct, kw_only=True):
     """Whether earlier updates belong to the same iteration of the loop, so that no replica can join here."""
     rates: dict[str, str] = {}
     batch: list[int] = []
-    """The hashes of the data that has entered the layers."""
+    """The hashes of the data that has entered the layers. The first stands for the batch."""
     samples: list[int] = []
     """The hash of each sample that a loader has delivered for training."""
     dealt: list[int] = []
@@ -123,6 +123,8 @@ class Update(msgspec.Struct, kw_only=True):
     """Whether the script has asked for the length of a loader from which it has made a prepared one."""
     has_live_size: bool = False
     """Whether it has asked how many replicas are alive."""
+    combines_in_replica: bool = False
+    """Whether it has used a collective of torch's default group between a forward and a backward pass."""
     has_own_buffers: bool = False
     reads_lanes_in_order: bool = False
     model_seed: int | None = None

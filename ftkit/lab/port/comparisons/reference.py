@@ -224,6 +224,9 @@ def _other_gradient(
     if update.num_clips and any(map(_AVERAGES_LATE.search, base.warnings)):
         yield failure(update, text, advice.WRAPPER)
     is_local = name == GRADIENTS and _lacks_collectives(base, reference)
+    if is_local and update.combines_in_replica:
+        cause = "before the backward pass, a collective of torch.distributed has covered only one replica"
+        yield failure(update, f"{text}; {cause}", advice.ALL_REDUCE)
     if is_local:
         yield from lost_average(base, update, text, noise)
     is_multiple = abs(size(ours) - size(theirs)) > 0.9999 * distance(ours, theirs)
