@@ -33,8 +33,9 @@ _OWN_LOOP = (
     "would count its epochs from 0; replace `range(n)` with `manager.epochs(n)`"
 )
 _OPEN_STEP = (
-    "an epoch has ended between two micro-batches of a step. A replica that joins mid-epoch counts batches "
-    "from 0, so test `loader.is_at_end` instead of `i + 1 == len(loader)` to step after the last batch"
+    "an epoch has ended between two micro-batches of a step, and this replica has not read exactly "
+    "len(loader) batches in it. If the script is meant to step after the last batch, test "
+    "`loader.is_at_end` instead of `i + 1 == len(loader)`"
 )
 _OWN_METRIC = (
     "the torchmetrics object %s in `state` sees only this replica's batches. If training updates it, pass it "
@@ -284,13 +285,18 @@ class _Loader(PreparedLoader):
 
     _is_plain = True
     _was_read = False
+    _spans_epochs = False
+    """Whether the script has left a step open after an epoch of the usual length, as it would under DDP."""
 
     def __iter__(self) -> Iterator[Any]:
         manager = self._prepared.manager
         runtime, loops, trains = adapter_interface(manager), loops_of(manager), self._prepared.is_training()
         if trains and self._was_read and not loops.script.is_running:
             loops.warn(_OWN_LOOP)
+        before = self._num_yielded
         yield from super().__iter__()
         self._was_read |= trains and runtime.committed
         if trains and loops.script.is_in_epoch and runtime.in_step and passes_of(manager).num_begun:
-            loops.warn(_OPEN_STEP)
+            self._spans_epochs |= length_of(self) in (self._num_yielded - before, None)
+            if not self._spans_epochs:
+                loops.warn(_OPEN_STEP)

@@ -378,6 +378,7 @@ class PreparedLoader(LoaderProxy):
         self._source = _TrainingBatches(prepared, self._batches, name, features)
         self._loader = real_loader(self._batches)
         redirect_state(loader, self._batches, runtime.in_state_callback)
+        self._num_yielded = 0
         self._num_iterations = self._cut_iteration = 0
         """How many training iterations have begun, and the latest one whose epoch another one has ended."""
         self._looked_in: int | None = None
@@ -484,6 +485,7 @@ class PreparedLoader(LoaderProxy):
                 None if script.is_running or not found else passes_of(self._prepared.manager).step
             )
             while found:
+                self._num_yielded += 1
                 yield found.pop()
                 if number == self._cut_iteration:
                     raise ConfigError(_NESTED)

@@ -299,3 +299,23 @@ def test_a_loop_that_a_global_variable_holds_ends_without_a_traceback():
     """The script needs an interpreter of its own, whose end closes the loop."""
     done = subprocess.run([sys.executable, "-c", HELD_LOOP], capture_output=True, text=True, check=True)
     assert "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_an_open_step_at_an_epochs_end_is_reported_only_after_a_partial_epoch(resumes, tmp_path, caplog):
+    """Many scripts accumulate across epochs by design, and the advice would change their result."""
+    for stops in [True] * resumes + [False]:
+        with ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
+            net = nn.Linear(1, 1)
+            model, optimizer, loader = ftkit.prepare(manager, net, sgd(net), DataLoader(torch.ones(5, 1)))
+            with suppress(Crash):
+                for _ in manager.epochs(2):
+                    for index, x in enumerate(loader):
+                        model(x).sum().backward()
+                        if index % 2:
+                            optimizer.step()
+                            if stops:
+                                assert manager._engine.checkpoints.save(Reason.VALIDATION)
+                                manager._engine.leave(ended=False)
+                                raise Crash
+    assert ("between two micro-batches" in caplog.text) == resumes
