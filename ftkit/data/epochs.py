@@ -202,6 +202,8 @@ class Epochs(Feature):
         return max(self._world_size(), self._planned_size() if self.source.is_shared else 1)
 
     def _world_size(self) -> int:
+        if self._is_planned and isinstance(self.source, IndexedSource):
+            return self.source.world_size_for(self._planned_size())
         return self._planned_size() if self._is_planned else self.source.world_size
 
     def _planned_size(self) -> int:

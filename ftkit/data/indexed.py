@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from ftkit.data import ranks, sharding
+from ftkit.data import ranks, resizing, sharding
 from ftkit.data.columns import samples_at
 from ftkit.data.fingerprints import BATCHES, Fingerprint, record
 from ftkit.data.order import CHUNK, LazyOrder, Order, limit_of
@@ -84,6 +84,8 @@ class IndexedSource:
         replica trains on all batches of its own loader.
         """
         self.world_size = sharding.world_size_of(self._sharder) if self._sharder is not None else 1
+        self._world_sizes: dict[int, int] = {}
+        """The results of `world_size_for`, which may have to run the sampler."""
         is_accelerated = sharding.is_batch_shard(self._sharder)
         self.follows_first = is_accelerated or (is_plain and self._sharder is None)
         """Whether each epoch has the first rank's order. A `DistributedSampler` has its own seed for that."""
@@ -120,6 +122,12 @@ class IndexedSource:
         """Run the samplers as they are, because they yield this rank's own share."""
         self._sharder = None
         self.follows_first = False
+
+    def world_size_for(self, planned: int) -> int:
+        """Return the number of ranks for which the samplers run in a job with `planned` ranks."""
+        if self._sharder is not None and planned not in self._world_sizes:
+            self._world_sizes[planned] = resizing.world_size_for(self._sharder, planned)
+        return self._world_sizes.get(planned, planned)
 
     def num_steps(self, world_size: int) -> int:
         """Return the number of batches of one rank."""

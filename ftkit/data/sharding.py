@@ -13,7 +13,7 @@ from typing import Any
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from ftkit.data.positions import parts_of
-from ftkit.data.proxy import inner_loader, patched
+from ftkit.data.proxy import inner_loader, length_of, patched
 
 WRAPPED_SAMPLER = "_sampler"
 """The attribute in which the dataset of Lightning's `DistributedSamplerWrapper` keeps the user's sampler."""
@@ -68,6 +68,23 @@ def world_size_of(sharder: Any) -> int:
     return int(sharder.num_processes if is_batch_shard(sharder) else sharder.num_replicas)
 
 
+def _per_rank(sharder: Any, world_size: int) -> int:
+    """Return the number of samples that torch's `DistributedSampler` gives each rank."""
+    length = length_of(getattr(sharder, "dataset", None)) or 0  # A subclass may skip torch's constructor.
+    return length // world_size if getattr(sharder, "drop_last", False) else -(-length // world_size)
+
+
+def has_own_constructor(sharder: Any) -> bool:
+    """Return whether this is a subclass of `DistributedSampler` that overrides `__init__`."""
+    return not is_batch_shard(sharder) and type(sharder).__init__ is not DistributedSampler.__init__
+
+
+def has_own_sizes(sharder: Any) -> bool:
+    """Return whether a subclass of `DistributedSampler` gives a rank more or fewer samples than torch's."""
+    usual = _per_rank(sharder, sharder.num_replicas)
+    return has_own_constructor(sharder) and getattr(sharder, "num_samples", usual) != usual
+
+
 @contextmanager
 def as_rank(sharder: Any, rank: int, world_size: int) -> Iterator[None]:
     """Temporarily make a distributed sampler behave as it would on rank `rank` of `world_size`.
@@ -79,8 +96,8 @@ def as_rank(sharder: Any, rank: int, world_size: int) -> Iterator[None]:
     else:
         attributes = {"rank": rank, "num_replicas": world_size}
         if world_size != sharder.num_replicas:
-            length = len(sharder.dataset)
-            each = length // world_size if sharder.drop_last else -(-length // world_size)
+            is_merged = world_size == 1 and has_own_sizes(sharder)
+            each = sharder.num_samples * sharder.num_replicas if is_merged else _per_rank(sharder, world_size)
             attributes |= {"num_samples": each, "total_size": each * world_size}
     with patched(sharder, **attributes):
         yield
