@@ -26,9 +26,10 @@ from ftkit.runtime.state.generators import RandomGenerator, find_generators, is_
 from ftkit.runtime.state.hidden import attributes_of
 
 MOST_BYTES = 2**27
-"""A larger array is made read-only instead of being copied. A larger tensor prevents the reading."""
+"""A stream or a sampler with a larger array is not read for a trial, so its first real batches decide."""
 _RUNNING = ("queue", "threading", "socket", "multiprocessing.queues", "multiprocessing.connection")
 """The modules whose objects deliver each item only once."""
+_ARRAYS = (np.ndarray, torch.Tensor)
 _PYTHON = (sysconfig.get_path("stdlib"), "<frozen")
 
 
@@ -82,8 +83,12 @@ def _changeable(part: Any) -> list[Any]:
     return [one for one in values if has_items and not isinstance(one, np.ndarray | torch.Tensor)]
 
 
-def _is_large(value: Any) -> bool:
-    return bool(np.prod(value.shape) * value.itemsize > MOST_BYTES)
+def _cannot_copy(value: Any) -> bool:
+    if type(value) not in _ARRAYS:
+        return False
+    return bool(
+        np.prod(value.shape) * value.itemsize > MOST_BYTES or getattr(value.dtype, "hasobject", False)
+    )
 
 
 def can_repeat(loader: Any) -> bool:
@@ -96,9 +101,7 @@ def can_repeat(loader: Any) -> bool:
     return not any(
         type(part).__module__ in _RUNNING
         or (isinstance(part, Iterator) and not isinstance(type(part).__next__, FunctionType))
-        or any(
-            type(one) is torch.Tensor and one is not indexed and _is_large(one) for one in _changeable(part)
-        )
+        or any(one is not indexed and _cannot_copy(one) for one in _changeable(part))
         for _, part in walk({"": stream}, lambda holder: () if holder is indexed else _held(holder))
     )
 
@@ -119,11 +122,8 @@ def undone(loader: Any) -> Iterator[list[RandomGenerator]]:
         for value in (value for part in held for value in _changeable(part)):
             if type(value) in (list, deque, dict, set):  # `add` would also copy the samples in it.
                 before.copies[id(value)] = value, copy.copy(value)
-            elif type(value) is np.ndarray and (_is_large(value) or value.dtype.hasobject):
-                stack.callback(value.setflags, write=value.flags.writeable)
-                value.setflags(write=False)  # A write makes the reading fail.
-            elif type(value) in (np.ndarray, torch.Tensor):
-                before.add(value, below=MOST_BYTES + 1)
+            elif type(value) in _ARRAYS and not _cannot_copy(value):
+                before.add(value)
         for function in filter(_is_of_script, held):
             _keep_variables(function, stack)
         yield generators

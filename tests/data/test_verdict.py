@@ -94,6 +94,7 @@ class Changing(IterableDataset):
         self.offsets = np.arange(SIZE)
         self.generator = random.Random(5)
         self.seed = 9
+        self.names = np.array(["cat", "horse"])
 
     def __iter__(self):
         self.passes += 1
@@ -161,12 +162,10 @@ def test_an_iterator_in_an_outer_variable_is_not_read_for_a_trial():
     assert not undo.can_repeat(Calling(lambda: (next(SOURCE) for _ in items)))
 
 
-def test_an_array_that_is_too_large_to_copy_is_never_changed(monkeypatch):
+def test_an_array_that_is_too_large_to_copy_prevents_a_trial(monkeypatch):
     monkeypatch.setattr(undo, "MOST_BYTES", SIZE)
     stream = Changing()
-    assert probe.read(DataLoader(stream, 4), is_seeded=False).has_failed
-    assert stream.offsets.tolist() == stream.items == [*range(SIZE)]
-    assert stream.offsets.flags.writeable
+    assert not undo.can_repeat(DataLoader(stream))
     stream.offsets = torch.arange(SIZE)
     assert not undo.can_repeat(DataLoader(stream))
     assert undo.can_repeat(DataLoader(stream.offsets, shuffle=True))
