@@ -148,6 +148,8 @@ class IndexedSource:
         """Generate the sample order of an epoch. If peers have begun the epoch, reproduce their order."""
         randomness = self._randomness()
         if epoch in self._starts:
+            if self._is_first:  # The workers need this rank's own seed, but the job has made that draw.
+                self._seed_state = (self._loader.generator or torch.default_generator).get_state()
             fill_seeds(self._starts[epoch], randomness.get())
             with randomness.using(dict(self._starts[epoch])):
                 return self._list_batches(epoch, world_size)
