@@ -147,6 +147,7 @@ class Probe(Recorder, Feature):
         batch = original(loader)
         if self.plan.kind in (Kind.UNDISTURBED, Kind.AWAY):
             self.update.dealt += samples_of(batch)
+        self.wrappers.seed(batch)  # ftkit may have loaded this batch in an earlier call.
         return batch
 
     def _warn(

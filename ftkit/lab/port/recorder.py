@@ -32,6 +32,7 @@ from ftkit.lab.port.records import GRADIENTS, WEIGHTS, Fingerprint, Kind, Plan, 
 from ftkit.lab.port.state import describe
 from ftkit.lab.port.torch_inside import control_loaders, surround
 from ftkit.lab.port.variables import script_variables
+from ftkit.lab.port.wrappers import Wrappers
 from ftkit.runtime.state.digest import plain_tensors
 from ftkit.runtime.state.optimizer_state import parameters_of
 from ftkit.runtime.state.tree import tensors_in
@@ -54,6 +55,7 @@ class Recorder:
         self.update = Update(process=process)
         """The record of the next update."""
         self.open_files = OpenFiles()
+        self.wrappers = Wrappers(samples_of, self._seed)
         self._log = log
         self._depth = 0
         """How many `step` calls are running. An optimizer may contain other optimizers."""
@@ -171,6 +173,8 @@ class Recorder:
         if is_indexed:
             self.update.is_indexed |= torch.is_grad_enabled()
             self._seed()
+            if batch is not None:
+                self.wrappers.seed(batch, is_indexed=True)
 
     def _before_forward(self, module: torch.nn.Module, args: object) -> None:
         # Only layers count, because the wrappers around a model differ between a script and its port.

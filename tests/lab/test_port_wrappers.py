@@ -1,0 +1,36 @@
+"""The port check gives a wrapper's augmentation the same numbers whenever that wrapper is read."""
+
+import sys
+
+import torch
+
+from ftkit.lab.port.recorder import Recorder
+from ftkit.lab.port.records import Plan
+
+
+class Noisy:
+    def __init__(self, recorder):
+        self.recorder = recorder
+
+    def __iter__(self):
+        for batch in torch.arange(8).split(2):
+            self.recorder._on_batch(batch, True)  # as the hook in torch's loader does
+            yield torch.rand(()).item()
+
+
+def draws(log, *, reads_ahead):
+    """Return the wrapper's random number and the script's for each step."""
+    recorder = Recorder(Plan(limit=9, groups=1, ranks=1), 0, log)
+    batches = iter([*Noisy(recorder)] if reads_ahead else Noisy(recorder))
+    found = []
+    for step in range(4):
+        recorder.begin(step)
+        found += [next(batches), torch.rand(()).item()]
+    return found
+
+
+def test_reading_ahead_changes_neither_the_wrappers_numbers_nor_the_scripts(tmp_path):
+    usual = draws(tmp_path / "log", reads_ahead=False)
+    assert draws(tmp_path / "log", reads_ahead=True) == usual
+    assert len(set(usual)) == 8
+    assert sys.getprofile() is None
