@@ -1,6 +1,7 @@
 """An optimizer that keeps objects of its own in its state is healed and resumed like any other."""
 
 from argparse import Namespace
+from functools import partial
 
 import pytest
 import torch
@@ -42,6 +43,22 @@ def build():
     return net, LowRank(net.parameters())
 
 
+class Filtered(torch.optim.Optimizer):
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            for weight in group["params"]:
+                weight -= group["lr"] * group["clip"](group["filter"](weight.grad))
+
+
+def build_filtered():
+    torch.manual_seed(0)
+    net = nn.Linear(5, 4)
+    groups = [{"params": net.weight}, {"params": net.bias, "filter": lambda gradient: -gradient}]
+    defaults = {"lr": 0.1, "filter": lambda gradient: 2 * gradient, "clip": partial(torch.clamp, max=0.1)}
+    return net, Filtered(groups, defaults)
+
+
 def train(model, optimizer, steps):
     for step in steps:
         optimizer.zero_grad()
@@ -49,7 +66,8 @@ def train(model, optimizer, steps):
         optimizer.step()
 
 
-def test_a_resumed_job_ends_with_the_weights_of_plain_torch(tmp_path):
+@pytest.mark.parametrize("build", [build, build_filtered])
+def test_a_resumed_job_ends_with_the_weights_of_plain_torch(tmp_path, build):
     plain, optimizer = build()
     train(plain, optimizer, range(6))
     for total in (3, 6):
@@ -78,3 +96,10 @@ def test_a_class_of_another_package_or_with_more_than_attributes_is_refused(kind
     state = {"ftkit class": f"{kind.__module__}.{kind.__name__}", "attributes": {}}
     with pytest.raises(JobMismatch, match=kind.__name__):
         unpack_objects(state, [build()[1]], lambda: None)
+
+
+def test_a_missing_function_is_not_replaced_with_another_of_its_name():
+    source, receiver = build_filtered()[1], build_filtered()[1]
+    receiver.param_groups[1]["filter"] = torch.neg
+    with pytest.raises(JobMismatch, match="<lambda>"):
+        unpack_objects(pack_objects(source.state_dict(), [source]), [receiver], lambda: None)
