@@ -13,6 +13,7 @@ from ftkit.lab.port.findings import Verdict
 from ftkit.lab.port.records import (
     COMPLETE,
     GRADIENTS,
+    IN_SETUP,
     LEFT,
     SAVES,
     UNREGISTERED,
@@ -156,6 +157,7 @@ def test_every_fix_can_be_worded():
         (Kind.ABSENCE, "replica 1 has failed with NameError: log", advice.NEW_WRITER),
         (Kind.ABSENCE, "replica 1 has failed with RuntimeError: shapes", ""),
         (Kind.KILL, "the restarted replica 1 has failed with NameError: loss", advice.RESTART),
+        (Kind.KILL, f"{IN_SETUP}the restarted replica 1 has failed with FileNotFoundError: latest", ""),
         (Kind.KILL, "replica 0 has failed with NameError: loss", ""),
     ],
 )
@@ -634,3 +636,11 @@ def test_a_collective_of_one_number_is_blamed_only_if_the_port_has_kept_it_befor
         Kind.REFERENCE, trained=lambda s: ours | {GRADIENTS: tensor()}, num_collectives=lambda s: 1
     )
     assert ("manager.allreduce" in fix(base, reference)) == is_kept
+
+
+@pytest.mark.parametrize(("length", "expected"), [(5, "replace range()"), (99, "your own counters")])
+def test_a_single_pass_over_a_prepared_loader_is_not_told_to_replace_its_range(length, expected):
+    loop = {"is_counted": lambda s: False, "num_draws": lambda s: 1, "epoch": lambda s: s // length}
+    base = make(rates=lambda s: {"rate": str(s)}, **loop)
+    run = make(Kind.LOSS, rates=lambda s: {"rate": str(s % FAULT)}, **loop)
+    assert expected in fix(*lose(base, run))

@@ -19,6 +19,7 @@ from ftkit.lab.port.comparisons.reference import check_reference
 from ftkit.lab.port.comparisons.undisturbed import check_alone, check_repeat
 from ftkit.lab.port.findings import Finding, Verdict
 from ftkit.lab.port.records import (
+    IN_SETUP,
     Kind,
     Run,
     Update,
@@ -88,7 +89,7 @@ def _crash(base: Run, run: Run) -> Iterator[Finding]:
         fix = advice.ALIKE
     elif "difference is in lr" in run.error and any(map(lacks_scheduler, base.of_process(0))):
         fix = advice.SCHEDULER
-    if not fix and _MISSING.search(run.error):
+    if not fix and _MISSING.search(run.error) and not run.error.startswith(IN_SETUP):
         # Only the run with an absence changes the writer, and the earlier runs have tested a restart.
         if run.plan.kind is Kind.ABSENCE:
             fix = advice.NEW_WRITER

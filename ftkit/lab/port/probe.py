@@ -39,6 +39,7 @@ from ftkit.lab.port.recorder import Recorder, samples_of
 from ftkit.lab.port.records import (
     AGAIN,
     COMPLETE,
+    IN_SETUP,
     LEFT,
     PLAN,
     SAVES,
@@ -92,6 +93,7 @@ class Probe(Recorder, Feature):
         self._is_after_fault = False
         self._num_unmanaged = self._num_updates = 0
         self._framework = ""
+        self.has_joined = False
         self._manager: Manager
 
     def install(self) -> None:
@@ -136,6 +138,7 @@ class Probe(Recorder, Feature):
         if driver.is_local:
             raise ConfigError("DiLoCo and LocalSGD cannot be checked, because a fault changes their result")
         if not driver.joined:
+            self.has_joined = True
             loader_interface(self._manager).add_feature(self)
             if self._is_restart and self.plan.kind is Kind.ABSENCE:
                 (self._folder / "ready").touch()
@@ -352,6 +355,8 @@ def main() -> None:
         run_script()
     except BaseException as error:
         if not isinstance(error, SystemExit) or error.code:
+            if is_restart and isinstance(recorder, Probe) and not recorder.has_joined:
+                who = IN_SETUP + who
             log.with_suffix(".error").write_text(f"{who} {process // plan.ranks} {_describe(error)}")
             raise
     recorder.end()

@@ -21,6 +21,9 @@ LEFT, AGAIN, COMPLETE = "left", "again", "complete"
 """The files that report that a replica has left for good, that the script has begun a second training, and
 that `manager.epochs` or `manager.steps` has run to its end."""
 
+IN_SETUP = "before it has joined the job, "
+"""The beginning of the error of a restarted script that has not reached its loop."""
+
 TRAINERS = ("lightning", "transformers")
 """The adapters whose frameworks own the loop."""
 

@@ -232,10 +232,12 @@ def _cause(base: Run, name: str, usual: Update, update: Update, in_survivor: boo
 
 def _variable_fix(base: Run, name: str, usual: Update, update: Update, lost: Lost) -> str:
     """Return the fix for the variables that the fault has changed, if there are any."""
+    # A single pass over a prepared loader needs no other loop.
+    is_one_pass = usual.num_draws and len({one.epoch for one in base.of_process(0)}) == 1
     # A lost best score only adds saves, whereas a counter also moves them.
     saves_best = name == SAVES and update.num_saves > usual.num_saves and usual in _evaluations(base)
     causes = (
-        (_is_uncounted(update) and lost.names, advice.LOOP),
+        (_is_uncounted(update) and lost.names and not is_one_pass, advice.LOOP),
         (_constant_values(base) & lost.names, advice.IN_PLACE),
         (saves_best and lost.others, advice.BEST),
     )

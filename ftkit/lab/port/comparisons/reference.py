@@ -224,7 +224,7 @@ def _other_gradient(
     if update.num_clips and any(map(_AVERAGES_LATE.search, base.warnings)):
         yield failure(update, text, advice.WRAPPER)
     is_local = name == GRADIENTS and _lacks_collectives(base, reference)
-    if is_local and update.combines_in_replica:
+    if is_local and any(one.combines_in_replica for one in base.of_process(0)[update.index :][:2]):
         cause = "before the backward pass, a collective of torch.distributed has covered only one replica"
         yield failure(update, f"{text}; {cause}", advice.ALL_REDUCE)
     if is_local:
