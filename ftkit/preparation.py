@@ -15,6 +15,7 @@ from torch import nn
 from ftkit.algorithms.amp import GradScaler
 from ftkit.algorithms.ddp import DistributedDataParallel
 from ftkit.algorithms.optimizer import Optimizer
+from ftkit.data.counting import was_enumerated
 from ftkit.data.indexed import has_order
 from ftkit.data.loader import DataLoader
 from ftkit.data.positions import parts_of
@@ -36,6 +37,11 @@ _OPEN_STEP = (
     "an epoch has ended between two micro-batches of a step, and this replica has not read exactly "
     "len(loader) batches in it. If the script is meant to step after the last batch, test "
     "`loader.is_at_end` instead of `i + 1 == len(loader)`"
+)
+_LATE_OPTIMIZER = (
+    "an optimizer is prepared too late: this replica has already joined the job. Prepare it before the "
+    "loop, and before any call to join() or average_metrics(). To reset an optimizer during training, call "
+    "optimizer.state.clear() instead of creating a new one"
 )
 _OWN_METRIC = (
     "the torchmetrics object %s in `state` sees only this replica's batches. If training updates it, pass it "
@@ -241,6 +247,8 @@ def _register(prepared: Prepared, kind: str, item: Any) -> None:
     known = adapter_interface(prepared.manager).objects()
     prepared.parts.append(item)
     if not any(item is other for other in known.values()):
+        if kind == "optimizer" and adapter_interface(prepared.manager).joined:
+            raise ConfigError(_LATE_OPTIMIZER)
         names = (f"{kind}{number or ''}" for number in itertools.count())
         prepared.manager.register_state({next(name for name in names if name not in known): item})
 
@@ -297,6 +305,7 @@ class _Loader(PreparedLoader):
         yield from super().__iter__()
         self._was_read |= trains and runtime.committed
         if trains and loops.script.is_in_epoch and runtime.in_step and passes_of(manager).num_begun:
-            self._spans_epochs |= length_of(self) in (self._num_yielded - before, None)
+            count = self._batches.index + 1 if was_enumerated() else self._num_yielded - before
+            self._spans_epochs |= length_of(self) in (count, None)
             if not self._spans_epochs:
                 loops.warn(_OPEN_STEP)

@@ -17,6 +17,11 @@ def announce(index: int) -> None:
         _announced.set(index)
 
 
+def was_enumerated() -> bool:
+    """Return whether the script has read the latest batch through `enumerate`. Ask at the end of a loop."""
+    return _announced.get() is None
+
+
 def enumerate(iterable: Iterable[T], start: int = 0) -> Iterator[tuple[int, T]]:
     """Yield each batch with its index in the job's epoch; it replaces Python's `enumerate`.
 

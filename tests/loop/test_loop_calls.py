@@ -301,8 +301,10 @@ def test_a_loop_that_a_global_variable_holds_ends_without_a_traceback():
     assert "Traceback" not in done.stderr
 
 
-@pytest.mark.parametrize("resumes", [False, True])
-def test_an_open_step_at_an_epochs_end_is_reported_only_after_a_partial_epoch(resumes, tmp_path, caplog):
+@pytest.mark.parametrize(
+    ("resumes", "count"), [(False, enumerate), (True, enumerate), (True, ftkit.enumerate)]
+)
+def test_an_open_step_at_an_epochs_end_is_reported_only_after_a_short_count(resumes, count, tmp_path, caplog):
     """Many scripts accumulate across epochs by design, and the advice would change their result."""
     for stops in [True] * resumes + [False]:
         with ftkit.Manager(alone=True, checkpoint_dir=tmp_path) as manager:
@@ -310,7 +312,7 @@ def test_an_open_step_at_an_epochs_end_is_reported_only_after_a_partial_epoch(re
             model, optimizer, loader = ftkit.prepare(manager, net, sgd(net), DataLoader(torch.ones(5, 1)))
             with suppress(Crash):
                 for _ in manager.epochs(2):
-                    for index, x in enumerate(loader):
+                    for index, x in count(loader):
                         model(x).sum().backward()
                         if index % 2:
                             optimizer.step()
@@ -318,4 +320,12 @@ def test_an_open_step_at_an_epochs_end_is_reported_only_after_a_partial_epoch(re
                                 assert manager._engine.checkpoints.save(Reason.VALIDATION)
                                 manager._engine.leave(ended=False)
                                 raise Crash
-    assert ("between two micro-batches" in caplog.text) == resumes
+    assert ("between two micro-batches" in caplog.text) == (resumes and count is enumerate)
+
+
+def test_a_new_optimizer_in_the_loop_is_refused_with_the_way_to_reset_one():
+    with ftkit.Manager(alone=True) as manager:
+        model = ftkit.prepare(manager, nn.Linear(1, 1))
+        manager.join()
+        with pytest.raises(ConfigError, match=r"too late.*optimizer\.state\.clear"):
+            ftkit.prepare(manager, sgd(model))
