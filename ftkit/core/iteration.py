@@ -34,16 +34,6 @@ class Progress(Enum):
     """Some updates are committed, and others are lost."""
 
 
-class Outcome(Enum):
-    """What happens to an iteration that ends now."""
-
-    KEEP = auto()
-    REPEAT = auto()
-    """It is undone, and its batches are drawn again."""
-    KEEP_PART = auto()
-    """It is spoiled but has no savepoint, so its failed updates are skipped."""
-
-
 _AFTER_COMMIT = {Progress.OPEN: Progress.COMMITTED, Progress.FAILED: Progress.SPOILED}
 _AFTER_FAILURE = {Progress.OPEN: Progress.FAILED, Progress.COMMITTED: Progress.SPOILED}
 
@@ -131,18 +121,16 @@ class Iteration:
     @property
     def is_repeated(self) -> bool:
         """Whether the iteration runs again, whatever its further votes decide."""
-        return self.can_undo and self.outcome is Outcome.REPEAT
+        return self.can_undo and self.must_repeat
 
     @property
-    def outcome(self) -> Outcome:
-        """What happens if the iteration ends now."""
-        if self.progress is Progress.SPOILED:
-            return Outcome.REPEAT if self.can_undo else Outcome.KEEP_PART
-        return Outcome.REPEAT if self.progress is Progress.FAILED else Outcome.KEEP
+    def must_repeat(self) -> bool:
+        """Whether the iteration is undone if it ends now. Otherwise any failed updates are skipped."""
+        return self.progress is Progress.FAILED or (self.progress is Progress.SPOILED and self.can_undo)
 
     def receive(self) -> None:
         """Record that a heal has replaced the state, and with it the savepoint and the committed updates."""
-        self.progress = Progress.FAILED if self.outcome is Outcome.REPEAT else Progress.CLOSED
+        self.progress = Progress.FAILED if self.must_repeat else Progress.CLOSED
         self.can_undo, self._holders = False, set()
 
     def close(self) -> None:

@@ -6,7 +6,7 @@ savepoint from its start. A loader *enlists* when an update on its batches is co
 *pending* until the iteration ends, and return if it is undone. Without a savepoint, each commit is final.
 
 A script's own loop repeats an iteration by asking for the next batch. A Trainer cannot do that, so its
-adapter runs the batches again for as long as the outcome is `REPEAT`.
+adapter runs the batches again for as long as `must_repeat` holds.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch.nn.parameter import is_lazy
 
-from ftkit.core.iteration import Outcome, Progress
+from ftkit.core.iteration import Progress
 from ftkit.core.rank import Phase
 from ftkit.errors import FtkitError
 from ftkit.loop.host_savepoint import HostSavepoint, WriteHistory
@@ -81,7 +81,7 @@ class Iterations(Feature):
     @property
     def must_repeat(self) -> bool:
         """Whether `end` would undo the running iteration."""
-        return self._machine.outcome is Outcome.REPEAT
+        return self._machine.must_repeat
 
     def begin(self, undo: Callable[[], None]) -> None:
         """Begin an iteration within its first step. `undo` resets an adapter's state, and may run twice."""

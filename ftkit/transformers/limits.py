@@ -24,12 +24,19 @@ class Limits:
         self._arguments = [trainer.args.max_steps, trainer.args.num_train_epochs]
         self._totals = trainer.state.max_steps, trainer.state.num_train_epochs
         self._has_finished = False
+        self._is_extended = False
+        """Whether the state is from a finished run with other limits, and no epoch has begun since."""
 
     @property
     def are_reached(self) -> bool:
         """Whether no step is left, because the last step is done or a callback has stopped training."""
         state = self._trainer.state
         return self._has_finished or bool(state.global_step >= state.max_steps)
+
+    def go_on(self) -> bool:
+        """Record that training continues, and return whether it does so from the end of a finished run."""
+        was_extended, self._is_extended = self._is_extended, False
+        return was_extended
 
     def finish(self) -> None:
         """Record that training has ended."""
@@ -48,6 +55,7 @@ class Limits:
             "ranks": self._manager.settings.group_world_size,
             "steps": self._totals[0],
             "finished": self._has_finished,
+            "extended": self._is_extended,
         }
 
     def load_state_dict(self, saved: Any) -> None:
@@ -63,6 +71,7 @@ class Limits:
         state, replicas = self._trainer.state, self._manager.planned_replicas()
         has_same_arguments = list(saved["arguments"]) == self._arguments
         self._has_finished = saved["finished"] and has_same_arguments
+        self._is_extended = saved.get("extended", False) or (saved["finished"] and not has_same_arguments)
         if self._has_finished:
             return
         if has_same_arguments and saved["replicas"] == replicas:

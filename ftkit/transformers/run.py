@@ -72,6 +72,7 @@ class Run:
         self._before_evaluation: dict[str, Any] = {}
         """What a checkpoint needs to repeat the running evaluation; see `TrainerParts.unfinished`."""
         self._runtime.declare_validation()
+        loops_of(manager).declare_trainer()
         self._iterations = loops_of(manager).iterations
         self._repeated_inputs: Any = None
         """The last batch of a step that had to be repeated.
@@ -190,6 +191,9 @@ class Run:
             is_stopped = bool(self._parts.unfinished) and self._repeat_evaluation()
             if is_stopped or self._limits.are_reached:
                 self._script.skip_training()
+            elif self._limits.go_on():  # The loaded state has replaced what the first head has done.
+                trainer, handler = self._trainer, self._trainer.callback_handler
+                trainer.control = handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
         if self._was_complete:
             logger.warning("training has already finished at step %d", self._trainer.state.global_step)
             self._trainer.control.should_training_stop = True

@@ -11,7 +11,7 @@ import math
 import random
 from collections import Counter
 
-from ftkit.core.iteration import Iteration, Outcome
+from ftkit.core.iteration import Iteration
 from ftkit.core.script import Script, Stage
 from ftkit.core.triage import Action, Data, Measurement, Triage
 from ftkit.data.ledger import Deal, Ledger
@@ -72,9 +72,8 @@ class Member:
         weights, progress, counts = self.weights.copy(), self.script.progress(), self.pace.state_dict()
         batches = self.draw()
         verdicts = [self.update(number, batches) for number in range(self.num_updates)]
-        outcome = iteration.outcome
-        self.seen.update([outcome, iteration.progress])
-        if outcome is Outcome.REPEAT:
+        self.seen[iteration.progress] += 1
+        if iteration.must_repeat:
             self.weights = weights
             self.script.return_to(progress)
             self.take_back_pace(counts)
@@ -85,7 +84,7 @@ class Member:
             if self.num_calls != min(self.num_kept, EPOCHS * self.length // 2) - 1:
                 raise Violation("rate", f"iteration {self.num_kept} follows {self.num_calls} calls")
             self.num_calls += not self.pace.waits
-        ledger.end_iteration(outcome is not Outcome.REPEAT)
+        ledger.end_iteration(not iteration.must_repeat)
         iteration.close()
 
     def take_back_pace(self, counts: list) -> None:

@@ -109,6 +109,25 @@ def test_the_timeout_of_the_process_group_reaches_the_manager(tmp_path):
     accelerator.end_training()
 
 
+def test_a_finished_run_that_gets_a_further_epoch_keeps_that_epochs_head(tmp_path):
+    from transformers import TrainerCallback
+
+    from ftkit.transformers import FtkitCallback
+
+    class Shrink(TrainerCallback):
+        def on_epoch_begin(self, *_, model, **__):
+            model.weight.data.mul_(0.5)
+
+    def train(epochs, *more):
+        options = {"max_steps": -1, "num_train_epochs": epochs, "save_strategy": "no", "learning_rate": 0.0}
+        trainer = make_trainer(tmp_path / "own", plain=True, callbacks=[*more, Shrink()], **options)
+        trainer.train()
+        return trainer.model.weight.item(), trainer.state.global_step
+
+    for epochs in (1, 3):
+        assert train(epochs, FtkitCallback(alone=True, checkpoint_dir=tmp_path / "ours")) == train(epochs)
+
+
 def test_a_schedule_free_optimizer_trains_as_without_ftkit(tmp_path):
     options = {"optim": "schedule_free_adamw", "lr_scheduler_type": "constant", "save_strategy": "no"}
     ours, plain = (make_trainer(tmp_path, plain=plain, **options) for plain in (False, True))
