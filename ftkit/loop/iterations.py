@@ -28,10 +28,11 @@ from ftkit.runtime.feature import Feature
 from ftkit.runtime.interfaces.adapters import AdapterInterface
 from ftkit.runtime.state.objects import PlainDict, load_object, save_object
 from ftkit.runtime.state.optimizer_state import load_optimizer_state, parameters_of
+from ftkit.runtime.state.tree import tensors_in
 from ftkit.runtime.step.training_step import TrainingStep
 
 FIRST_BATCH_BYTES = 2**30
-"""Up to this size of the trained weights, a job's first batch gets a savepoint in case it needs one."""
+"""The largest savepoint that a job's first batch gets in case it needs one. It counts all shards."""
 _BEFORE_HEAL = (Phase.COMPARING, Phase.HEALING)
 _LOST_BATCH = "a replica has left between two updates on its batch, so the iteration is repeated"
 _NOT_REPEATED = (
@@ -50,6 +51,10 @@ def part_of(owner: Any) -> tuple[Callable[[Any], None], Callable[[], Any]]:
 def _is_undone(item: object) -> bool:
     """Return whether to copy an object in `state`. Loaders rewind streams, and dicts are small state."""
     return isinstance(item, torch.nn.Module) or not isinstance(item, Iterable | PlainDict)
+
+
+def _size_of(tensors: Iterable[torch.Tensor]) -> int:
+    return sum(tensor.numel() * tensor.itemsize for tensor in tensors if not is_lazy(tensor))
 
 
 class Iterations(Feature):
@@ -101,7 +106,12 @@ class Iterations(Feature):
             self._save()
 
     def _is_small(self) -> bool:
-        return sum(p.numel() * p.itemsize for p in self._trained()) <= FIRST_BATCH_BYTES
+        parts = self._covered()
+        states = [save() for _, save in map(part_of, parts)]
+        return _size_of(tensors_in(states)) - _size_of(self._writes.constant(parts)) <= FIRST_BATCH_BYTES
+
+    def _covered(self) -> list[Any]:
+        return [*{id(part): part for find in self._parts for part in find()}.values()]
 
     def _trained(self) -> list[torch.Tensor]:
         owned = (p for wrapper in self._updates.wrappers for p in parameters_of(wrapper.optimizer))
@@ -109,7 +119,7 @@ class Iterations(Feature):
 
     def _save(self) -> None:
         self._machine.open(can_undo=True)
-        parts = [*{id(part): part for find in self._parts for part in find()}.values()]
+        parts = self._covered()
         states = [(save(), load) for load, save in map(part_of, [*parts, self._pace])]  # FSDP2 reshards.
         self._start = HostSavepoint(self._writes, parts, pins=self._is_recurring)
         small = self._small()

@@ -164,6 +164,25 @@ def test_one_optimizer_makes_all_its_updates_on_each_batch_of_an_epoch(loader, f
     assert "no savepoint" not in caplog.text
 
 
+@pytest.mark.parametrize(("width", "num_copies"), [(1, 1), (100, 0)])
+def test_an_ordinary_loop_copies_its_state_once_and_only_if_all_of_it_is_small(
+    width, num_copies, monkeypatch
+):
+    pinned, create = [], iterations.HostSavepoint.__init__
+
+    def record(*arguments, pins):
+        pinned.append(pins)
+        create(*arguments, pins=pins)
+
+    monkeypatch.setattr(iterations.HostSavepoint, "__init__", record)
+    monkeypatch.setattr(iterations, "FIRST_BATCH_BYTES", 100)
+    with ftkit.Manager(alone=True, state={"teacher": torch.nn.Linear(width, 1)}) as manager:
+        turns = Turns(manager, num_models=1)
+        for batch in by_epochs(manager, LOADERS["prepared"](manager)):
+            turns.update(0, batch)
+    assert pinned == [False] * num_copies
+
+
 @pytest.mark.parametrize("fails_at", range(8))
 def test_the_number_of_updates_may_vary_between_batches(fails_at):
     with ftkit.Manager(alone=True) as manager:
