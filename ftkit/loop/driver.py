@@ -394,7 +394,7 @@ class Loops(Feature):
         actions = self.script.end_data(name, is_rehearsal=self._is_rehearsal)
         self._carry_out(actions)
         settings = self._step.quorums.settings
-        may_repeat = settings.checkpoint_dir or not (settings.alone or self._step.passes.has_framework)
+        may_repeat = settings.checkpoint_dir or not settings.alone
         if Do.MARK_TAIL in actions and may_repeat and not (self._is_rehearsal or self._driver.is_local):
             self._state.rewind.mark(lambda: self.script.has_tail_mark and "stage" in self._position())
 
@@ -510,12 +510,11 @@ class Loops(Feature):
     # -- the replicated state --------------------------------------------------------------------------
 
     def _position(self, *, is_replicated: bool = True) -> dict[str, Any]:
-        """Return the job's position. A framework's script repeats a begun tail only after a notice.
+        """Return the job's position. A framework's script skips the tail after its own checkpoint.
 
         `is_replicated` is False for the script's own checkpoints, which hold its objects as they are.
         """
-        is_owed = self._state.rewind.is_interrupted or not self.script.has_tail_mark
-        repeats = not self._step.passes.has_framework or (is_replicated and is_owed)
+        repeats = is_replicated or not self._step.passes.has_framework
         return self.script.position(has_finished=self._driver.has_finished, skips_tail=not repeats)
 
     def position_for_framework(self) -> dict[str, Any]:

@@ -47,6 +47,13 @@ def test_lightning_survives_the_loss_of_a_replica_in_its_first_round():
     try_points("--shape", shape, "--point", 1, 3, "--fault", "replacement", "freeze")
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_joiner_in_a_validation_gets_the_rest_of_the_tail_under_a_framework():
+    """The victim dies after the first epoch's last step, and is healed while its peer averages a metric."""
+    try_points("--shape", Shape(front="fabric", absence=1), "--point", 6, "--fault", "restart")
+
+
 def test_a_journal_counts_each_point_once_and_keeps_its_failure(tmp_path):
     path, failure = tmp_path / "journal", Entry("Shape()", "death", 1, "hang: the job does not end")
     first, second = Journal(path), Journal(path)
