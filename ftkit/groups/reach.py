@@ -64,7 +64,11 @@ def _failing(
 
     names = sorted(addresses)[:MOST]
     with ThreadPoolExecutor(MOST) as pool:
-        return tuple(name for name, failed in zip(names, pool.map(fails, names), strict=True) if failed)
+        try:
+            results = pool.map(fails, names)
+        except RuntimeError:  # Python accepts no new work once the script has ended, so nothing is known.
+            return ()
+        return tuple(name for name, failed in zip(names, results, strict=True) if failed)
 
 
 class ProbeResult(enum.Enum):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import subprocess
+import sys
 import time
 
 from ftkit.etcd.ports import free_port
@@ -36,3 +38,13 @@ def test_the_probe_returns_early_when_all_hosts_respond() -> None:
         begun = time.monotonic()
         assert unreachable({"a": f"127.0.0.1:{server.getsockname()[1]}"}, 30.0) == ()
         assert time.monotonic() - begun < 10.0
+
+
+def test_a_probe_after_the_end_of_the_script_prints_no_traceback() -> None:
+    """A script may end within a step, whose watchdog then probes the peer that has exited first."""
+    with socket.create_server(("127.0.0.1", 0)) as peer:
+        addresses = {"peer": f"127.0.0.1:{peer.getsockname()[1]}"}
+        code = "import atexit, ftkit.groups.reach as r\n"
+        code += f"atexit.register(lambda: print(r.refusing({addresses})))"
+        result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert (result.stdout, result.stderr) == ("()\n", "")
