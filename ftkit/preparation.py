@@ -38,6 +38,11 @@ _OPEN_STEP = (
     "len(loader) batches in it. If the script is meant to step after the last batch, test "
     "`loader.is_at_end` instead of `i + 1 == len(loader)`"
 )
+_UNREPEATABLE_STEP = (
+    "the data loop has ended between two micro-batches of a step. If a replica is lost in such a step, ftkit "
+    "cannot repeat it in this epoch, so its batches move to the next epoch or are skipped. To avoid that, "
+    "also step inside the loop if `loader.is_at_end` (docs/loops.md#accumulation-at-the-end-of-an-epoch)"
+)
 _LATE_OPTIMIZER = (
     "an optimizer is prepared too late: this replica has already joined the job. Prepare it before the "
     "loop, and before any call to join() or average_metrics(). To reset an optimizer during training, call "
@@ -307,5 +312,7 @@ class _Loader(PreparedLoader):
         if trains and loops.script.is_in_epoch and runtime.in_step and passes_of(manager).num_begun:
             count = self._batches.index + 1 if was_enumerated() else self._num_yielded - before
             self._spans_epochs |= length_of(self) in (count, None)
-            if not self._spans_epochs:
+            if manager.planned_replicas() > 1:
+                loops.warn(_UNREPEATABLE_STEP)
+            elif not self._spans_epochs:
                 loops.warn(_OPEN_STEP)

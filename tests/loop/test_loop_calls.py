@@ -329,3 +329,23 @@ def test_a_new_optimizer_in_the_loop_is_refused_with_the_way_to_reset_one():
         manager.join()
         with pytest.raises(ConfigError, match=r"too late.*optimizer\.state\.clear"):
             ftkit.prepare(manager, sgd(model))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("steps_in_loop", [False, True])
+def test_several_replicas_are_warned_of_a_step_after_the_data_loop(replicas, steps_in_loop, caplog):
+    """If that step fails, the script has left the loop in which it could be repeated."""
+
+    def train(manager, _):
+        net = nn.Linear(1, 1)
+        model, optimizer, loader = ftkit.prepare(manager, net, sgd(net), DataLoader(DATA, 2))
+        for _ in manager.epochs(1):
+            for x in loader:
+                model(x).sum().backward()
+                if steps_in_loop and loader.is_at_end:
+                    optimizer.step()
+            if not steps_in_loop:
+                optimizer.step()
+
+    replicas(2, train)
+    assert ("cannot repeat it in this epoch" in caplog.text) != steps_in_loop
