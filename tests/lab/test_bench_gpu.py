@@ -47,7 +47,8 @@ def test_whole_and_sharded_replicas_train_die_and_heal(
     assert row["model"] == name
     assert row["healed_mib"] >= 4 / ranks, "each rank receives its shard"
     assert min(row["torch_ms"], row["step_ms"], row["pause_ms"], row["heal_gb_s"]) > 0
-    assert row.get("host_syncs") == (0 if device == "cuda" else None)
+    # The vote waits for the check of the gradients, unless that result has already arrived.
+    assert row.get("host_syncs") in ((0, 1) if device == "cuda" else (None,))
 
 
 def test_an_unknown_fault_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
