@@ -91,7 +91,7 @@ class Run:
 
     def __init__(self, pair: Pair, shape: Shape, fault: str = "", at: int = -1) -> None:
         self._pair, self._shape, self._fault, self._at = pair, shape, fault, at
-        self._least = 2 if fault in ("replacement", "loss") else 1
+        self._least = 2 if fault in ("replacement", "spare", "loss") else 1
         self._settings = {"job": uuid.uuid4().hex, "bind": "127.0.0.1", "handle_sigterm": False}
         self._settings |= {"expected_replicas": 2, "min_replicas": self._least}
         self._settings |= {"rehearse": False, "copy_ahead": False, "check_gradients": shape.poisoned}
@@ -241,31 +241,35 @@ class Run:
     def _decide(self) -> None:
         wants = self._wants
         if self._is_due and self._shape.victim in wants.keys() - self._members:
-            self._plan()
             self._is_due = False
-            self._send([1 - self._shape.victim], "planned")
+            self._send([1 - self._shape.victim], "waits")
         is_gathering = self._quorum is None and self._running - self._frozen.keys() - wants.keys()
         if not wants or is_gathering:
             return
         if not self._members <= wants.keys():
-            self._plan()
             return
-        chosen = self._members if any(wants[index].shrink_only for index in self._members) else set(wants)
+        few_will_do = all(wants[index].few_will_do for index in self._members)
+        may_shrink = few_will_do or len(self._members) >= self._least  # as in `core/quorum.py`
+        shrinks = may_shrink and any(wants[index].shrink_only for index in self._members)
+        chosen = self._members if shrinks else set(wants)
         is_enough = len(chosen) >= self._least or all(wants[index].few_will_do for index in chosen)
         if self._quorum is not None and not self._members:  # It has come too late.
             self._send([wants.popitem()[0]], "kill")
         elif is_enough or any(wants[index].salvages for index in chosen):
             self._members = set(chosen)
             self._quorum = self._offer(chosen)
-            self._plan()
         elif self._fault == "loss" or self._is_over:
             self._send([wants.popitem()[0]], "kill")
 
-    def _plan(self) -> None:
-        """Offer a waiting replica a quorum that follows the one in which its peer trains alone."""
-        is_alone = len(self._quorum.members) == self._least == 1
+    def _on_trains(self, index: int, quorum: Quorum | None) -> None:
+        """Offer a waiting replica a quorum that follows the one in which its peer trains alone.
+
+        Like a keeper, this waits until the peer has entered that quorum. The peer might otherwise skip it.
+        """
+        is_alone = quorum is not None and quorum == self._quorum and len(quorum.members) == self._least == 1
         if is_alone and self._wants and self._members.isdisjoint(self._wants):
-            self._planned = self._offer({0, 1}, after=self._quorum.id)
+            self._planned = self._offer({0, 1}, after=quorum.id)
+        self._send([index], "go")
 
     def _offer(self, indices: set[int], after: int = 0) -> Quorum:
         self._number += 1

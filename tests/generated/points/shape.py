@@ -13,6 +13,7 @@ FAULTS = {
     "death": "the victim dies, and stays away",
     "restart": "the victim dies, and receives the state some points later",
     "replacement": "the victim dies, and its peer waits for it",
+    "spare": "the same, but the replacement is ready before the peer goes on",
     "freeze": "the victim is left out for some points, and then receives the state",
     "preemption": "both replicas leave, and resume from their checkpoint",
     "save": "both report an error, save after that iteration, die and resume",

@@ -143,10 +143,14 @@ class Worker(logging.Handler):
                 self.engine.step.leave("a planned fault")
             elif is_victim or order.fault == "save":
                 self._suffer(order.fault)
+            elif order.fault == "spare":
+                self._ask("due")
         if order.fault == "save" and past >= 0 and name == "end of an iteration":
             if self.manager.save_checkpoint():
                 self._disconnect()
-        elif order.fault in ("restart", "freeze") and past == order.shape.absence and not is_victim:
+        elif order.fault in ("restart", "freeze") and past >= order.shape.absence and not is_victim:
+            if past == order.shape.absence:
+                self._ask("due")
             self._await_victim()
         if self._is_dead:
             raise Killed
@@ -163,9 +167,9 @@ class Worker(logging.Handler):
     def _await_victim(self) -> None:
         """Wait until the victim is ready to join, or this short job would end before its return."""
         quorums = self.engine.step.quorums
-        if self._ask("due") == "planned":
-            while quorums.rank.following is not None and not (quorums.rank.error or quorums.enterable()):
-                time.sleep(0.005)
+        self._ask("trains", quorums.rank.quorum)
+        while quorums.rank.following is not None and not (quorums.rank.error or quorums.enterable()):
+            time.sleep(0.005)
 
 
 class PipeKeeper(LoneKeeper):
