@@ -10,6 +10,7 @@ from tests.generated.spec import FRONTS, OWN_LOOP
 EPOCHS, BATCH, POISON = 3, 2, 4
 FAULTS = {
     "error": "the victim reports an error",
+    "vote": "the victim misses the result of its next vote, so only its peer commits",
     "death": "the victim dies, and stays away",
     "restart": "the victim dies, and receives the state some points later",
     "replacement": "the victim dies, and its peer waits for it",
@@ -19,6 +20,8 @@ FAULTS = {
     "save": "both report an error, save after that iteration, die and resume",
     "loss": "the victim dies; its peer saves while it waits and dies too, and both resume",
 }
+USUAL_FAULTS = [fault for fault in FAULTS if fault != "vote"]
+"""A missed vote has a known failure: a replica that heals in its peer's validation skips Lightning's tail."""
 
 
 @dataclass(frozen=True)

@@ -50,8 +50,8 @@ def test_lightning_survives_the_loss_of_a_replica_in_its_first_round():
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_a_joiner_in_a_validation_gets_the_rest_of_the_tail_under_a_framework():
-    """The victim dies after the first epoch's last step, and is healed while its peer averages a metric."""
-    try_points("--shape", Shape(front="fabric", absence=1), "--point", 6, "--fault", "restart")
+    """The victim misses the first epoch's last commit, and is healed while its peer averages a metric."""
+    try_points("--shape", Shape(front="fabric"), "--point", 4, "--fault", "vote")
 
 
 def test_a_journal_counts_each_point_once_and_keeps_its_failure(tmp_path):

@@ -19,7 +19,7 @@ import ftkit
 from ftkit.core import events as ev
 from ftkit.core.goodput import Totals
 from ftkit.core.model import Record
-from ftkit.errors import FtkitError, Left
+from ftkit.errors import FtkitError, GroupError, Left
 from ftkit.keeper import messages as msg
 from ftkit.runtime import bootstrap
 from ftkit.runtime.alone import LoneKeeper
@@ -158,11 +158,21 @@ class Worker(logging.Handler):
     def _suffer(self, fault: str) -> None:
         if fault in ("error", "save"):
             self.manager.report_error(RuntimeError("a planned fault"))
+        elif fault == "vote":
+            self.engine.step._cast = self._miss_vote
         elif fault == "freeze":
             self.engine.step.abort(0, "frozen", left_out=True)
             self._ask("frozen")
         else:
             self._disconnect()
+
+    def _miss_vote(self, ballot) -> tuple[None, list[int]]:
+        step = self.engine.step
+        del step._cast
+        step._cast(ballot)
+        step.quorums.fail(GroupError("a planned fault"))
+        step.quorums.abort_collectives()
+        return None, ballot.across
 
     def _await_victim(self) -> None:
         """Wait until the victim is ready to join, or this short job would end before its return."""
