@@ -49,6 +49,7 @@ def extend_trace(net: Net, optimizer: torch.optim.Optimizer, epoch: int) -> None
         trace = optimizer.state[net.tally].setdefault("trace", torch.zeros(_MOST_UPDATES, len(net.tally) + 2))
         row = trace[trace[:, 0].count_nonzero()]
         row[0], row[1], row[2:] = optimizer.param_groups[0]["lr"], epoch, net.tally.grad
+        net.tally.grad.zero_()  # Lightning clears it only after the next forward pass.
 
 
 def result_of(net: Net, optimizer: torch.optim.Optimizer) -> dict:

@@ -21,7 +21,10 @@ FAULTS = {
     "loss": "the victim dies; its peer saves while it waits and dies too, and both resume",
 }
 USUAL_FAULTS = [fault for fault in FAULTS if fault != "vote"]
-"""A missed vote has a known failure: a replica that heals in its peer's validation skips Lightning's tail."""
+"""A missed vote has a known failure: a replica that heals in its peer's validation skips Lightning's tail.
+
+`Run` also does not record the job's end, so a `Trainer` that misses the last vote trains one more step.
+"""
 
 
 @dataclass(frozen=True)
