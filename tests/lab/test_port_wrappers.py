@@ -1,4 +1,4 @@
-"""The port check gives a wrapper's augmentation the same numbers whenever that wrapper is read."""
+"""The port check gives a script and its loader's wrapper the same numbers, however ftkit reads the data."""
 
 import sys
 
@@ -34,3 +34,18 @@ def test_reading_ahead_changes_neither_the_wrappers_numbers_nor_the_scripts(tmp_
     assert draws(tmp_path / "log", reads_ahead=True) == usual
     assert len(set(usual)) == 8
     assert sys.getprofile() is None
+
+
+def test_a_script_draws_the_same_noise_if_its_loader_has_private_generators(tmp_path):
+    """ftkit reads an endless sampler in this way, and a diffusion model draws noise for each micro-batch."""
+    recorder = Recorder(Plan(limit=9, groups=1, ranks=1), 0, tmp_path / "log")
+    usual = [torch.rand(()).item() for _ in Noisy(recorder)]
+    batches = iter(Noisy(recorder))
+
+    def draw(loader):
+        with torch.random.fork_rng([]):
+            return next(loader)
+
+    for noise in usual:
+        recorder.draw_prepared(draw, batches)
+        assert torch.rand(()).item() == noise

@@ -147,10 +147,9 @@ class Probe(Recorder, Feature):
 
     def _draw(self, original: Callable[..., Any], loader: object) -> Any:
         self.update.num_draws += 1
-        batch = original(loader)
+        batch = self.draw_prepared(original, loader)
         if self.plan.kind in (Kind.UNDISTURBED, Kind.AWAY):
             self.update.dealt += samples_of(batch)
-        self.wrappers.seed(batch)  # ftkit may have loaded this batch in an earlier call.
         return batch
 
     def _warn(

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from weakref import WeakSet
 
 import msgspec
 import numpy as np
@@ -55,7 +56,11 @@ class Recorder:
         self.update = Update(process=process)
         """The record of the next update."""
         self.open_files = OpenFiles()
-        self.wrappers = Wrappers(samples_of, self._seed)
+        self._wrappers = Wrappers(samples_of, self._seed)
+        self._num_indexed = 0
+        """How many batches of map-style datasets torch's loaders have yielded."""
+        self._indexed: WeakSet[object] = WeakSet()
+        """The prepared loaders that have read such batches."""
         self._log = log
         self._depth = 0
         """How many `step` calls are running. An optimizer may contain other optimizers."""
@@ -167,6 +172,20 @@ class Recorder:
             replayed = None if update.batch else self.plan.seeds.get(update.index, {}).get(update.process)
             GENERATORS.seed((update.index, len(update.batch)), exactly=replayed)
 
+    def draw_prepared(self, draw: Callable[[object], object], loader: object) -> object:
+        """Draw a prepared loader's batch, and seed the generators as after a draw of the unported script.
+
+        ftkit may have loaded the batch earlier, or with a private copy of the generators.
+        """
+        before = self._num_indexed
+        batch = draw(loader)
+        if self._num_indexed > before:
+            self._indexed.add(loader)
+        if loader in self._indexed:
+            self._seed()
+            self._wrappers.seed(batch)
+        return batch
+
     def _on_batch(self, batch: object, is_indexed: bool) -> None:
         if batch is not None:
             self._delivered = [*tensors_in(batch)]
@@ -174,7 +193,8 @@ class Recorder:
             self.update.is_indexed |= torch.is_grad_enabled()
             self._seed()
             if batch is not None:
-                self.wrappers.seed(batch, is_indexed=True)
+                self._num_indexed += 1
+                self._wrappers.seed(batch)
 
     def _before_forward(self, module: torch.nn.Module, args: object) -> None:
         # Only layers count, because the wrappers around a model differ between a script and its port.

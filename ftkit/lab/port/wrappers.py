@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 import traceback
 from collections.abc import Callable
-from types import CodeType, FrameType
+from types import FrameType
 
 from ftkit.lab.port.generators import GENERATORS
 
@@ -23,16 +23,13 @@ class Wrappers:
     def __init__(self, hashes_of: Callable[[object], list[int]], on_exit: Callable[[], None]) -> None:
         self._hashes_of = hashes_of
         self._on_exit = on_exit
-        self._of_indexed: set[CodeType] = set()
-        """The wrappers that have drawn from a map-style dataset. A stream keeps its own random numbers."""
 
-    def seed(self, batch: object, *, is_indexed: bool = False) -> None:
+    def seed(self, batch: object) -> None:
         """Seed the generators from a batch, if a wrapper is drawing it."""
         frames = [frame for frame, _ in traceback.walk_stack(sys._getframe()) if _is_wrapper(frame)]
-        if not frames or not (is_indexed or frames[-1].f_code in self._of_indexed):
+        if not frames:
             return
         wrapper = frames[-1]
-        self._of_indexed.add(wrapper.f_code)
 
         def watch(frame: FrameType, event: str, _: object) -> None:
             if frame is wrapper and event == "return":
