@@ -21,6 +21,7 @@ ALWAYS = {
     # Each of these guards against a wrong training result that no cheap test would notice.
     "test_a_head_that_only_one_replica_has_run_has_one_effect",
     "test_a_joiner_in_a_validation_gets_the_rest_of_the_tail_under_a_framework",
+    "test_a_save_in_the_last_step_of_a_trainers_epoch_loses_no_callback",
     "test_a_join_trains_as_plain_torch_whenever_a_script_changes_the_memory_format",
     "test_replicas_with_different_memory_formats_start_and_resume_as_plain_torch",
     "test_a_job_that_is_preempted_in_each_tail_ends_like_plain_torch",

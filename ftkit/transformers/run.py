@@ -26,7 +26,7 @@ from ftkit.frameworks.group import any_in_group, first_rank_folders
 from ftkit.frameworks.logged import GOODPUT, REPLICAS
 from ftkit.frameworks.prepared import place_of, replicate_model
 from ftkit.frameworks.saving import LoadFailure
-from ftkit.manager import Manager, adapter_interface, is_main_process, loops_of, passes_of
+from ftkit.manager import Manager, adapter_interface, is_main_process, loops_of, passes_of, state_of
 from ftkit.runtime.state.registry import reshard
 from ftkit.transformers import checkpoints
 from ftkit.transformers import trainer_inside as inside
@@ -163,6 +163,7 @@ class Run:
         self._limits = Limits(manager, trainer)
         self._parts = TrainerParts(trainer, optimizer, self._limits, self._runtime.objects().values())
         manager.register_state_dict_fn("trainer", self._parts.load_state_dict, self._parts.state_dict)
+        state_of(manager).postpone_saves_while(self._is_between_epochs)
         if trainer.state.global_step:
             self._failure.clear()
             # A checkpoint that was written without ftkit has no position, but must not count as step 0.
@@ -284,6 +285,13 @@ class Run:
         self._script.end_step(loader.epoch_of_last_step, is_last=steps == 0)
         if steps == 0 or self._script.is_stale or loader.stream_has_ended:
             control.should_epoch_stop = True
+
+    def _is_between_epochs(self) -> bool:
+        """Return whether a resume from the present state might skip `on_epoch_end` or `on_epoch_begin`."""
+        state = self._trainer.state
+        if self._trainer.control.should_training_stop:
+            return self._script.state is not State.TAIL
+        return bool(state.global_step % self._loader.steps_per_epoch == 0)
 
     def _warn_of_extra_passes(self) -> None:
         args, is_writer = self._trainer.args, self._trainer.state.is_world_process_zero

@@ -54,6 +54,12 @@ def test_a_joiner_in_a_validation_gets_the_rest_of_the_tail_under_a_framework():
     try_points("--shape", Shape(front="fabric"), "--point", 4, "--fault", "vote")
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_save_in_the_last_step_of_a_trainers_epoch_loses_no_callback():
+    try_points("--shape", Shape(front="trainer"), "--point", 3, 15, "--fault", "save")
+
+
 def test_a_journal_counts_each_point_once_and_keeps_its_failure(tmp_path):
     path, failure = tmp_path / "journal", Entry("Shape()", "death", 1, "hang: the job does not end")
     first, second = Journal(path), Journal(path)
