@@ -20,6 +20,7 @@ docs/first-script
 :caption: Scripts
 :hidden:
 docs/porting
+docs/programs
 docs/data
 docs/checkpoints
 docs/loops
