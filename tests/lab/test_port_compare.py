@@ -644,3 +644,22 @@ def test_a_single_pass_over_a_prepared_loader_is_not_told_to_replace_its_range(l
     base = make(rates=lambda s: {"rate": str(s)}, **loop)
     run = make(Kind.LOSS, rates=lambda s: {"rate": str(s % FAULT)}, **loop)
     assert expected in fix(*lose(base, run))
+
+
+@pytest.mark.parametrize("has_asked", [False, True])
+def test_a_factor_of_two_blames_the_world_size_only_if_the_script_lacks_the_planned_one(has_asked):
+    port = make(rates=lambda s: {"lr": "0.1"}, has_planned_size=lambda s: has_asked and s == 0)
+    reference = make(Kind.REFERENCE, rates=lambda s: {"lr": "0.2"})
+    assert fix(port, reference) == ("" if has_asked else advice.worded(advice.WORLD_SIZE, ""))
+
+
+@pytest.mark.parametrize(("has_lanes", "expected"), [(False, advice.SAME_DATA), (True, advice.OWN_PART)])
+def test_equal_samples_from_lanes_are_not_blamed_on_a_samplers_seed(has_lanes, expected):
+    port = make(samples=lambda s: [s], num_draws=lambda s: 1, reads_lanes=lambda s: has_lanes)
+    assert fix(port, make(Kind.REFERENCE)) == expected
+
+
+def test_a_replica_in_evaluation_mode_is_not_said_to_have_another_batch():
+    port = make(is_indexed=lambda s: True, each=lambda s, process: {"batch": []} if s > 4 and process else {})
+    (text,) = alarms(port, make(Kind.REFERENCE))
+    assert "step 5: no layer in training mode" in text

@@ -26,7 +26,7 @@ QUEUE = (
 LOADER = (
     "the loop reads a loader that is not prepared; pass it to {loader}, and read the one that is returned"
 )
-SAMPLER = "the samples have another order, so keep the original's sampler with its seed"
+SAMPLER = "the samples have another order, so keep the original's sampler, its seed and its set_epoch calls"
 SET_EPOCH = "each epoch begins with the same batch, so keep the original's set_epoch call"
 ALL_DATA = "give the prepared loader all data, because ftkit divides it"
 DIVIDE = "let ftkit divide the data: pass {loader} a loader over all of it, or over ftkit.Lanes"
@@ -36,6 +36,7 @@ WRAPPER = (
     "that {prepare} returns, and keep all trained parameters in that model"
 )
 SAME_DATA = "build the dataset and the sampler from the same seed on all replicas"
+OWN_PART = "let each lane yield only its own part of the data, and the same part on all replicas"
 SEED = "replace `seed + rank` with {manager}.seed(seed), after the model is built"
 STEP_SEED = "call {manager}.seed(base + step) in each step before drawing data"
 ITERATOR = "a restart resets your own iterator, so pass DataLoader(ftkit.Lanes(...)) to {loader}"

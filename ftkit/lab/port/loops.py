@@ -69,7 +69,14 @@ def watch_calls(recorder: Recorder) -> None:
         recorder.update.has_live_size |= is_script(callers()[0])
         return original(manager)
 
+    def planned_size(original: Callable[..., int], manager: Manager) -> int:
+        first, *others = callers()
+        is_property = first.f_code.co_name == "planned_world_size"
+        recorder.update.has_planned_size |= is_script(others[0] if is_property else first)
+        return original(manager)
+
     def assign(original: Callable[..., Any], table: LaneTable, *args: Any) -> Any:
+        recorder.update.reads_lanes = True
         recorder.update.reads_lanes_in_order |= not table.interleaves
         return original(table, *args)
 
@@ -85,6 +92,7 @@ def watch_calls(recorder: Recorder) -> None:
     surround(torch.utils.data.DataLoader, "__len__", length)
     surround(PreparedLoader, "__init__", prepare)
     surround(LaneTable, "assign", assign)
+    surround(Manager, "planned_replicas", planned_size)
     for name in ("data_parallel_size", "num_participants"):
         surround(Manager, name, live_size)
     for name in ("clip_grad_norm_", "clip_grad_value_"):

@@ -126,9 +126,12 @@ class Update(msgspec.Struct, kw_only=True):
     """Whether the script has asked for the length of a loader from which it has made a prepared one."""
     has_live_size: bool = False
     """Whether it has asked how many replicas are alive."""
+    has_planned_size: bool = False
+    """Whether it has asked for the planned size of the job."""
     combines_in_replica: bool = False
     """Whether it has used a collective of torch's default group between a forward and a backward pass."""
     has_own_buffers: bool = False
+    reads_lanes: bool = False
     reads_lanes_in_order: bool = False
     model_seed: int | None = None
     """torch's seed when the script has created its first parameter."""

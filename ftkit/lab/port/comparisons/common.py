@@ -93,9 +93,11 @@ def shared_samples(base: Run) -> Iterator[Finding]:
     """Check that the replicas divide the samples of each epoch."""
     if count := overlap(base, base):
         text = f"two replicas train on {count} equal samples in one epoch"
-        yield Finding(
-            Verdict.FAILED, text, advice.SAME_DATA if base.updates[0, 0].num_draws else advice.LOADER
-        )
+        if any(update.reads_lanes for update in base.updates.values()):
+            fix = advice.OWN_PART
+        else:
+            fix = advice.SAME_DATA if base.updates[0, 0].num_draws else advice.LOADER
+        yield Finding(Verdict.FAILED, text, fix)
 
 
 def equal_streams(run: Run, *, are_equal: bool = True) -> set[str]:

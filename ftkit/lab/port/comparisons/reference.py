@@ -153,13 +153,17 @@ def _evaluation(base: Run, reference: Run) -> Iterator[Finding]:
 
 
 def _size_fix(base: Run, ours: float, theirs: float) -> str:
-    """Blame the world size for a factor. That of torch.distributed is right for one group."""
+    """Blame the world size for a factor, unless the script has the right one, as it does in one group."""
     groups = base.plan.groups
-    return size_fix(ours, theirs, groups, groups * base.plan.ranks) if groups > 1 else ""
+    if groups == 1 or any(update.has_planned_size for update in base.updates.values()):
+        return ""
+    return size_fix(ours, theirs, groups, groups * base.plan.ranks)
 
 
 def _other_batch(base: Run, reference: Run, usual: Update, update: Update) -> Finding:
     """Explain why the port has another batch than the reference."""
+    if not update.batch:
+        return failure(update, "no layer in training mode has received a batch, unlike in the reference", "")
     text, sizes = f"{BATCH} differs", (len(update.dealt or update.samples), len(usual.samples))
     ours, theirs = ({s for one in run.updates.values() for s in one.samples} for run in (base, reference))
     if update.index and update.batch[:1] == base.updates[0, update.process].batch[:1]:
