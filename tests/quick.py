@@ -10,6 +10,8 @@ from tests import times
 FAST_S = 0.25
 STATIC_CHECKS = ("tests/test_layers.py", "tests/test_private_interfaces.py", "tests/test_docs.py")
 """Any change may break the unit tests of these files, so they run whatever they cost."""
+COSTLY_FIXTURES = {"pool", "shards"}
+"""These start processes that import torch. The stored times charge only their first test for that."""
 LONGER_TIERS = {"slow", "extended", "long", "deploy"}
 _PARITY = "test_ftkit_trains_the_same_model_as_torch"
 MAIN_PATHS = {
@@ -37,6 +39,7 @@ def mark(items, *, is_whole_suite):
     for item in items:
         is_unit_test = LONGER_TIERS.isdisjoint(marker.name for marker in item.iter_markers())
         is_fast = times.of(item.nodeid).cost_s < FAST_S or item.nodeid.startswith(STATIC_CHECKS)
+        is_fast = is_fast and COSTLY_FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
         if (is_unit_test and is_fast) or item.name in MAIN_PATHS.values():
             item.add_marker("quick")
     if is_whole_suite:  # One worker then runs most of the jobs, and the others need no fork servers for them.

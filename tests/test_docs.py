@@ -279,6 +279,7 @@ def run_alone(script: str, folder: Path) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.usefixtures("fork_server")
+@pytest.mark.slow
 def test_the_script_for_custom_loops_trains(tmp_path):
     (snippet,) = (s for s in python_snippets(ROOT / "docs/loops.md") if "Manager(" in s)
     ran = run_alone(snippet, tmp_path)
