@@ -23,7 +23,7 @@ FAULTS = {
 USUAL_FAULTS = [fault for fault in FAULTS if fault != "vote"]
 """A missed vote has a known failure: a replica that heals in its peer's validation skips Lightning's tail.
 
-`Run` also does not record the job's end, so a `Trainer` that misses the last vote trains one more step.
+Under both Trainers, a replica that misses the job's last vote also trains past the end.
 """
 
 
