@@ -126,6 +126,7 @@ class Loops(Feature):
         self._last_tail_numbers: dict[str, Any] = {}
         """The numbers in the dicts before the last tail that the job has run to its end."""
         self._has_steps = self._read_before_join = self._saved_after_break = False
+        self._is_exiting = False
         self._warned: set[str] = set()
         watch.is_own = lambda: not (watch.is_managed or step.passes.has_framework)
         # A peer may be healed before the next batch, for example while the script reduces its loss.
@@ -504,6 +505,7 @@ class Loops(Feature):
 
     def before_exit(self, *, ended: bool) -> None:
         """Let the last checkpoint hold the start of an iteration that this replica cannot complete."""
+        self._is_exiting = True
         if not ended:
             self._step.rank.loop.cut_short()
 
@@ -512,9 +514,11 @@ class Loops(Feature):
     def _position(self, *, is_replicated: bool = True) -> dict[str, Any]:
         """Return the job's position. A framework's script skips the tail after its own checkpoint.
 
+        It also skips a tail in which it has exited, unless a notice has interrupted a validation there.
         `is_replicated` is False for the script's own checkpoints, which hold its objects as they are.
         """
-        repeats = is_replicated or not self._step.passes.has_framework
+        is_owed = not self._is_exiting or self._state.rewind.is_interrupted or not self.script.has_tail_mark
+        repeats = (is_replicated and is_owed) or not self._step.passes.has_framework
         return self.script.position(has_finished=self._driver.has_finished, skips_tail=not repeats)
 
     def position_for_framework(self) -> dict[str, Any]:
