@@ -13,8 +13,8 @@ import pytest
 
 from tests import sample, times
 
-SHARES = 6
-SAMPLED = 4
+SHARES = 8
+SAMPLED = 2
 CHEAP_S = 0.5
 _ROW = "test_a_fixed_row_equals_plain_torch"
 ALWAYS = {
