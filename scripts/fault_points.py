@@ -26,7 +26,7 @@ from tests.generated.job import Broken
 from tests.generated.points.journal import Entry, Journal
 from tests.generated.points.oracle import judge
 from tests.generated.points.pair import Pair, Run, preload
-from tests.generated.points.shape import FAULTS, USUAL_FAULTS, Shape, draw
+from tests.generated.points.shape import FAULTS, Shape, draw
 from tests.generated.spec import FRONTS
 
 _PROGRESS_S = 60
@@ -128,7 +128,7 @@ def main() -> int:
     parser.add_argument("--start", type=int, default=0, help="the first seed")
     parser.add_argument("--shape", type=read_shape, nargs="+", help="run these scripts instead")
     parser.add_argument("--front", choices=FRONTS, nargs="+", default=FRONTS, help="skip other front ends")
-    parser.add_argument("--fault", choices=FAULTS, nargs="+", default=USUAL_FAULTS, help="try these faults")
+    parser.add_argument("--fault", choices=FAULTS, nargs="+", default=FAULTS, help="try these faults")
     parser.add_argument("--point", type=int, nargs="+", help="skip other points")
     parser.add_argument("--sample", type=int, default=sys.maxsize, help="try so many points of each script")
     parser.add_argument("--seconds", type=float, default=math.inf, help="start no job after this time")

@@ -183,6 +183,8 @@ class Rank:
         Only collectives that run between two training steps are repeated. Such a collective fails if a peer
         dies.
         """
+        self._serves_later = False
+        """Whether a replica could not continue from the state that this rank holds during `question`."""
         self.all_ask = False
         """Whether all replicas were interrupted in the same collective, so that they can repeat it together.
 
@@ -481,7 +483,9 @@ class Rank:
         """
         assert self.quorum is not None, "the rank is in a quorum"
         question, position = self.question, self.loop.position
-        differ = 1 if self.drift.found else -1
+        # A receiver keeps its state while it waits for a comparison, but not while it waits for a transfer.
+        may_postpone = self._serves_later and len(self.quorum.versions) > 1
+        differ = 1 if self.drift.found or may_postpone else -1
         numbers = pack(Greeting(not self.resumes, differ, question, question, position, position))
         own = (*self.version, _NEW if self.trains_since is None else self.trains_since)
         for entry in self.quorum.members:
@@ -607,6 +611,13 @@ class Rank:
         """Whether this rank is in the middle of a loop iteration, where new replicas cannot join."""
         return not self.loop.is_at_top or self.question > 0
 
+    @property
+    def postpones_heal(self) -> bool:
+        """Whether this rank returns to its script first, and lets the members that are behind wait."""
+        is_source = self.plan is not None and bool(self.plan.healing) and not self.plan.heals
+        is_due = is_source and self.phase in (Phase.COMPARING, Phase.HEALING)
+        return is_due and self._serves_later and not self.all_ask
+
     def could_not_serve(self) -> None:
         """Block joins for `SERVES_AGAIN` steps, because sending the state to a joiner has failed.
 
@@ -722,9 +733,9 @@ class Rank:
         """Record that the current step is discarded, and will not be finished in a new quorum."""
         self.resumes = False
 
-    def note_question(self, number: int) -> None:
+    def note_question(self, number: int, *, serves_later: bool = False) -> None:
         """Record which collective between two steps this rank must repeat; 0 means none."""
-        self.question = number
+        self.question, self._serves_later = number, serves_later
 
     def stop_comparing(self) -> None:
         """Turn off the comparison of states, which differ between the rounds of local training."""

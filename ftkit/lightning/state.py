@@ -86,6 +86,8 @@ class SharedState:
         """
         self.script = TrainerScript()
         self.was_healed = False
+        self._final_loops: dict[str, Any] | None = None
+        """The counters of a state that was saved outside the loop, until the next batch is read."""
         self._before_validation: dict[str, Any] = {}
         """The parts of the state that the running validation may change, as they were before it."""
         self._replaced: dict[str, Any] = {}
@@ -159,6 +161,7 @@ class SharedState:
         self.was_healed = True
         self.script.receive_counters(is_in_epoch=state["in_epoch"])
         self._received = host_copy(state) if state["in_epoch"] else None
+        self._final_loops = None if state["in_epoch"] else state["loops"]
         self._load_tensors(state, final=not state["in_epoch"])
         if not self.script.is_stale:
             self._load_trainer(state, final=not state["in_epoch"])
@@ -207,6 +210,14 @@ class SharedState:
             )
             trainer.fit_loop.epoch_progress.increment_completed()
 
+    def adopt_end(self) -> bool:
+        """Return whether the fit's final state has just arrived. If so, take its counters as they were."""
+        if self._final_loops is None or not self._trainer.fit_loop.done:
+            return False
+        progress.load_progress(self._trainer, self._final_loops)
+        loops_of(self._strategy.manager).adopt_end()
+        return True
+
     def leave_loop(self) -> None:
         """Record that Lightning's epoch loop has ended.
 
@@ -228,7 +239,7 @@ class SharedState:
             progress.load_progress(trainer, state["loops"])
         self._carry_out(self.script.catch_up(own_epoch, trainer.current_epoch))
         self.script.train_in(trainer.current_epoch)
-        self._received = None
+        self._received = self._final_loops = None
 
     def _carry_out(self, actions: list[Do]) -> None:
         if Do.REPEAT_HEAD in actions:

@@ -25,6 +25,7 @@ from ftkit.lightning.common import CommonStrategy
 from ftkit.lightning.loaders import TrainingLoaders
 from ftkit.lightning.metrics import metrics_of, save_totals
 from ftkit.lightning.progress import count_batches, count_updates, save_counters
+from ftkit.lightning.state import SharedState
 from ftkit.loop.iterations import Iterations
 from ftkit.loop.savepoint import Savepoint
 from ftkit.manager import Manager, adapter_interface, loops_of, passes_of
@@ -45,6 +46,10 @@ class _Uncounted(BaseException):
     """Raised to end a batch that does not count, before Lightning counts and logs it."""
 
 
+class _Finished(BaseException):
+    """Raised to leave a failed step, because the peers have committed it and have finished the fit."""
+
+
 class Steps(CommonStrategy):
     """The methods of the strategy that run a training step."""
 
@@ -52,6 +57,7 @@ class Steps(CommonStrategy):
     loaders: TrainingLoaders
     iterations: Iterations
     _replica: Replica | None
+    _shared: SharedState
 
     def _reset_steps(self) -> None:
         self._wrappers: list[Optimizer] = []
@@ -251,6 +257,13 @@ class Steps(CommonStrategy):
         self._end_attempt()
         return advance(fetcher)
 
+    def _run_batches(self, advance: Callable[[], None]) -> None:
+        """Call Lightning's method that runs an epoch's batches. `StopIteration` ends its loop over epochs."""
+        try:
+            advance()
+        except _Finished:
+            raise StopIteration from None
+
     # -- repeating a step ------------------------------------------------------------------------------
 
     def _take_back(self, counters: Savepoint) -> None:
@@ -273,6 +286,9 @@ class Steps(CommonStrategy):
         """Draw and count the next batch, and return the arguments of `training_step` for it."""
         trainer = self.lightning_module.trainer
         if not self._num_batches:
+            adapter_interface(self._fit_manager).join()
+            if self._shared.adopt_end():
+                raise _Finished
             self._fit_manager.start_step()
         batch = inside.draw_batch(trainer)
         if not self._num_batches:

@@ -38,7 +38,6 @@ class ReplicaStrategy(Steps, Collectives):
     """Lightning's exception that ends a fit as if it had finished."""
     _reset_seed: Callable[[], None]
     """Lightning's function that repeats the script's `seed_everything`."""
-    _shared: SharedState
     model: Any
     is_distributed = True
     """This makes Lightning honour `sync_dist=True`."""
@@ -150,7 +149,8 @@ class ReplicaStrategy(Steps, Collectives):
         self._until_teardown.callback(self.loaders.release)
         self._until_teardown.callback(self.batch_hooks.clear)
         head = partial(self._shared.run_head, trainer.fit_loop.on_advance_start)
-        self._until_teardown.enter_context(patched(trainer.fit_loop, on_advance_start=head))
+        batches = partial(self._run_batches, trainer.fit_loop.advance)
+        self._until_teardown.enter_context(patched(trainer.fit_loop, on_advance_start=head, advance=batches))
         epoch_loop = trainer.fit_loop.epoch_loop
         update = partial(self._update_schedulers, epoch_loop.update_lr_schedulers)
         self._until_teardown.enter_context(patched(epoch_loop, update_lr_schedulers=update))
@@ -245,6 +245,7 @@ class ReplicaStrategy(Steps, Collectives):
         set_up = partial(self._shared.set_up_data, fit_loop.setup_data)
         self._until_teardown.enter_context(patched(fit_loop, setup_data=set_up))
         runtime = adapter_interface(self._fit_manager)
+        loops_of(self._fit_manager).postpone_heals()
         runtime.join()
         if not self._fit_manager.iteration_counts():
             self._update_rank()
@@ -283,6 +284,7 @@ class ReplicaStrategy(Steps, Collectives):
         """
         super().on_train_end()
         self._shared.leave_loop()
+        loops_of(self._fit_manager).release_heals()
         if self._reachable is not None:
             self._reachable.average_metrics({"written": 1.0}, by_all_ranks=True)
             self._update_rank()  # the writer may have died since the last step

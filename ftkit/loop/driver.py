@@ -107,6 +107,8 @@ class Loops(Feature):
         self._save_final = save_final
         self._lone_exit = lone_exit
         self.small = SmallState(state.objects, lambda: step.passes.updates.wrappers, self.warn)
+        self.postpone_heals = step.postpone_heals
+        self.release_heals = step.release_heals
         self.pace = Pace()
         self.epoch_loaders = EpochLoaders(script, step)
         self.iterations = Iterations(step, self.pace, self.warn)
@@ -129,6 +131,7 @@ class Loops(Feature):
         self._is_exiting = False
         self._warned: set[str] = set()
         watch.is_own = lambda: not (watch.is_managed or step.passes.has_framework)
+        step.is_tail_repeated = self._is_tail_repeated
         # A peer may be healed before the next batch, for example while the script reduces its loss.
         state.before_save.insert(0, self._take_back_batch)
         state.after_load.append(self._protect_received)
@@ -219,6 +222,11 @@ class Loops(Feature):
     def declare_trainer(self) -> None:
         """Record that a Trainer joins before it checks its limits, so that a resume need discard no step."""
         self._watch.is_managed = True
+
+    def adopt_end(self) -> None:
+        """Record that a Trainer's peers have sent their final state, and run no further collective."""
+        self._step.skip_questions()
+        self._writer.choose()
 
     def begin_head(self, *, is_repeated: bool) -> None:
         """Tell the features that the head of an epoch follows. A Trainer's adapter calls this itself."""
@@ -397,7 +405,10 @@ class Loops(Feature):
         settings = self._step.quorums.settings
         may_repeat = settings.checkpoint_dir or not settings.alone
         if Do.MARK_TAIL in actions and may_repeat and not (self._is_rehearsal or self._driver.is_local):
-            self._state.rewind.mark(lambda: self.script.has_tail_mark and "stage" in self._position())
+            self._state.rewind.mark(self._is_tail_repeated)
+
+    def _is_tail_repeated(self) -> bool:
+        return self.script.has_tail_mark and "stage" in self._position()
 
     def break_out(self) -> None:
         """Record that the script has broken out of a data loop, possibly after a failed step."""

@@ -50,6 +50,10 @@ A new attempt is made when the replica that was writing has died.
 """
 
 
+class _Finished(BaseException):
+    """Raised to leave a failed step, because the peers have committed it and have finished training."""
+
+
 class Run:
     """One call of `Trainer.train()` on this replica."""
 
@@ -72,6 +76,7 @@ class Run:
         self._before_evaluation: dict[str, Any] = {}
         """What a checkpoint needs to repeat the running evaluation; see `TrainerParts.unfinished`."""
         self._runtime.declare_validation()
+        loops_of(manager).postpone_heals()
         loops_of(manager).declare_trainer()
         self._iterations = loops_of(manager).iterations
         self._repeated_inputs: Any = None
@@ -176,6 +181,16 @@ class Run:
 
     # -- a step ------------------------------------------------------------------------------------------
 
+    def run_epoch(self, method: Method, *args: Any, **kwargs: Any) -> None:
+        """Run an epoch's steps and its tail, unless the peers' final state arrives meanwhile."""
+        try:
+            method(*args, **kwargs)
+        except _Finished:
+            self._script.skip_training()
+            loops_of(self._manager).adopt_end()
+            self._trainer.control.should_training_stop = True
+            self._choose_writer()
+
     def get_batch_samples(self, method: Method, *args: Any, **kwargs: Any) -> Any:
         """Begin a training step and read its batches.
 
@@ -232,6 +247,9 @@ class Run:
         self._iterations.end()
         trainer.model.zero_grad()
         self._repeated_inputs = None
+        self._runtime.join()
+        if self._limits.are_reached:
+            raise _Finished
         most = args.gradient_accumulation_steps
         samples, num_tokens = trainer.get_batch_samples(self._loader, most, args.device)
         trainer.current_gradient_accumulation_steps = len(samples)
@@ -417,8 +435,9 @@ class Run:
 
     def end_training(self) -> None:
         """Decide together with the other replicas which one saves the final model."""
-        self._average({"ended": 1.0})
         self._limits.finish()
+        loops_of(self._manager).release_heals()
+        self._average({"ended": 1.0})
 
     def _average(self, numbers: dict[str, float]) -> dict[str, float]:
         """Average numbers over the replicas. Call this only between steps.
@@ -451,6 +470,7 @@ WRAPPED: dict[str, Method] = {
     inside.COUNT_TOKENS: Run.track_tokens,
     inside.LOAD_BEST_MODEL: Run.load_best_model,
     inside.LOAD_RNG_STATE: Run.load_rng_state,
+    inside.RUN_EPOCH: Run.run_epoch,
     inside.SAVE_CHECKPOINT: Run.save_checkpoint,
 }
 """Maps the name of each wrapped Trainer method to the `Run` method that wraps it.

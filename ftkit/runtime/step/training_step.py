@@ -99,6 +99,11 @@ class TrainingStep:
         """
         self._num_questions = 0
         """How many collectives the script has run between steps, counted since the last step began."""
+        self._num_attempts = 0
+        """How often `ask` was called since the last vote."""
+        self.is_tail_repeated: Callable[[], bool] = lambda: False
+        """Returns whether a replica that received the state now would run this tail from its start."""
+        self._serves_later = False
         self._is_behind = False
         """Whether the other replicas have already begun the next step, while this rank has not.
 
@@ -405,6 +410,7 @@ class TrainingStep:
         Between steps, the collective includes the replicas of the last step, but not those that are about to
         join.
         """
+        self._num_attempts += 1
         self._salvager.wait_idle()
         before, self._bound = self._bound, True  # If it fails, some members may have the answer.
         self._salvager.wait_idle()  # The salvager may have started just before.
@@ -449,13 +455,45 @@ class TrainingStep:
             failed, stays_out = self._agree([int(answer is None), int(answer is None and self._stays_out())])
             if not failed or stays_out:
                 return None if failed else answer
-            self.rank.note_question(self._num_questions)
-            try:
-                self._advance()
-            finally:
-                self.rank.note_question(0)
-            (self._is_behind,) = map(bool, self._agree([int(not self.rank.all_ask)]))
+            self._regroup()
+            is_answered = self.rank.all_ask or self._is_followed()
+            (self._is_behind,) = map(bool, self._agree([int(not is_answered)]))
         return None
+
+    def _regroup(self) -> None:
+        self.rank.note_question(self._num_questions, serves_later=self._serves_later)
+        try:
+            self._advance()
+        finally:
+            self.rank.note_question(0)
+
+    def _is_followed(self) -> bool:
+        """Return whether the next collective of the healed members is the one that has just failed here.
+
+        That holds for a tail's first collective if those members have missed only the last commit.
+        """
+        plan, quorum = self.rank.plan, self.quorums.quorum
+        if plan is None or quorum is None or plan.heals or self._num_attempts != 1:
+            return False
+        steps = {entry.version.step for entry in quorum.members if entry.replica_id in plan.healing}
+        return steps == {plan.version.step - 1} and self.is_tail_repeated()
+
+    def postpone_heals(self) -> None:
+        """Let a peer that is behind wait for the next step, instead of healing it in a script's collective.
+
+        A Trainer needs this, because its receiver skips the hooks that lie between two steps.
+        """
+        self._serves_later = True
+
+    def release_heals(self) -> None:
+        """Carry out a postponed heal, and postpone no other, because no step follows."""
+        self._serves_later = False
+        if self._is_behind and self.rank.phase in (Phase.COMPARING, Phase.HEALING):
+            self._regroup()
+
+    def skip_questions(self) -> None:
+        """Record that the peers run no collective with this rank before the next step."""
+        self._is_behind = True
 
     def _stays_out(self) -> bool:
         """Return whether this group is left out, and heals only at its framework's next step."""
@@ -513,7 +551,7 @@ class TrainingStep:
             with self._connections.script_waits():
                 self._end_reductions()
             self._features.call(Feature.before_ballot)
-            self.started = False
+            self.started, self._num_attempts = False, 0
             self.rank.loop.end(self.passes.turns.following)
             # In any other phase, salvaging the step has failed.
             committed = self.rank.phase is Phase.COMPUTING and self._decide()

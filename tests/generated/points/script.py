@@ -75,7 +75,7 @@ class Script:
             optimizers[turn].step()
             optimizers[turn].zero_grad()
 
-    def own_loop(self, manager, prepare: Callable, body: Callable) -> None:
+    def own_loop(self, manager, prepare: Callable, body: Callable, broadcast: Callable | None = None) -> None:
         """`body` trains on a batch, and is told whether that is the last of its step."""
         shape = self.shape
         if shape.loader == "ftkit":
@@ -100,6 +100,9 @@ class Script:
                 loss = self.nets[0](torch.arange(BATCH), 0.0)
                 self.point("validation")
                 manager.average_metrics({"loss": loss})
+            if shape.broadcasts:
+                first = (broadcast or manager.broadcast)(self.settings["replica_id"])
+                assert first == "trainer-0", f"the broadcast has returned the value of {first}"
             self.tail()
 
     def body(self, models, optimizers, backward, no_sync, rows: torch.Tensor, is_last: bool) -> None:
@@ -141,7 +144,7 @@ class Script:
         fabric.strategy.setup_scheduler(self.schedule)
         no_sync = partial(fabric.no_backward_sync, models[0])
         body = partial(self.body, models, optimizers, fabric.backward, no_sync)
-        self.own_loop(fabric.strategy.manager, fabric.setup_dataloaders, body)
+        self.own_loop(fabric.strategy.manager, fabric.setup_dataloaders, body, fabric.broadcast)
 
     def run_lightning(self) -> None:
         import lightning
@@ -237,7 +240,8 @@ class Script:
             train_sampling_strategy="sequential" if shape.loader == "sequential" else "random",
             max_grad_norm=0,
             save_strategy="no",
-            logging_strategy="no",
+            logging_strategy="steps" if shape.logs else "no",
+            logging_steps=1,
             disable_tqdm=True,
             report_to=[],
         )

@@ -20,11 +20,6 @@ FAULTS = {
     "save": "both report an error, save after that iteration, die and resume",
     "loss": "the victim dies; its peer saves while it waits and dies too, and both resume",
 }
-USUAL_FAULTS = [fault for fault in FAULTS if fault != "vote"]
-"""A missed vote has a known failure: a replica that heals in its peer's validation skips Lightning's tail.
-
-Under both Trainers, a replica that misses the job's last vote also trains past the end.
-"""
 
 
 @dataclass(frozen=True)
@@ -47,6 +42,10 @@ class Shape:
     victim: int = 1
     absence: int = 3
     """How many points the peer passes before the victim returns."""
+    broadcasts: bool = False
+    """Whether each tail requires the first replica's value. No replica may be absent then."""
+    logs: bool = False
+    """Whether the Hugging Face Trainer averages its loss after each step, and so before each tail."""
 
     @property
     def samples(self) -> int:

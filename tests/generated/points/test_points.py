@@ -60,6 +60,21 @@ def test_a_save_in_the_last_step_of_a_trainers_epoch_loses_no_callback():
     try_points("--shape", Shape(front="trainer"), "--point", 3, 15, "--fault", "save")
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_trainer_that_misses_a_last_commit_gets_the_tail_and_trains_no_further():
+    """Point 3 precedes the first epoch's last vote. Point 15, or 22 in Lightning, precedes the job's."""
+    shapes = Shape(front="lightning"), Shape(front="trainer", victim=0), Shape(front="trainer", logs=True)
+    try_points("--shape", *shapes, "--point", 3, 15, 22, "--fault", "vote")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_broadcast_in_a_tail_includes_the_replica_that_was_healed_there():
+    shapes = Shape(front="fabric", broadcasts=True), Shape(victim=0, broadcasts=True)
+    try_points("--shape", *shapes, "--point", 4, 22, "--fault", "vote")
+
+
 def test_a_journal_counts_each_point_once_and_keeps_its_failure(tmp_path):
     path, failure = tmp_path / "journal", Entry("Shape()", "death", 1, "hang: the job does not end")
     first, second = Journal(path), Journal(path)
