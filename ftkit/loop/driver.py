@@ -567,7 +567,8 @@ class Loops(Feature):
         self.epoch_loaders.were_used |= position.get("renews_loaders", False)
         self._last_tail_numbers = position.get("last_tail", {})
         self._step.passes.turns.lengths[:] = position.get("updates", self._step.passes.turns.lengths)
-        self._step.passes.turns.per_batch = position.get("updates_per_batch", [])
+        per_batch = position.get("updates_per_batch", [])  # An older state has only the last batch's number.
+        self._step.passes.turns.per_batch = [per_batch] if isinstance(per_batch, int) else per_batch
         self._received_tail, self._saved = position.get("rewind"), None
 
     def _protect_received(self) -> None:

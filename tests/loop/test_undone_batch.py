@@ -8,6 +8,7 @@ import torch
 import ftkit
 from ftkit.errors import StepFailed
 from ftkit.loop import iterations
+from ftkit.manager import loops_of
 from tests.data.jobs import Crash
 
 SAMPLES = torch.arange(1.0, 7.0)[:, None]
@@ -62,6 +63,17 @@ def test_each_optimizer_trains_on_each_sample_once_per_epoch(loader, loop, fails
             turns.update(0, batch)
             turns.update(1, batch)
     assert turns.sums() == [42, 42]
+
+
+@pytest.mark.parametrize("stored", [2, [2]], ids=str)
+def test_a_stored_number_of_updates_protects_the_first_batch_in_either_format(stored):
+    with ftkit.Manager(alone=True) as manager:
+        turns, loader = Turns(manager, fails_at=1, num_models=1), LOADERS["prepared"](manager)
+        loops_of(manager).move_to({"epoch": 0, "updates_per_batch": stored})
+        for batch in by_epochs(manager, loader):
+            turns.update(0, batch)
+            turns.update(0, batch)
+    assert turns.sums() == [84]
 
 
 def test_an_undone_iteration_does_not_draw_a_skipped_batch_again():
