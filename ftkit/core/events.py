@@ -91,6 +91,8 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     shrink_only: bool = False
     few_will_do: bool = False
     """Whether a quorum smaller than `min_replicas` is acceptable; see `Ticket.few_will_do`."""
+    serves_later: bool = False
+    """Whether members that are behind should wait outside the quorum; see `Ticket.serves_later`."""
     unreached: tuple[str, ...] = ()
     """The members whose hosts a rank could not reach when the last quorum failed to connect.
 
@@ -211,6 +213,16 @@ class Stalled(msgspec.Struct, frozen=True):
     awaited_s: float
 
 
+class Busy(msgspec.Struct, frozen=True):
+    """The event that this group's quorum has ended while its script works between two steps.
+
+    A peer that has missed the commit of `version` waits for the group for up to `left_s` seconds (I21).
+    """
+
+    version: Version
+    left_s: float
+
+
 class Held(msgspec.Struct, frozen=True):
     """The confirmation that this replica's etcd keys were written or deleted, as requested by `Hold`.
 
@@ -278,6 +290,7 @@ Event: TypeAlias = (
     | Died
     | Frozen
     | Stalled
+    | Busy
     | Held
     | Vanished
     | ProposalFailed

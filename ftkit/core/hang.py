@@ -100,6 +100,14 @@ class HangDetector:
         """The seconds for which the group's current phase may last if it is slow but healthy."""
         return max(self._grace_s, self._between_steps_s, self._activity.allowed_s)
 
+    @property
+    def busy_left_s(self) -> float:
+        """The seconds that remain for the script's work between two steps, or 0 if it is elsewhere."""
+        activity = self._activity
+        if self.hangs or activity.waits or not activity.between_steps:
+            return 0.0
+        return max(0.0, self.longest_s - self.idle_s)
+
     def observe(
         self, activity: Activity, complaint: int, passed_s: float, *, is_last_holder: bool
     ) -> Verdict | None:

@@ -121,6 +121,14 @@ def is_held_elsewhere(seen: Seen, replica_id: str, version: Version) -> bool:
     return False
 
 
+def missed_commit(seen: Seen, version: Version) -> list[str]:
+    """Return the members that ask for a quorum because they have just missed the commit of `version`."""
+    if seen.quorum is None or version.epoch not in (seen.quorum.id, seen.quorum.after):
+        return []
+    tickets = (pending_ticket(seen, entry.replica_id) for entry in seen.quorum.members)
+    return [t.replica_id for t in tickets if t and not t.leaving and t.version.step == version.step - 1]
+
+
 def has_job_restarted(seen: Seen, last: Quorum | None) -> bool:
     """Return whether other replicas have restarted the job after etcd lost its data.
 

@@ -26,6 +26,7 @@ from ftkit.core.judge import (
     is_held_elsewhere,
     is_left_out,
     is_over,
+    missed_commit,
     objection,
     suspects,
 )
@@ -97,6 +98,9 @@ class Member:
         """The state of a group that has kept its peers waiting and has not accepted a quorum since."""
         self._awaited_until = 0.0
         """The time until which new replicas wait for the stalled group if it is the last holder (I16)."""
+        self._busy_at = BROKEN
+        self._busy_until = 0.0
+        """The time until which peers that have missed the commit of `_busy_at` wait for this group (I21)."""
         self._waited_in = 0
         """The id of the newest quorum in which a rank of this group waited a long time for its peers."""
         self._long_wait: Abort | None = None
@@ -187,6 +191,8 @@ class Member:
             case ev.Stalled():
                 promised = 0.0 if self._stalled_at is None else self._awaited_until
                 self._stalled_at, self._awaited_until = event.version, max(promised, now + event.awaited_s)
+            case ev.Busy():
+                self._busy_at, self._busy_until = event.version, now + event.left_s
             case ev.Held(member=True):
                 self._held = (True, event.ticket)
             case ev.Held():
@@ -219,7 +225,7 @@ class Member:
             return 0
         if is_left_out(self.seen, self.replica_id, last):
             return quorum_id(self.seen)
-        if abort is None:
+        if abort is None or abort.by in self._peers_behind():  # Such a peer has waited for a lost message.
             return 0
         if has_copies:
             return abort.epoch if len(last.members) > 1 else 0
@@ -256,6 +262,15 @@ class Member:
         if self._stalled_at is None:
             return False
         return not (self._sees_tickets and is_held_elsewhere(self.seen, self.replica_id, self._stalled_at))
+
+    def _peers_behind(self) -> list[str]:
+        """Return the peers that must wait for this busy group, because they have missed its commit (I21).
+
+        Only a proposer sees the tickets. The claim of one group is enough to make the peers wait for all.
+        """
+        if self.frozen or self._now >= self._busy_until or not self._sees_tickets:
+            return []
+        return missed_commit(self.seen, self._busy_at)
 
     @property
     def _sees_tickets(self) -> bool:
@@ -328,6 +343,7 @@ class Member:
             shrink_only=want.shrink_only,
             salvages=want.salvages,
             few_will_do=want.few_will_do,
+            serves_later=want.serves_later,
             unreached=want.unreached,
             stood_still=self._yields > 0,
             trains_since=want.trains_since,
@@ -444,7 +460,10 @@ class Member:
             self._emit("hold", ev.Hold(self.record, ticket, self._occasion))
 
     def _claim(self) -> Version | None:
-        """Return the state for which new replicas must wait, because only this group holds it (I16)."""
+        """Return the state of this group for which replicas with an older one must wait (I16, I21)."""
+        if self._peers_behind():
+            self._sleep_until(self._busy_until)
+            return self._busy_at
         if self._stalled_at is None or self._now >= self._awaited_until:
             return None
         self._sleep_until(self._awaited_until)
@@ -653,6 +672,8 @@ class Member:
     def _why_waiting(self, order: tuple[str, ...]) -> str:
         """Explain why this replica is waiting for a quorum. `order` lists the peers that may form one."""
         quorum, limit = self.seen.quorum, self.policy.max_replicas
+        if quorum is not None and any(entry.replica_id == self.replica_id for entry in quorum.deferred):
+            return "this replica has missed a commit, and receives the state before its peers' next step"
         if quorum is not None and 0 < limit <= len(quorum.members) and not self.seen.entry(self.replica_id):
             return f"{ev.SPARE}, because the quorum already has max_replicas={limit} members"
         return "waiting for the next quorum" + (f" to be formed by {order[0]}" if order else "")

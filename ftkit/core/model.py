@@ -104,6 +104,11 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, dict
     Such a quorum commits no steps (invariant I11). It exists only so that its members can run their scripts
     to the end.
     """
+    deferred: tuple[QuorumMember, ...] = ()
+    """The replicas that have missed a commit, and wait outside because of `Ticket.serves_later`.
+
+    The members end this quorum before their next step, and the next quorum waits for these replicas (I21).
+    """
 
     def newest(self) -> Version:
         """Return the newest state version that any member had when the quorum was formed."""
@@ -209,6 +214,8 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     New replicas cannot join in the middle of a training loop iteration. After a failure at such a point, the
     member uses a smaller quorum to reach the end of the iteration. That quorum commits no steps.
     """
+    serves_later: bool = False
+    """Whether the member is between two steps, at a place from which a healed replica could not continue."""
     unreached: tuple[str, ...] = ()
     """The live peers that this replica could not reach during its last failed attempt to connect."""
     stood_still: bool = False

@@ -106,6 +106,7 @@ class Proposing:
             reason=decision.reason,
             after=decision.after,
             finished_at=finished_at,
+            deferred=decision.deferred,
         )
         has_lost = seen.emptied or (seen.quorum is not None and seen.quorum.restored)
         by_time = has_lost or decision.id > quorum_id(seen) + 1  # a member knows a later quorum than etcd

@@ -96,6 +96,8 @@ class Propose(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
     after: int = 0
     """The id of the quorum that keeps training while the proposed one is prepared, or 0 if none does."""
+    deferred: tuple[QuorumMember, ...] = ()
+    """See `Quorum.deferred`."""
     absent: tuple[str, ...] = ()
     """The members that the new quorum excludes because their etcd keys have been missing for a long time.
 
@@ -166,7 +168,7 @@ def proposers(view: View, at_work: Quorum | None = None) -> tuple[str, ...]:
 def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     """Decide whether the next quorum may form, based on the cached etcd keys in `view`.
 
-    A candidate is a replica that has requested a new quorum. Six rules apply:
+    A candidate is a replica that has requested a new quorum. Seven rules apply:
 
     1. The candidates can reach each other.
     2. The candidates wait for the live members of the current quorum, unless those refuse connections and
@@ -176,6 +178,8 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
        safely. It also waits for a busy replica that is the last holder of a newer state.
     5. No replica joins while a member asks for `shrink_only`.
     6. The new id is higher than the id of every quorum that a candidate has been in.
+    7. Members that are behind are deferred while all others ask for `serves_later`. Rule 2 waits for deferred
+       replicas too, and rule 5 does not keep them out.
     """
     tickets = {r: t for r in view.tickets if (t := pending_ticket(view, r)) is not None}
     candidates = {r: t for r, t in tickets.items() if not t.leaving}
@@ -187,24 +191,35 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
     old = [r for r in staying if r in candidates and candidates[r].version >= newest]
     if not candidates:
         return Wait(reason="no member asks for a new quorum")
+    outside = () if view.quorum is None else view.quorum.deferred
+    awaited = [s.replica_id for s in outside if is_live(view, s) and s.replica_id not in leaving]
+    deferred = _defer(candidates, old, awaited)  # rule 7
+    old = [r for r in old if r not in deferred]
+    returning = [r for r in awaited if r in candidates and r not in deferred]
     # If members have left gracefully, training may be over. A slower member may then begin a step that it
     # never completes.
     has_ended = {exit_reason(view, s) for s in entries if not is_live(view, s)} == {"left"}
     if old and (has_ended or all(candidates[r].few_will_do for r in old)):
         policy = msgspec.structs.replace(policy, min_replicas=1)  # such a quorum commits nothing
 
-    missing = [r for r in staying if r not in candidates]  # rule 2
+    missing = [r for r in (*staying, *awaited) if r not in candidates]  # rule 2
     if missing and old and not (view.refusing.issuperset(missing) and len(missing) <= len(old)):
         reason = f"waiting for {_names(missing)} of quorum {quorum_id(view)} to stop"
         # A member that salvages its step may still be computing, and the step may be long on all members.
         since = min((view.tickets_seen.get(r, now) for r in old if not candidates[r].salvages), default=None)
         if since is None:
             return Wait(reason=reason)
+        # A member that has missed a commit asks at once, whereas the others may first evaluate (I21).
+        step = max(candidates[r].version for r in old).step
+        since = max(
+            since, min(view.tickets_seen.get(r, now) for r in old if candidates[r].version.step == step)
+        )
         if now < since + policy.join_timeout:
             waited = f"{now - since:.1f} s of {policy.join_timeout:g} s"
             return Wait(reason=f"{reason}, {waited}", until=since + policy.join_timeout)
 
-    chosen = _admit(view, candidates, old, policy)  # rule 5
+    admissible = {r: ticket for r, ticket in candidates.items() if r not in deferred}
+    chosen = _admit(view, admissible, old, returning, policy)  # rule 5
     chosen = _within_reach(candidates, chosen, old, policy)
     if len(chosen) < policy.min_replicas:  # rule 3
         return Wait(reason=f"{len(chosen)} of at least {policy.min_replicas} replica groups are ready")
@@ -241,25 +256,41 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
         id=next_id(view, candidates.values()),
         members=tuple(QuorumMember(r, candidates[r].incarnation, candidates[r].version) for r in chosen),
         reason=reason,
+        deferred=tuple(
+            QuorumMember(r, candidates[r].incarnation, candidates[r].version) for r in sorted(deferred)
+        ),
         absent=tuple(s.replica_id for s in given_up if s.replica_id not in view.members)[:MAX_ABSENT],
         unless_recent=is_early,
     )
 
 
-def _admit(view: View, candidates: Mapping[str, Ticket], old: list[str], policy: Policy) -> list[str]:
+def _defer(candidates: Mapping[str, Ticket], old: list[str], awaited: list[str]) -> set[str]:
+    """Return the replicas that must wait outside the next quorum, because no member can heal them yet.
+
+    A replica without a complete state is never deferred, because it would exit after `takeover_after`.
+    """
+    best = max((candidates[r].version for r in old), default=BROKEN)
+    if not all(candidates[r].serves_later for r in old if candidates[r].version == best):
+        return set()
+    return {r for r in (*old, *awaited) if r in candidates and FRESH <= candidates[r].version < best}
+
+
+def _admit(
+    view: View, candidates: Mapping[str, Ticket], old: list[str], returning: list[str], policy: Policy
+) -> list[str]:
     """Choose which of the waiting replicas get into the next quorum.
 
-    Members of the current quorum come first, and new replicas follow. Replicas beyond `max_replicas` are left
-    out and wait as spares.
+    Members of the current quorum come first, then those that it has deferred (`returning`), and then new
+    replicas. Replicas beyond `max_replicas` are left out and wait as spares.
     """
     # A member that refuses joiners has a step to salvage, which is impossible if too few members remain.
     shrink = len(old) >= policy.min_replicas and any(candidates[r].shrink_only for r in old)
-    joiners = [] if shrink else sorted(set(candidates) - set(old))
+    joiners = [] if shrink else sorted(set(candidates) - {*old, *returning})
     if view.quorum is not None and view.quorum.restored and len(old) >= policy.min_replicas:
         # I8: in a wiped etcd, an unrelated job may have reached the same version as this job.
         ours = {candidates[r].version for r in old if candidates[r].version.step > 0}
         joiners = [r for r in joiners if candidates[r].version not in ours]
-    order = [*old, *joiners]
+    order = [*old, *returning, *joiners]
     limit = policy.max_replicas or len(order)
     best = max((candidates[r].version for r in order), default=FRESH)
     if limit < len(order) and all(candidates[r].version < best for r in order[:limit]):

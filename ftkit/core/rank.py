@@ -469,6 +469,7 @@ class Rank:
             left=self._left,
             shrink_only=self.resumes or self._is_in_the_middle or self._cannot_serve,
             few_will_do=(self._is_in_the_middle or unsaved) and not self.resumes,
+            serves_later=self._serves_later and self.loop.is_at_top,
             unreached=unreached,
             trains_since=self.trains_since,
             resumed=self._resumed,
@@ -483,9 +484,7 @@ class Rank:
         """
         assert self.quorum is not None, "the rank is in a quorum"
         question, position = self.question, self.loop.position
-        # A receiver keeps its state while it waits for a comparison, but not while it waits for a transfer.
-        may_postpone = self._serves_later and len(self.quorum.versions) > 1
-        differ = 1 if self.drift.found or may_postpone else -1
+        differ = 1 if self.drift.found else -1
         numbers = pack(Greeting(not self.resumes, differ, question, question, position, position))
         own = (*self.version, _NEW if self.trains_since is None else self.trains_since)
         for entry in self.quorum.members:
@@ -612,11 +611,9 @@ class Rank:
         return not self.loop.is_at_top or self.question > 0
 
     @property
-    def postpones_heal(self) -> bool:
-        """Whether this rank returns to its script first, and lets the members that are behind wait."""
-        is_source = self.plan is not None and bool(self.plan.healing) and not self.plan.heals
-        is_due = is_source and self.phase in (Phase.COMPARING, Phase.HEALING)
-        return is_due and self._serves_later and not self.all_ask
+    def keeps_peers_waiting(self) -> bool:
+        """Whether this quorum must end before the next step, so that its deferred replicas can heal (I21)."""
+        return self.quorum is not None and bool(self.quorum.deferred)
 
     def could_not_serve(self) -> None:
         """Block joins for `SERVES_AGAIN` steps, because sending the state to a joiner has failed.

@@ -78,6 +78,8 @@ class HangMonitor:
             awaited_s = detector.longest_s
         if awaited_s:
             self._feed(ev.Stalled(min(p.version for p in ranks.values()), awaited_s))
+        if self._member.is_missed() and detector.busy_left_s:
+            self._feed(ev.Busy(min(p.version for p in ranks.values()), detector.busy_left_s))
         if verdict is Verdict.HANGS:
             self._exclude()
         elif verdict is Verdict.IS_BACK:

@@ -406,6 +406,7 @@ class Loops(Feature):
         may_repeat = settings.checkpoint_dir or not settings.alone
         if Do.MARK_TAIL in actions and may_repeat and not (self._is_rehearsal or self._driver.is_local):
             self._state.rewind.mark(self._is_tail_repeated)
+            self._step.begin_tail()
 
     def _is_tail_repeated(self) -> bool:
         return self.script.has_tail_mark and "stage" in self._position()

@@ -1,4 +1,4 @@
-"""The six rules of quorum formation, tested one by one and against a naive reference implementation."""
+"""The seven rules of quorum formation, tested one by one and against a naive reference implementation."""
 
 from __future__ import annotations
 
@@ -251,6 +251,29 @@ def test_rule_6_the_new_id_is_above_all_ids_that_the_candidates_know() -> None:
     assert decision.id == 50
 
 
+@pytest.mark.parametrize(
+    ("held", "all_defer", "members"), [(V(7, 9), True, "bc"), (V(7, 9), False, "abc"), (BROKEN, True, "abc")]
+)
+def test_rule_7_a_member_that_is_behind_is_deferred_only_if_all_sources_ask(held, all_defer, members) -> None:
+    """A source of release 0.5.0 never asks, and would not end the quorum for the deferred replica."""
+    tickets = [
+        ticket("a", 8, held),
+        ticket("b", 8, V(7, 10), serves_later=True),
+        ticket("c", 8, V(7, 10), serves_later=all_defer),
+    ]
+    decision = decide(view("abc", tickets, quorum(7, dict.fromkeys("abc", V(6, 5)))), POLICY, 0.0)
+    assert names(decision) == members
+    assert {entry.replica_id for entry in decision.deferred} == set("abc") - set(members)
+
+
+def test_rule_7_a_deferred_replica_is_awaited_and_admitted_but_never_continues_alone() -> None:
+    current = quorum(8, {"b": V(7, 10)}, deferred=(QuorumMember("a", "1", V(7, 9)),))
+    behind, source = ticket("a", 9, V(7, 9)), ticket("b", 9, V(7, 10), shrink_only=True)
+    assert isinstance(decide(view("ab", [behind], current), POLICY, 1e6), Wait)
+    assert isinstance(decide(view("ab", [source], current), POLICY, 0.0), Wait)
+    assert names(decide(view("abn", [behind, source, ticket("n", 9)], current), POLICY, 0.0)) == "ab"
+
+
 def test_spares_are_excluded_but_never_all_holders_of_the_newest_state() -> None:
     current = quorum(7, {"a": V(6, 9), "b": V(6, 9)})
     policy = Policy(max_replicas=2, join_timeout=0.0)
@@ -336,13 +359,18 @@ def views(draw: st.DrawFn) -> View:
 def failed_quorums(draw: st.DrawFn) -> View:
     """Draw views in which member a asks to replace its quorum. `views` rarely draws these."""
     live = ["a", *(r for r in "bcd" if not draw(flags))]
-    tickets = [ticket(r, 4, draw(versions)) for r in live if r == "a" or draw(st.booleans())]
+    tickets = [
+        ticket(r, 4, draw(versions), serves_later=draw(st.booleans()), shrink_only=draw(flags))
+        for r in live
+        if r == "a" or draw(st.booleans())
+    ]
+    deferred = (QuorumMember("d", "1", V(1, 3)),) * draw(flags)
     return msgspec.structs.replace(
         draw(views()),
         members={r: record(r) for r in live},
         tickets={t.replica_id: t for t in tickets},
         tickets_seen={t.replica_id: draw(st.sampled_from([0.0, 5.0])) for t in tickets},
-        quorum=quorum(3, {"a": draw(versions), "b": V(2, 3), "c": draw(versions)}),
+        quorum=quorum(3, {"a": draw(versions), "b": V(2, 3), "c": draw(versions)}, deferred=deferred),
     )
 
 

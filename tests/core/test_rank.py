@@ -192,21 +192,6 @@ def test_a_collective_between_steps_is_repeated_only_if_no_member_has_its_result
     assert rank.lacks_members  # a step needs more members
 
 
-@pytest.mark.parametrize("serves_later", [False, True])
-def test_a_postponed_heal_begins_with_a_comparison(serves_later: bool) -> None:
-    """The receiver then keeps its own state while it waits, in case the source dies."""
-    rank, behind = ready(digest_every=50), Version(6, 98)
-    rank.fail("b has missed a vote")
-    go_on(rank)
-    rank.note_question(1, serves_later=serves_later)
-    assert rank.offer(Quorum(id=8, members=(QuorumMember("a", "a1", MINE), QuorumMember("b", "b1", behind))))
-    greet(rank, behind)
-    assert rank.phase is (Phase.COMPARING if serves_later else Phase.HEALING)
-    assert rank.postpones_heal is serves_later
-    rank.note_question(0)
-    assert not rank.postpones_heal
-
-
 def test_a_member_that_cannot_send_its_state_refuses_joiners_for_a_while() -> None:
     """It would otherwise fail with every joiner, and exit with the only copy of the state."""
     rank = ready()

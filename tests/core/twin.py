@@ -63,24 +63,36 @@ def twin(view: View, policy: Policy, now: float) -> Answer:
         if boxes[s.replica_id] == "asks"
         and (not planned or tickets[s.replica_id].version >= newest_then)  # otherwise it only waited to join
     ]
+    outside = [
+        s.replica_id
+        for s in (view.quorum.deferred if view.quorum else ())
+        if s.replica_id in view.members and view.members[s.replica_id].incarnation == s.incarnation
+    ]
+    back = [r for r in outside if r in tickets]
+    top = max([tickets[r].version for r in old], default=FRESH)
+    deferred = []
+    if old and all(tickets[r].serves_later or tickets[r].version < top for r in old):
+        deferred = [r for r in old + back if FRESH <= tickets[r].version < top]
+    old, back = [r for r in old if r not in deferred], [r for r in back if r not in deferred]
     gone = {s[:2] for s in entries if s.replica_id not in live}
     left = {(d.replica_id, d.incarnation) for d in view.departed.values() if d.how == "left"}
     if old and (all(tickets[r].few_will_do for r in old) or (gone and gone <= left)):
         policy = msgspec.structs.replace(policy, min_replicas=1)
     first = min([view.tickets_seen.get(r, now) for r in old], default=now)
 
-    at_work = [r for r in live if asks(view, r) is None]
-    if old and at_work and now < first + policy.join_timeout:
-        return "wait", first + policy.join_timeout, None
+    at_work = [r for r in [*live, *outside] if asks(view, r) is None]
+    ahead = [view.tickets_seen.get(r, now) for r in old if tickets[r].version.step == top.step]
+    if old and at_work and now < min(ahead) + policy.join_timeout:
+        return "wait", min(ahead) + policy.join_timeout, None
 
-    new = sorted(r for r in tickets if r not in old)
+    new = sorted(r for r in tickets if r not in old + back + deferred)
     if len(old) >= policy.min_replicas:
         if any(tickets[r].shrink_only for r in old):
             new = []
         if view.quorum is not None and view.quorum.restored:
             same = [tickets[r].version for r in old if tickets[r].version.step > 0]
             new = [r for r in new if tickets[r].version not in same]
-    queue = old + new
+    queue = old + back + new
     room = policy.max_replicas if policy.max_replicas else len(queue)
     newest = max([tickets[r].version for r in queue], default=FRESH)
     if not any(tickets[r].version == newest for r in queue[:room]):

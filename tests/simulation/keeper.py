@@ -68,6 +68,7 @@ class Keeper:
         self._streams = [Stream(self.etcd, self, part, self.hear) for part in FOR_ALL]
         self._more: list[Stream] = []
         self.detector = HangDetector(PATIENCE_S, HANG_GRACE_S, BETWEEN_STEPS_S)
+        self._complaint = 0
         if replica.job.has_hangs:  # the checks would only slow down the other schedules
             self._check_progress()
         if replica.job.has_probes:
@@ -92,14 +93,18 @@ class Keeper:
         if trainer.frozen or self.replica.machine_frozen:
             return
         detector, machine, was_awaited = self.detector, self.machine, self.detector.is_awaited
+        complaint = machine.complaint()  # It counts one check later, as in `HangMonitor`.
+        confirmed, self._complaint = min(complaint, self._complaint), complaint
         verdict = detector.observe(
-            trainer.activity(), machine.complaint(), CHECK_S, is_last_holder=machine.is_last_holder()
+            trainer.activity(), confirmed, CHECK_S, is_last_holder=machine.is_last_holder()
         )
         awaited_s = detector.section_left_s(CHECK_S, is_missed=machine.is_missed())
         if detector.is_awaited and not was_awaited:
             awaited_s = detector.longest_s
         if awaited_s:
             self.hear(ev.Stalled(trainer.version, awaited_s))
+        if machine.is_missed() and detector.busy_left_s:
+            self.hear(ev.Busy(trainer.version, detector.busy_left_s))
         if detector.hangs:
             self.replica.job.checks.is_excluded(trainer)
         if verdict is not None:

@@ -46,6 +46,8 @@ class Job:
         """Whether the only faults are hangs, slow phases and crashes, so that each delay has one culprit."""
         self.max_retries = 1_000_000
         self.num_questions = 0
+        self.victim = 0
+        """It selects the replica that misses a commit in `tails.py`."""
         self.num_places = 1
         self.num_steps = 0
         """The length of the script's loop; 0: it has no end."""

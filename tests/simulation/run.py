@@ -20,6 +20,7 @@ from tests.simulation.checks import Checks
 from tests.simulation.faults import HANGS, KINDS, LIVES, REFUSALS, Fault, draw, relief, strike
 from tests.simulation.replica import Job, Replica
 from tests.simulation.saving import Directory, SavingProcess
+from tests.simulation.tails import DeferringProcess, LongTailProcess
 from tests.simulation.trainer import BETWEEN_STEPS_S, COLLECTIVE_S, SALVAGE_S
 from tests.simulation.world import Violation, World, tell
 from tests.simulation.wrong import DISAGREEMENTS, HARMLESS, MAX_RETRIES, SICKNESSES, Ailment, WrongProcess
@@ -63,6 +64,8 @@ class Schedule:
     faults: tuple[Fault, ...] = ()
     num_questions: int = 0
     """The number of collectives that members run after every fifth step, as in an evaluation."""
+    defers: bool = False
+    """Whether the members heal no peer during those collectives; see `tails.py`."""
     num_places: int = 1
     """The number of steps in the script's loop. Each step trains different parameters, as in a GAN."""
     saves: bool = False
@@ -136,6 +139,11 @@ def run(
     job.has_probes = any(f.what in REFUSALS for f in schedule.faults)
     if schedule.expect == "hang":
         job.only_hangs, job.max_retries = True, 2
+    if schedule.defers:
+        job.process_class = DeferringProcess
+    if schedule.expect == "long tail":
+        job.process_class, job.victim = LongTailProcess, world.rng.randrange(schedule.num_replicas)
+        job.has_hangs = job.only_hangs = True
     outcome = Outcome(schedule)
     try:
         _play(job, schedule)

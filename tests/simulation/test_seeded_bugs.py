@@ -745,7 +745,7 @@ BUGS: list[tuple[Plant, str, Callable[[], Iterable[Schedule]]]] = [
     (nobody_waits_for_the_last_holder, "I16", several(draw_evaluation)),
     (the_last_holder_is_killed, "I16", several(draw_last_holder)),
     (any_live_peer_counts_as_a_holder, "I16", several(draw_last_holder)),
-    (the_wait_for_a_member_counts_from_a_salvage, "I13", lambda: [draw_any(8122564)]),
+    (the_wait_for_a_member_counts_from_a_salvage, "I13", lambda: [replace(draw_any(8122564), seed=28)]),
     (the_first_quorum_waits_without_limit, "I6", several(draw_start)),
     (a_replaced_planned_quorum_is_forgotten, "planned", lambda: [draw_any(5044721)]),
     (quorum_ids_ignore_an_old_abort, "I6", lambda: [draw_any(5050423)]),

@@ -179,6 +179,8 @@ class Trainer:
 class Process:
     """One simulated rank, which drives the real `Rank` state machine."""
 
+    serves_later = False
+
     def __init__(self, trainer: Trainer, place: int, version: Version, state: int) -> None:
         """Create a rank that is not in any quorum."""
         job = trainer.replica.job
@@ -783,7 +785,7 @@ class Process:
     def _heard(self, words: list[int]) -> None:
         self._talks = False
         if words[0]:
-            self.rank.question = self._question
+            self.rank.note_question(self._question, serves_later=self.serves_later)
             self.boundary()
         else:
             self._question -= 1
@@ -806,7 +808,7 @@ class Process:
             self._compute()
 
     def _ask_again(self, words: list[int]) -> None:
-        self.rank.question = 0
+        self.rank.note_question(0)
         if words[0]:
             self._question = 0
         self._ask_others()

@@ -313,8 +313,6 @@ class Quorums:
                     self._salvage_wait_s += time.monotonic() - began
             elif rank.phase is Phase.MEETING:
                 self._meet(can_resume)
-            elif rank.postpones_heal:
-                break
             elif rank.phase is Phase.COMPARING and until is None:
                 self._compare()
             elif rank.phase is Phase.HEALING and until is None:

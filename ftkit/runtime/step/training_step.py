@@ -103,7 +103,10 @@ class TrainingStep:
         """How often `ask` was called since the last vote."""
         self.is_tail_repeated: Callable[[], bool] = lambda: False
         """Returns whether a replica that received the state now would run this tail from its start."""
+        self._shares_tail = False
+        """Whether members were healed since the last vote, and would run a tail that begins now."""
         self._serves_later = False
+        """Whether `postpone_heals` applies."""
         self._is_behind = False
         """Whether the other replicas have already begun the next step, while this rank has not.
 
@@ -220,7 +223,9 @@ class TrainingStep:
         self.passes.turns.begin_step()
         if self.rank.loop.place != self.passes.turns.following:  # The last vote's prediction was wrong.
             self.rank.loop.end(self.passes.turns.following)
-        if self.rank.lacks_members:
+        if self.rank.keeps_peers_waiting:
+            self._end_deferral()
+        elif self.rank.lacks_members:
             self.quorums.fail(GroupError("fewer than min_replicas replica groups are left"))
         self._advance()
 
@@ -456,8 +461,12 @@ class TrainingStep:
             if not failed or stays_out:
                 return None if failed else answer
             self._regroup()
-            is_answered = self.rank.all_ask or self._is_followed()
-            (self._is_behind,) = map(bool, self._agree([int(not is_answered)]))
+            is_followed = self._is_followed()
+            is_answered = self.rank.all_ask or (
+                is_followed and self._num_attempts == 1 and self.is_tail_repeated()
+            )
+            self._is_behind, is_apart = map(bool, self._agree([int(not is_answered), int(not is_followed)]))
+            self._shares_tail = not is_apart
         return None
 
     def _regroup(self) -> None:
@@ -468,15 +477,20 @@ class TrainingStep:
             self.rank.note_question(0)
 
     def _is_followed(self) -> bool:
-        """Return whether the next collective of the healed members is the one that has just failed here.
+        """Return whether this rank has just healed members that had missed only the last commit.
 
-        That holds for a tail's first collective if those members have missed only the last commit.
+        Their next collective between steps is the first one of the epoch's tail, if no step comes before it.
         """
         plan, quorum = self.rank.plan, self.quorums.quorum
-        if plan is None or quorum is None or plan.heals or self._num_attempts != 1:
+        if plan is None or quorum is None or plan.heals:
             return False
         steps = {entry.version.step for entry in quorum.members if entry.replica_id in plan.healing}
-        return steps == {plan.version.step - 1} and self.is_tail_repeated()
+        return steps == {plan.version.step - 1}
+
+    def begin_tail(self) -> None:
+        """Run collectives again if members were healed after the data loop's last step, and follow now."""
+        if self._shares_tail and self._is_behind:
+            self._is_behind, self._num_questions = False, 0
 
     def postpone_heals(self) -> None:
         """Let a peer that is behind wait for the next step, instead of healing it in a script's collective.
@@ -488,8 +502,16 @@ class TrainingStep:
     def release_heals(self) -> None:
         """Carry out a postponed heal, and postpone no other, because no step follows."""
         self._serves_later = False
-        if self._is_behind and self.rank.phase in (Phase.COMPARING, Phase.HEALING):
+        if self.rank.keeps_peers_waiting:
+            self._end_deferral()
+            self._num_questions += 1
             self._regroup()
+            self.skip_questions()
+
+    def _end_deferral(self) -> None:
+        """End the quorum after a barrier, so that no member loses the result of its last collective."""
+        self.ask(lambda votes: votes.highest([0], timeout_s=self.quorums.settings.heal_timeout))
+        self.quorums.fail(Aborted("a replica that has missed a commit can now receive the state"))
 
     def skip_questions(self) -> None:
         """Record that the peers run no collective with this rank before the next step."""
@@ -551,7 +573,8 @@ class TrainingStep:
             with self._connections.script_waits():
                 self._end_reductions()
             self._features.call(Feature.before_ballot)
-            self.started, self._num_attempts = False, 0
+            self.started = False
+            self._num_attempts, self._shares_tail = 0, False
             self.rank.loop.end(self.passes.turns.following)
             # In any other phase, salvaging the step has failed.
             committed = self.rank.phase is Phase.COMPUTING and self._decide()

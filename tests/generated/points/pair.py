@@ -16,7 +16,7 @@ from multiprocessing.connection import Connection, wait
 from pathlib import Path
 
 from ftkit.core import events as ev
-from ftkit.core.model import Quorum, QuorumMember, Record
+from ftkit.core.model import FRESH, Quorum, QuorumMember, Record
 from ftkit.keeper import messages as msg
 from ftkit.launcher.guardian import die_with_parent
 from tests.generated.job import IMPORTS, PATIENCE_S, Broken
@@ -248,10 +248,20 @@ class Run:
             return
         if not self._members <= wants.keys():
             return
+        inside = self._members | {
+            NAMES.index(s.replica_id) for s in (self._quorum.deferred if self._quorum else ())
+        }
+        inside &= wants.keys()
+        ahead = max(self._members, key=lambda index: wants[index].version, default=None)
+        behind = {i for i in inside if ahead is not None and FRESH <= wants[i].version < wants[ahead].version}
+        if behind and wants[ahead].serves_later:  # as in `core/quorum.py`
+            self._members = {ahead}
+            self._quorum = self._offer({ahead}, deferred=behind)
+            return
         few_will_do = all(wants[index].few_will_do for index in self._members)
         may_shrink = few_will_do or len(self._members) >= self._least  # as in `core/quorum.py`
         shrinks = may_shrink and any(wants[index].shrink_only for index in self._members)
-        chosen = self._members if shrinks else set(wants)
+        chosen = inside if shrinks else set(wants)
         is_enough = len(chosen) >= self._least or all(wants[index].few_will_do for index in chosen)
         if self._quorum is not None and not self._members:  # It has come too late.
             self._send([wants.popitem()[0]], "kill")
@@ -271,7 +281,7 @@ class Run:
             self._planned = self._offer({0, 1}, after=quorum.id)
         self._send([index], "go")
 
-    def _offer(self, indices: set[int], after: int = 0) -> Quorum:
+    def _offer(self, indices: set[int], after: int = 0, deferred: Iterable[int] = ()) -> Quorum:
         self._number += 1
         members = tuple(
             QuorumMember(NAMES[index], self._records[index].incarnation, self._wants.pop(index).version)
@@ -279,7 +289,10 @@ class Run:
             else self._quorum.members[0]
             for index in sorted(indices)
         )
-        quorum = Quorum(id=self._number, members=members, after=after)
+        outside = tuple(
+            QuorumMember(NAMES[i], self._records[i].incarnation, self._wants[i].version) for i in deferred
+        )
+        quorum = Quorum(id=self._number, members=members, after=after, deferred=outside)
         self.log.append(f"quorum {quorum.id} after {after}: {[(m.replica_id, *m.version) for m in members]}")
         self._send(indices, ev.Offer(quorum=quorum, records={NAMES[i]: self._records[i] for i in indices}))
         return quorum
