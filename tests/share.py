@@ -43,6 +43,7 @@ ALWAYS = {
     "test_a_resume_repeats_a_batch_that_was_left_between_two_updates",
     "test_a_finished_fit_that_gets_a_further_epoch_keeps_that_epochs_head",
     "test_a_minute_of_fresh_fault_points_finds_no_difference",
+    "test_a_rank_without_a_lane_keeps_its_weight_in_a_new_quorum_between_two_updates",
     f"{_ROW}[lanes-with-an-idle-rank-and-two-turns]",
     f"{_ROW}[random-batches-and-a-snapshot-that-one-replica-lacks]",
     f"{_ROW}[buffers-and-a-snapshot-that-one-replica-lacks]",

@@ -263,7 +263,7 @@ class TrainingStep:
             return False
         self.collectives.begin()
         assert self.quorums.quorum is not None, "it has been joined"
-        previous_weight = self._weight
+        previous_weight, previous_members = self._weight, self.begun_by
         self.passes.begin()
         self.drops = Drops(self.passes)
         self.begun_by = self.takers = self.quorums.members()
@@ -271,7 +271,8 @@ class TrainingStep:
         begun_in = (self.quorums.quorum.id, len(self.begun_by))
         self.shardings_differ = self._connections.shard_table is not None
         self._bound, self._given_weight = False, None
-        self._previous_weight = previous_weight if begun_in == self._begun_in else None
+        # The same members may finish their iteration in a new quorum.
+        self._previous_weight = previous_weight if self.begun_by == previous_members else None
         self._num_questions, self._is_behind, self.lacks_averages = 0, False, False
         self.started = True
         if self.is_dry:

@@ -79,10 +79,15 @@ def _check_samples(shape: Shape, iterations: list[tuple[Update, ...]]) -> None:
     """Require that no sample gets ahead of another by more than one pass, and that each epoch is complete."""
     wanted = [n for n in range(shape.samples) if not (shape.poisoned and n // BATCH == POISON // BATCH)]
     uses = Counter(dict.fromkeys(wanted, 0))
+    full, is_owed = (4 if shape.body == "accumulate" else 2) * BATCH, False
     for number, updates in enumerate(iterations):
         uses.update(sample for update in updates for sample in update.samples)
         least, most, epoch = min(uses.values()), max(uses.values()), updates[0].epoch
-        _require(most - least <= 1, f"samples: after iteration {number}, their uses are {[*uses.values()]}")
+        # An `ftkit.DataLoader`'s step may span two passes. If it loses a batch, the next step must take that.
+        is_short = sum(len(update.samples) for update in updates) < full
+        is_owed = most - least == 2 and shape.loader == "ftkit" and is_short and not is_owed
+        is_even = most - least <= 1 or is_owed
+        _require(is_even, f"samples: after iteration {number}, their uses are {[*uses.values()]}")
         is_last = number + 1 == len(iterations) or iterations[number + 1][0].epoch != epoch
         if is_last and not _has_fixed_length(shape):
             if shape.loader == "ftkit":  # A step may span two passes, and returns a lost batch to the next.

@@ -75,6 +75,13 @@ def test_a_broadcast_in_a_tail_includes_the_replica_that_was_healed_there():
     try_points("--shape", *shapes, "--point", 4, 22, "--fault", "vote")
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_rank_without_a_lane_keeps_its_weight_in_a_new_quorum_between_two_updates():
+    """Point 15 is within the round of an epoch's fifth batch, for which the other replica has a filler."""
+    try_points("--shape", Shape(loader="lanes", body="round", batches=5), "--point", 15, "--fault", "error")
+
+
 def test_a_journal_counts_each_point_once_and_keeps_its_failure(tmp_path):
     path, failure = tmp_path / "journal", Entry("Shape()", "death", 1, "hang: the job does not end")
     first, second = Journal(path), Journal(path)
@@ -100,14 +107,16 @@ def test_the_oracle_counts_a_sample_in_each_micro_batch():
         ("01 23 01 23 01 23", "012345", "weights"),
         ("01 2 01 23 01 23", "012345", "samples"),
         ("01 01 23 23 01 23", "012345", "samples"),
+        ("01 2 0 1 3 23", "012345", "samples"),
         ("01 23 01 23 01", "01234", "epochs"),
         ("01 23 01 23 01 23", "012344", "rate"),
     ],
 )
-def test_the_oracle_refuses_a_wrong_trace(batches, calls, kind):
+@pytest.mark.parametrize("loader", ["sequential", "ftkit"])
+def test_the_oracle_refuses_a_wrong_trace(loader, batches, calls, kind):
     trace = [
         [0.1 / (1 + int(call)), 0, *((str(n // 2) in step) / 2 / len(step) for n in range(8)), 0.0]
         for step, call in zip(batches.split(), calls, strict=True)
     ]
     with pytest.raises(Broken, match=f"^{kind}"):
-        judge(Shape(loop="iterations"), [[{"weight": [1.0, 1.0], "trace": trace}]], [])
+        judge(Shape(loader=loader, loop="iterations"), [[{"weight": [1.0, 1.0], "trace": trace}]], [])
