@@ -8,7 +8,6 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from twin import twin
 
 from ftkit.core.model import (
     BROKEN,
@@ -23,6 +22,7 @@ from ftkit.core.model import (
     Version,
 )
 from ftkit.core.quorum import Propose, View, Wait, decide, exit_reason, proposers
+from tests.core.twin import twin
 
 POLICY = Policy(join_timeout=10.0, gather_window=1.0, takeover_after=30.0)
 V = Version

@@ -1,6 +1,0 @@
-"""Make the reference implementation of these tests importable as `twin`."""
-
-import sys
-from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parent))
