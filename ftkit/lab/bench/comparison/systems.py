@@ -51,7 +51,7 @@ SHRINKING = "is_host=0,keep_alive_interval=1,keep_alive_max_attempt=4,last_call_
 
 `WAITING` is for a fixed number of nodes, and `SHRINKING` for an elastic job. The times are whole seconds. An
 agent polls once per second and caches the result for another second. With shorter times in `SHRINKING`, live
-agents would consider each other dead, and then train as separate jobs.
+agents could consider each other dead, and then train as separate jobs.
 """
 SAVE_S = (0.004, 0.0003)
 """The seconds for which a checkpoint holds up torchrun's job: a fixed part, and a part per MiB of state.

@@ -32,6 +32,8 @@ timing out, because a failure lets them begin the next step at different times.
 """
 HEARTBEAT_TIMEOUT_MS = 500
 """When tuned torchft's heartbeats expire. Dozens of replicas on few cores send theirs irregularly."""
+RENDEZVOUS = "is_host=0,keep_alive_interval=1,keep_alive_max_attempt=3,last_call_timeout=1"
+"""The settings of tuned torchrun's rendezvous. They lack the second of margin in `systems.SHRINKING`."""
 NOTICE_STEPS = 12
 """A replay runs the end of a notice, which has this many steps and the time that ftkit keeps for its exit."""
 
@@ -123,7 +125,7 @@ def _torchft(own: Row, port: int, workload: Row, *, is_tuned: bool) -> Row:
 def _torchrun(own: Row, port: int, workload: Row, *, is_tuned: bool) -> Row:
     words = [f"--nnodes=1:{workload['groups']}", "--rdzv-backend=c10d", *systems.FORKING]
     if is_tuned:
-        words += [f"--rdzv-conf={systems.SHRINKING}", *systems.AGENT]
+        words += [f"--rdzv-conf={RENDEZVOUS}", *systems.AGENT]
         own = own | {"gloo_timeout_s": GLOO_TIMEOUT_S}
     else:
         words += ["--rdzv-conf=is_host=0", systems.RESTARTS]
