@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable
-from functools import partial
 from typing import Any, NamedTuple
 
 
@@ -29,6 +28,10 @@ class Table(NamedTuple):
         """The headings of all columns."""
         return [self.first, *self.columns]
 
+    def command_of(self, row: Row) -> str:
+        """Return the command that measures a row."""
+        return f"{self.command} {row.flags}".strip()
+
     def cells(self, results: dict[str, Any]) -> list[str]:
         """Format the results of a row."""
         return [text.format(**results) for text in self.columns.values()]
@@ -36,29 +39,6 @@ class Table(NamedTuple):
 
 def _where(part: str, key: str, value: object) -> Callable[[Any], Any]:
     return lambda results: next(row for row in results[part] if row[key] == value)
-
-
-def _spread(values: list[float]) -> str:
-    return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
-
-
-def _restarts(system: str, results: Any) -> Any:
-    return {
-        "back_after_s": _spread(
-            [kill["back_after_s"] for kill in results["each"] if kill["system"] == system]
-        )
-    }
-
-
-def _losses(results: Any) -> Any:
-    """Return the results of a system, with its losses for each kind of failure."""
-    (row,), kills = results["rows"], results["each"]
-    if "error" in row:
-        raise ValueError(row["error"])
-    for failure in {kill["failure"] for kill in kills}:
-        row[failure] = _spread([kill["lost_s"] for kill in kills if kill["failure"] == failure])
-    step_ms = 1e3 * results["groups"] * results["batch_size"] / row["undisturbed_samples_per_s"]
-    return {**row, "kills": len(kills), "step_ms": step_ms}
 
 
 def _one_group(results: Any) -> Any:
@@ -75,43 +55,9 @@ def _ranged(name: str, digits: int = 2) -> str:
     return "{} ({} to {})".format(*(f"{{{name}[{index}]:.{digits}f}}" for index in range(3)))
 
 
-_SYSTEMS = {
-    f"{system}{suffix}": Row(f"{system}, {settings}", f"--systems {system}{suffix}", _losses)
-    for suffix, settings in (("-default", "untuned"), ("", "best"))
-    for system in ("ftkit", "torchft", "torchrun")
-}
-_RESTARTS = {
-    "ftkit-cold": "ftkit, new process",
-    "torchft-cold": "torchft, new process",
-    "ftkit": "ftkit, standby",
-    "torchft": "torchft, preloaded imports",
-}
-_LOSSES = {
-    "Kills": "{kills}",
-    "Usual step, ms": "{step_ms:.0f}",
-    "Lost per process, s": "{process}",
-    "Lost per host, s": "{host}",
-    "Mean loss, s": "{lost_s:.2f}",
-    "Throughput kept": "{share_percent:.1f}%",
-}
 _GOODPUT = "ftkit bench goodput --return-after 0"
-_LARGE = f"{_GOODPUT} --failure both --kills 10 --state-mib 512 --kill-every 60 --undisturbed 5"
-_TUNED = ("ftkit", "torchft")
 
 TABLES = {
-    "large": Table(
-        _LARGE,
-        "System, settings",
-        _LOSSES,
-        {name: row for name, row in _SYSTEMS.items() if name not in _TUNED},
-    ),
-    "tuned": Table(_LARGE, "System, settings", _LOSSES, {name: _SYSTEMS[name] for name in _TUNED}),
-    "restart": Table(
-        f"{_GOODPUT} --kills 9 --undisturbed 3 --systems {','.join(_RESTARTS)}",
-        "Restart",
-        {"Time to the first step, s": "{back_after_s}"},
-        {system: Row(label, pick=partial(_restarts, system)) for system, label in _RESTARTS.items()},
-    ),
     "group": Table(
         f"{_GOODPUT} --groups 1 --failure both --kills 2 --state-mib 512 --kill-every 60 --undisturbed 12",
         "System",

@@ -1,11 +1,12 @@
 """Run the benchmarks, and write their results into the tables of docs/benchmarks.md.
 
 python scripts/benchmarks.py
-python scripts/benchmarks.py --only models,large/ftkit-default --kills 10
+python scripts/benchmarks.py --only models,group/ftkit-fast --kills 10
 python scripts/benchmarks.py --list
 
 The machine must be idle. Each row is written as soon as it is measured, and the other rows keep their
 figures. The page names one machine, so a run with another processor or other versions needs `--clear`.
+A table without any figure appears only as its commands.
 """
 
 from __future__ import annotations
@@ -66,7 +67,10 @@ def render(page: str, measured: dict[str, list[str]], *, keep: bool = True) -> s
             empty = [MISSING, *[""] * (len(table.heads) - 2)]
             lines.append([label, *(measured.get(f"{name}/{key}") or before.get(label, empty))])
         text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
-        page = replace(page, name, f"    {table.command}\n\n{text}")
+        text = f"    {table.command}\n\n{text}"
+        if all(line[1] == MISSING for line in lines[2:]):
+            text = "\n".join(dict.fromkeys(f"    {table.command_of(row)}" for row in table.rows.values()))
+        page = replace(page, name, text)
     return page
 
 
@@ -104,7 +108,7 @@ def main() -> int:
         parser.error(f"{there} This run would be on {here}. Pass --clear to remove the old figures")
     for name in (name for names in chosen for name in names):
         (table, row), began = rows[name], time.monotonic()
-        command = f"{table.command} {row.flags}".strip()
+        command = table.command_of(row)
         command += f" --kills {args.kills}" if args.kills and "--kills" in table.command else ""
         print(f"{name}: {command}", file=sys.stderr)
         if args.list:

@@ -25,6 +25,13 @@ def test_the_page_has_every_table_with_its_current_commands(script):
     assert all(table.command in script.block(page, name) for name, table in script.TABLES.items())
 
 
+def test_a_table_without_figures_shows_each_of_its_commands_once(script):
+    page = script.render(script.PAGE.read_text(), {}, keep=False)
+    assert script.block(page, "models").strip("\n").splitlines() == [
+        f"    ftkit bench models --model {model}" for model in ("distilgpt2", "lora", "moe")
+    ]
+
+
 def test_every_command_of_ftkit_is_valid(script):
     parser = build_parser("bench")[0]
     for table in script.TABLES.values():
