@@ -258,7 +258,8 @@ class Job(_Processes):
         if fault.kind in ("sigterm", "preemption"):
             # After the last step, a script has no handler any more, or its framework exits with 143.
             self._check_exits(index for index in victims if not self._has_heeded_sigterm(index))
-        if fault.kind == "total loss":  # The victim's host is replaced.
+        # The victim's host is replaced, unless no other host would have a snapshot.
+        if fault.kind == "total loss" and self.spec.replicas > 1:
             shutil.rmtree(self.folder / f"snapshots-{fault.victim}", ignore_errors=True)
         due = self.folder / f"due-{number}"
         while not (self.spec.waits or due.exists() or all(map(self._has_exited, others))):
