@@ -91,8 +91,8 @@ class Want(msgspec.Struct, frozen=True, kw_only=True, tag="want"):
     shrink_only: bool = False
     few_will_do: bool = False
     """Whether a quorum smaller than `min_replicas` is acceptable; see `Ticket.few_will_do`."""
-    serves_later: bool = False
-    """Whether members that are behind should wait outside the quorum; see `Ticket.serves_later`."""
+    defers: bool = False
+    """Whether members that are behind should wait outside the quorum; see `Ticket.defers`."""
     unreached: tuple[str, ...] = ()
     """The members whose hosts a rank could not reach when the last quorum failed to connect.
 

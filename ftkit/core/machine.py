@@ -343,7 +343,7 @@ class Member:
             shrink_only=want.shrink_only,
             salvages=want.salvages,
             few_will_do=want.few_will_do,
-            serves_later=want.serves_later,
+            defers=want.defers,
             unreached=want.unreached,
             stood_still=self._yields > 0,
             trains_since=want.trains_since,

@@ -105,7 +105,7 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, dict
     to the end.
     """
     deferred: tuple[QuorumMember, ...] = ()
-    """The replicas that have missed a commit, and wait outside because of `Ticket.serves_later`.
+    """The replicas that have missed a commit, and wait outside because of `Ticket.defers`.
 
     The members end this quorum before their next step, and the next quorum waits for these replicas (I21).
     """
@@ -214,7 +214,7 @@ class Ticket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     New replicas cannot join in the middle of a training loop iteration. After a failure at such a point, the
     member uses a smaller quorum to reach the end of the iteration. That quorum commits no steps.
     """
-    serves_later: bool = False
+    defers: bool = False
     """Whether the member is between two steps, at a place from which a healed replica could not continue."""
     unreached: tuple[str, ...] = ()
     """The live peers that this replica could not reach during its last failed attempt to connect."""

@@ -178,7 +178,7 @@ def decide(view: View, policy: Policy, now: float) -> Propose | Wait:
        safely. It also waits for a busy replica that is the last holder of a newer state.
     5. No replica joins while a member asks for `shrink_only`.
     6. The new id is higher than the id of every quorum that a candidate has been in.
-    7. Members that are behind are deferred while all others ask for `serves_later`. Rule 2 waits for deferred
+    7. Members that are behind are deferred while all other tickets say `defers`. Rule 2 waits for deferred
        replicas too, and rule 5 does not keep them out.
     """
     tickets = {r: t for r in view.tickets if (t := pending_ticket(view, r)) is not None}
@@ -270,7 +270,7 @@ def _defer(candidates: Mapping[str, Ticket], old: list[str], awaited: list[str])
     A replica without a complete state is never deferred, because it would exit after `takeover_after`.
     """
     best = max((candidates[r].version for r in old), default=BROKEN)
-    if not all(candidates[r].serves_later for r in old if candidates[r].version == best):
+    if not all(candidates[r].defers for r in old if candidates[r].version == best):
         return set()
     return {r for r in (*old, *awaited) if r in candidates and FRESH <= candidates[r].version < best}
 

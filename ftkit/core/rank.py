@@ -183,7 +183,7 @@ class Rank:
         Only collectives that run between two training steps are repeated. Such a collective fails if a peer
         dies.
         """
-        self._serves_later = False
+        self._defers = False
         """Whether a replica could not continue from the state that this rank holds during `question`."""
         self.all_ask = False
         """Whether all replicas were interrupted in the same collective, so that they can repeat it together.
@@ -469,7 +469,7 @@ class Rank:
             left=self._left,
             shrink_only=self.resumes or self._is_in_the_middle or self._cannot_serve,
             few_will_do=(self._is_in_the_middle or unsaved) and not self.resumes,
-            serves_later=self._serves_later and self.loop.is_at_top,
+            defers=self._defers and self.loop.is_at_top,
             unreached=unreached,
             trains_since=self.trains_since,
             resumed=self._resumed,
@@ -730,9 +730,9 @@ class Rank:
         """Record that the current step is discarded, and will not be finished in a new quorum."""
         self.resumes = False
 
-    def note_question(self, number: int, *, serves_later: bool = False) -> None:
+    def note_question(self, number: int, *, defers: bool = False) -> None:
         """Record which collective between two steps this rank must repeat; 0 means none."""
-        self.question, self._serves_later = number, serves_later
+        self.question, self._defers = number, defers
 
     def stop_comparing(self) -> None:
         """Turn off the comparison of states, which differ between the rounds of local training."""

@@ -11,6 +11,13 @@ from ftkit.core.script import Do, Exit, Script, Stage
 from ftkit.core.script_states import Event, State
 
 
+class PeersFinished(BaseException):
+    """An adapter raises this to leave a failed step that the peers have committed as their last one.
+
+    It derives from `BaseException`, so that an `except Exception` in the script does not catch it.
+    """
+
+
 class TrainerScript(Script):
     """The position of a `Trainer` in its loop over epochs."""
 

@@ -145,7 +145,7 @@ class ReplicaGroup:
             shrink_only=any(w.shrink_only for w in wants),
             salvages=all(w.salvages for w in wants),
             few_will_do=all(w.few_will_do for w in wants),
-            serves_later=all(w.serves_later for w in wants),
+            defers=all(w.defers for w in wants),
             resumed=any(w.resumed for w in wants),
             unreached=tuple(sorted({name for w in wants for name in w.unreached})),
             trains_since=None if None in since else max(step or 0 for step in since),

@@ -18,6 +18,7 @@ import torch
 
 from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
+from ftkit.core.trainer_script import PeersFinished
 from ftkit.errors import ConfigError
 from ftkit.lightning import lightning_inside as inside
 from ftkit.lightning.batch_hooks import BatchHooks
@@ -44,10 +45,6 @@ class _NotCommitted(BaseException):
 
 class _Uncounted(BaseException):
     """Raised to end a batch that does not count, before Lightning counts and logs it."""
-
-
-class _Finished(BaseException):
-    """Raised to leave a failed step, because the peers have committed it and have finished the fit."""
 
 
 class Steps(CommonStrategy):
@@ -261,7 +258,7 @@ class Steps(CommonStrategy):
         """Call Lightning's method that runs an epoch's batches. `StopIteration` ends its loop over epochs."""
         try:
             advance()
-        except _Finished:
+        except PeersFinished:
             raise StopIteration from None
 
     # -- repeating a step ------------------------------------------------------------------------------
@@ -288,7 +285,7 @@ class Steps(CommonStrategy):
         if not self._num_batches:
             adapter_interface(self._fit_manager).join()
             if self._shared.adopt_end():
-                raise _Finished
+                raise PeersFinished
             self._fit_manager.start_step()
         batch = inside.draw_batch(trainer)
         if not self._num_batches:

@@ -245,7 +245,7 @@ class ReplicaStrategy(Steps, Collectives):
         set_up = partial(self._shared.set_up_data, fit_loop.setup_data)
         self._until_teardown.enter_context(patched(fit_loop, setup_data=set_up))
         runtime = adapter_interface(self._fit_manager)
-        loops_of(self._fit_manager).postpone_heals()
+        loops_of(self._fit_manager).defer_heals()
         runtime.join()
         if not self._fit_manager.iteration_counts():
             self._update_rank()

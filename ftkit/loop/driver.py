@@ -107,7 +107,7 @@ class Loops(Feature):
         self._save_final = save_final
         self._lone_exit = lone_exit
         self.small = SmallState(state.objects, lambda: step.passes.updates.wrappers, self.warn)
-        self.postpone_heals = step.postpone_heals
+        self.defer_heals = step.questions.defer_heals
         self.release_heals = step.release_heals
         self.pace = Pace()
         self.epoch_loaders = EpochLoaders(script, step)
@@ -225,7 +225,7 @@ class Loops(Feature):
 
     def adopt_end(self) -> None:
         """Record that a Trainer's peers have sent their final state, and run no further collective."""
-        self._step.skip_questions()
+        self._step.questions.skip()
         self._writer.choose()
 
     def begin_head(self, *, is_repeated: bool) -> None:
@@ -406,7 +406,7 @@ class Loops(Feature):
         may_repeat = settings.checkpoint_dir or not settings.alone
         if Do.MARK_TAIL in actions and may_repeat and not (self._is_rehearsal or self._driver.is_local):
             self._state.rewind.mark(self._is_tail_repeated)
-            self._step.begin_tail()
+            self._step.questions.begin_tail()
 
     def _is_tail_repeated(self) -> bool:
         return self.script.has_tail_mark and "stage" in self._position()

@@ -19,7 +19,7 @@ from ftkit.algorithms.optimizer import Optimizer
 from ftkit.algorithms.replica import Replica
 from ftkit.core.script import Exit
 from ftkit.core.script_states import State
-from ftkit.core.trainer_script import TrainerScript
+from ftkit.core.trainer_script import PeersFinished, TrainerScript
 from ftkit.data.proxy import patched
 from ftkit.errors import ConfigError, FtkitError
 from ftkit.frameworks.group import any_in_group, first_rank_folders
@@ -50,10 +50,6 @@ A new attempt is made when the replica that was writing has died.
 """
 
 
-class _Finished(BaseException):
-    """Raised to leave a failed step, because the peers have committed it and have finished training."""
-
-
 class Run:
     """One call of `Trainer.train()` on this replica."""
 
@@ -76,7 +72,7 @@ class Run:
         self._before_evaluation: dict[str, Any] = {}
         """What a checkpoint needs to repeat the running evaluation; see `TrainerParts.unfinished`."""
         self._runtime.declare_validation()
-        loops_of(manager).postpone_heals()
+        loops_of(manager).defer_heals()
         loops_of(manager).declare_trainer()
         self._iterations = loops_of(manager).iterations
         self._repeated_inputs: Any = None
@@ -185,7 +181,7 @@ class Run:
         """Run an epoch's steps and its tail, unless the peers' final state arrives meanwhile."""
         try:
             method(*args, **kwargs)
-        except _Finished:
+        except PeersFinished:
             self._script.skip_training()
             loops_of(self._manager).adopt_end()
             self._trainer.control.should_training_stop = True
@@ -249,7 +245,7 @@ class Run:
         self._repeated_inputs = None
         self._runtime.join()
         if self._limits.are_reached:
-            raise _Finished
+            raise PeersFinished
         most = args.gradient_accumulation_steps
         samples, num_tokens = trainer.get_batch_samples(self._loader, most, args.device)
         trainer.current_gradient_accumulation_steps = len(samples)

@@ -258,8 +258,8 @@ def test_rule_7_a_member_that_is_behind_is_deferred_only_if_all_sources_ask(held
     """A source of release 0.5.0 never asks, and would not end the quorum for the deferred replica."""
     tickets = [
         ticket("a", 8, held),
-        ticket("b", 8, V(7, 10), serves_later=True),
-        ticket("c", 8, V(7, 10), serves_later=all_defer),
+        ticket("b", 8, V(7, 10), defers=True),
+        ticket("c", 8, V(7, 10), defers=all_defer),
     ]
     decision = decide(view("abc", tickets, quorum(7, dict.fromkeys("abc", V(6, 5)))), POLICY, 0.0)
     assert names(decision) == members
@@ -360,7 +360,7 @@ def failed_quorums(draw: st.DrawFn) -> View:
     """Draw views in which member a asks to replace its quorum. `views` rarely draws these."""
     live = ["a", *(r for r in "bcd" if not draw(flags))]
     tickets = [
-        ticket(r, 4, draw(versions), serves_later=draw(st.booleans()), shrink_only=draw(flags))
+        ticket(r, 4, draw(versions), defers=draw(st.booleans()), shrink_only=draw(flags))
         for r in live
         if r == "a" or draw(st.booleans())
     ]

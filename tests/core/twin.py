@@ -71,7 +71,7 @@ def twin(view: View, policy: Policy, now: float) -> Answer:
     back = [r for r in outside if r in tickets]
     top = max([tickets[r].version for r in old], default=FRESH)
     deferred = []
-    if old and all(tickets[r].serves_later or tickets[r].version < top for r in old):
+    if old and all(tickets[r].defers or tickets[r].version < top for r in old):
         deferred = [r for r in old + back if FRESH <= tickets[r].version < top]
     old, back = [r for r in old if r not in deferred], [r for r in back if r not in deferred]
     gone = {s[:2] for s in entries if s.replica_id not in live}

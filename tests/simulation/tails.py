@@ -12,9 +12,9 @@ MISSED = 10
 
 
 class DeferringProcess(Process):
-    """A rank that defers heals as `TrainingStep` does after `postpone_heals`."""
+    """A rank that defers heals as `TrainingStep` does after `Questions.defer_heals`."""
 
-    serves_later = True
+    defers = True
     _is_in_barrier = False
 
     def _ask_others(self) -> None:

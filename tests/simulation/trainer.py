@@ -179,7 +179,7 @@ class Trainer:
 class Process:
     """One simulated rank, which drives the real `Rank` state machine."""
 
-    serves_later = False
+    defers = False
 
     def __init__(self, trainer: Trainer, place: int, version: Version, state: int) -> None:
         """Create a rank that is not in any quorum."""
@@ -785,7 +785,7 @@ class Process:
     def _heard(self, words: list[int]) -> None:
         self._talks = False
         if words[0]:
-            self.rank.note_question(self._question, serves_later=self.serves_later)
+            self.rank.note_question(self._question, defers=self.defers)
             self.boundary()
         else:
             self._question -= 1

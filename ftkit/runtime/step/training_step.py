@@ -18,6 +18,7 @@ from torch.distributed import Work
 
 from ftkit.core.model import Version
 from ftkit.core.packing import unpack
+from ftkit.core.questions import Questions
 from ftkit.core.rank import Phase
 from ftkit.core.role import Role
 from ftkit.core.vote import RankVerdict
@@ -97,21 +98,9 @@ class TrainingStep:
 
         If a replica dies, that value is wrong for the remaining ones. They must then repeat the whole step.
         """
-        self._num_questions = 0
-        """How many collectives the script has run between steps, counted since the last step began."""
-        self._num_attempts = 0
-        """How often `ask` was called since the last vote."""
+        self.questions = Questions()
         self.is_tail_repeated: Callable[[], bool] = lambda: False
         """Returns whether a replica that received the state now would run this tail from its start."""
-        self._shares_tail = False
-        """Whether members were healed since the last vote, and would run a tail that begins now."""
-        self._serves_later = False
-        """Whether `postpone_heals` applies."""
-        self._is_behind = False
-        """Whether the other replicas have already begun the next step, while this rank has not.
-
-        A collective between steps, such as averaging metrics, would then get no answer.
-        """
         self._given_weight: float | None = None
         """This replica's weight in the averages, or None if `set_weight` was not used in this step."""
         self._previous_weight: float | None = None
@@ -273,7 +262,8 @@ class TrainingStep:
         self._bound, self._given_weight = False, None
         # The same members may finish their iteration in a new quorum.
         self._previous_weight = previous_weight if self.begun_by == previous_members else None
-        self._num_questions, self._is_behind, self.lacks_averages = 0, False, False
+        self.questions.begin_step()
+        self.lacks_averages = False
         self.started = True
         if self.is_dry:
             self.collectives.fail()
@@ -416,7 +406,7 @@ class TrainingStep:
         Between steps, the collective includes the replicas of the last step, but not those that are about to
         join.
         """
-        self._num_attempts += 1
+        self.questions.attempt()
         self._salvager.wait_idle()
         before, self._bound = self._bound, True  # If it fails, some members may have the answer.
         self._salvager.wait_idle()  # The salvager may have started just before.
@@ -453,10 +443,11 @@ class TrainingStep:
         If a replica dies, the remaining replicas run the collective again. All ranks of each replica group
         must call this method. Return None if the other replicas have already begun their next step.
         """
-        self._num_questions += 1
+        self.questions.count()
         self._salvager.wait_idle()
-        self._is_behind |= self._owes_heal
-        while not self._is_behind:
+        if self._owes_heal:
+            self.questions.skip()
+        while not self.questions.is_behind:
             answer = self.ask(question)
             failed, stays_out = self._agree([int(answer is None), int(answer is None and self._stays_out())])
             if not failed or stays_out:
@@ -464,14 +455,14 @@ class TrainingStep:
             self._regroup()
             is_followed = self._is_followed()
             is_answered = self.rank.all_ask or (
-                is_followed and self._num_attempts == 1 and self.is_tail_repeated()
+                is_followed and self.questions.is_first_attempt and self.is_tail_repeated()
             )
-            self._is_behind, is_apart = map(bool, self._agree([int(not is_answered), int(not is_followed)]))
-            self._shares_tail = not is_apart
+            is_behind, is_apart = self._agree([int(not is_answered), int(not is_followed)])
+            self.questions.regrouped(is_answered=not is_behind, is_followed=not is_apart)
         return None
 
     def _regroup(self) -> None:
-        self.rank.note_question(self._num_questions, serves_later=self._serves_later)
+        self.rank.note_question(self.questions.number, defers=self.questions.defers)
         try:
             self._advance()
         finally:
@@ -488,35 +479,19 @@ class TrainingStep:
         steps = {entry.version.step for entry in quorum.members if entry.replica_id in plan.healing}
         return steps == {plan.version.step - 1}
 
-    def begin_tail(self) -> None:
-        """Run collectives again if members were healed after the data loop's last step, and follow now."""
-        if self._shares_tail and self._is_behind:
-            self._is_behind, self._num_questions = False, 0
-
-    def postpone_heals(self) -> None:
-        """Let a peer that is behind wait for the next step, instead of healing it in a script's collective.
-
-        A Trainer needs this, because its receiver skips the hooks that lie between two steps.
-        """
-        self._serves_later = True
-
     def release_heals(self) -> None:
-        """Carry out a postponed heal, and postpone no other, because no step follows."""
-        self._serves_later = False
+        """Carry out a deferred heal, and defer no other, because no step follows."""
+        self.questions.stop_deferring()
         if self.rank.keeps_peers_waiting:
             self._end_deferral()
-            self._num_questions += 1
+            self.questions.count()
             self._regroup()
-            self.skip_questions()
+            self.questions.skip()
 
     def _end_deferral(self) -> None:
         """End the quorum after a barrier, so that no member loses the result of its last collective."""
         self.ask(lambda votes: votes.highest([0], timeout_s=self.quorums.settings.heal_timeout))
         self.quorums.fail(Aborted("a replica that has missed a commit can now receive the state"))
-
-    def skip_questions(self) -> None:
-        """Record that the peers run no collective with this rank before the next step."""
-        self._is_behind = True
 
     def _stays_out(self) -> bool:
         """Return whether this group is left out, and heals only at its framework's next step."""
@@ -575,7 +550,7 @@ class TrainingStep:
                 self._end_reductions()
             self._features.call(Feature.before_ballot)
             self.started = False
-            self._num_attempts, self._shares_tail = 0, False
+            self.questions.vote()
             self.rank.loop.end(self.passes.turns.following)
             # In any other phase, salvaging the step has failed.
             committed = self.rank.phase is Phase.COMPUTING and self._decide()
