@@ -16,7 +16,8 @@ from multiprocessing.connection import Connection, wait
 from pathlib import Path
 
 from ftkit.core import events as ev
-from ftkit.core.model import FRESH, Quorum, QuorumMember, Record
+from ftkit.core.model import Departed, Policy, Quorum, QuorumMember, Record, Ticket
+from ftkit.core.quorum import Propose, View, decide
 from ftkit.keeper import messages as msg
 from ftkit.launcher.guardian import die_with_parent
 from tests.generated.job import IMPORTS, PATIENCE_S, Broken
@@ -26,6 +27,8 @@ from tests.runtime.warm import TORCH
 
 NAMES = ("trainer-0", "trainer-1")
 _RESUMES = ("preemption", "save", "loss")
+_ASKED = set(ev.Want.__struct_fields__) & set(Ticket.__struct_fields__)
+"""The fields that a keeper copies from its ranks' request into its ticket."""
 
 
 def preload(fronts: Iterable[str]) -> None:
@@ -92,6 +95,7 @@ class Run:
     def __init__(self, pair: Pair, shape: Shape, fault: str = "", at: int = -1) -> None:
         self._pair, self._shape, self._fault, self._at = pair, shape, fault, at
         self._least = 2 if fault in ("replacement", "spare", "loss") else 1
+        self._policy = Policy(min_replicas=self._least, gather_window=0.0)
         self._settings = {"job": uuid.uuid4().hex, "bind": "127.0.0.1", "handle_sigterm": False}
         self._settings |= {"expected_replicas": 2, "min_replicas": self._least}
         self._settings |= {"rehearse": False, "copy_ahead": False, "check_gradients": shape.poisoned}
@@ -248,28 +252,28 @@ class Run:
             return
         if not self._members <= wants.keys():
             return
-        inside = self._members | {
-            NAMES.index(s.replica_id) for s in (self._quorum.deferred if self._quorum else ())
-        }
-        inside &= wants.keys()
-        ahead = max(self._members, key=lambda index: wants[index].version, default=None)
-        behind = {i for i in inside if ahead is not None and FRESH <= wants[i].version < wants[ahead].version}
-        if behind and wants[ahead].serves_later:  # as in `core/quorum.py`
-            self._members = {ahead}
-            self._quorum = self._offer({ahead}, deferred=behind)
-            return
-        few_will_do = all(wants[index].few_will_do for index in self._members)
-        may_shrink = few_will_do or len(self._members) >= self._least  # as in `core/quorum.py`
-        shrinks = may_shrink and any(wants[index].shrink_only for index in self._members)
-        chosen = inside if shrinks else set(wants)
-        is_enough = len(chosen) >= self._least or all(wants[index].few_will_do for index in chosen)
         if self._quorum is not None and not self._members:  # It has come too late.
             self._send([wants.popitem()[0]], "kill")
-        elif is_enough or any(wants[index].salvages for index in chosen):
-            self._members = set(chosen)
-            self._quorum = self._offer(chosen)
-        elif self._fault == "loss" or self._is_over:
+        elif isinstance(decision := decide(self._view(), self._policy, 0.0), Propose):
+            self._members = {NAMES.index(member.replica_id) for member in decision.members}
+            self._quorum = self._offer(self._members, deferred=decision.deferred)
+        elif self._is_over or (self._fault == "loss" and not any(w.salvages for w in wants.values())):
             self._send([wants.popitem()[0]], "kill")
+
+    def _view(self) -> View:
+        """Return the keys that etcd would hold. A member that has left the job counts as proven dead."""
+        view = View(quorum=self._quorum)
+        for index, record in self._records.items():
+            name = NAMES[index]
+            view.members[name] = record
+            if want := self._wants.get(index):
+                asked = {field: getattr(want, field) for field in _ASKED}
+                place = {"replica_id": name, "incarnation": record.incarnation, "epoch": self._number + 1}
+                view.tickets[name] = Ticket(**place, **asked)
+        for name, incarnation, _ in self._quorum.members if self._quorum else ():
+            if name not in view.members:
+                view.departed[name] = Departed(replica_id=name, incarnation=incarnation)
+        return view
 
     def _on_trains(self, index: int, quorum: Quorum | None) -> None:
         """Offer a waiting replica a quorum that follows the one in which its peer trains alone.
@@ -281,7 +285,7 @@ class Run:
             self._planned = self._offer({0, 1}, after=quorum.id)
         self._send([index], "go")
 
-    def _offer(self, indices: set[int], after: int = 0, deferred: Iterable[int] = ()) -> Quorum:
+    def _offer(self, indices: set[int], after: int = 0, deferred: tuple[QuorumMember, ...] = ()) -> Quorum:
         self._number += 1
         members = tuple(
             QuorumMember(NAMES[index], self._records[index].incarnation, self._wants.pop(index).version)
@@ -289,10 +293,7 @@ class Run:
             else self._quorum.members[0]
             for index in sorted(indices)
         )
-        outside = tuple(
-            QuorumMember(NAMES[i], self._records[i].incarnation, self._wants[i].version) for i in deferred
-        )
-        quorum = Quorum(id=self._number, members=members, after=after, deferred=outside)
+        quorum = Quorum(id=self._number, members=members, after=after, deferred=deferred)
         self.log.append(f"quorum {quorum.id} after {after}: {[(m.replica_id, *m.version) for m in members]}")
         self._send(indices, ev.Offer(quorum=quorum, records={NAMES[i]: self._records[i] for i in indices}))
         return quorum

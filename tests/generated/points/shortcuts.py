@@ -6,6 +6,7 @@ import ctypes
 import os
 import sys
 from functools import cache
+from types import SimpleNamespace
 
 import numpy as np
 
@@ -20,6 +21,8 @@ def take_shortcuts() -> None:
     engine.warm_up = cache(engine.warm_up)
     if registry := sys.modules.get("lightning.fabric.utilities.registry"):
         registry.entry_points = cache(registry.entry_points)
+    if memory := sys.modules.get("accelerate.utils.memory"):
+        memory.gc = SimpleNamespace(collect=lambda: 0)
     find_missing = cache(private_names._missing_from)
     private_names._missing_from = lambda place, names: find_missing(place, tuple(names))
 

@@ -24,11 +24,13 @@ from ftkit.keeper import messages as msg
 from ftkit.runtime import bootstrap
 from ftkit.runtime.alone import LoneKeeper
 from ftkit.runtime.checkpoints import claim
+from ftkit.runtime.quorum import quorums
 from tests.generated.points.script import Script
 from tests.generated.points.shape import Shape
 from tests.generated.points.shortcuts import take_shortcuts
 
 _MOST_POINTS = 1000
+_SALVAGE_S = quorums.SAVE_S
 
 
 @dataclass(frozen=True)
@@ -102,6 +104,7 @@ class Worker(logging.Handler):
         self._is_dead, self.manager = False, None
         self._kept_step = 0
         bootstrap._trainings.clear()
+        quorums.SAVE_S = 0.0 if self._order.fault == "loss" else _SALVAGE_S  # No peer returns after a loss.
         torch.default_generator.manual_seed(self._order.seed)
         try:
             try:
@@ -176,9 +179,9 @@ class Worker(logging.Handler):
 
     def _await_victim(self) -> None:
         """Wait until the victim is ready to join, or this short job would end before its return."""
-        quorums = self.engine.step.quorums
-        self._ask("trains", quorums.rank.quorum)
-        while quorums.rank.following is not None and not (quorums.rank.error or quorums.enterable()):
+        rank, enterable = self.engine.step.rank, self.engine.step.quorums.enterable
+        self._ask("trains", rank.quorum)
+        while rank.following is not None and not (rank.error or enterable()):
             time.sleep(0.005)
 
 
