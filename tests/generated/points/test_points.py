@@ -3,11 +3,11 @@
 import random
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from tests.generated.job import Broken
+from tests.generated.points import planted
 from tests.generated.points.journal import Entry, Journal
 from tests.generated.points.oracle import Update, judge
 from tests.generated.points.shape import Shape
@@ -15,12 +15,7 @@ from tests.simulation.seeds import commit
 
 
 def try_points(*arguments):
-    command = [
-        sys.executable,
-        Path(__file__).parents[3] / "scripts/fault_points.py",
-        "--workers=1",
-        "--verbose",
-    ]
+    command = [sys.executable, planted.SEARCH, "--workers=1", "--verbose"]
     done = subprocess.run([*map(str, (*command, *arguments))], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -80,6 +75,26 @@ def test_a_broadcast_in_a_tail_includes_the_replica_that_was_healed_there():
 def test_a_rank_without_a_lane_keeps_its_weight_in_a_new_quorum_between_two_updates():
     """Point 15 is within the round of an epoch's fifth batch, for which the other replica has a filler."""
     try_points("--shape", Shape(loader="lanes", body="round", batches=5), "--point", 15, "--fault", "error")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    ("bug", "shape", "fault", "point", "kind"),
+    [
+        ("half-saved", Shape(body="turns"), "preemption", 7, "turns"),
+        ("counted-filler", Shape(loader="lanes", body="turns", batches=5), "error", 1, "turns"),
+        ("missed-batch", Shape(loader="ftkit", body="turns"), "error", 9, "samples"),
+        ("lost-epoch", Shape(body="turns"), "save", 10, "samples"),
+    ],
+)
+def test_the_search_finds_an_earlier_bug_that_is_put_back(bug, shape, fault, point, kind):
+    """A search without findings is evidence only if it can find the bugs that it was built for."""
+    words = ["-m", planted.__name__, bug, "--workers=1", "--shape", shape, "--fault", fault, "--point", point]
+    command = [sys.executable, *map(str, words)]
+    done = subprocess.run(command, cwd=planted.SEARCH.parents[1], capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert f": {kind}: " in done.stdout, done.stdout + done.stderr
 
 
 def test_a_journal_counts_each_point_once_and_keeps_its_failure(tmp_path):
