@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import os
 import sys
-from functools import cache
+from functools import cache, lru_cache
 from types import SimpleNamespace
 
 import numpy as np
@@ -28,14 +28,20 @@ def take_shortcuts() -> None:
 
 
 def _remember_numpy_state() -> None:
-    """Encode NumPy's global generator only when its memory has changed, because NumPy reads it slowly."""
+    """Read NumPy's global generator only when its memory has changed, because NumPy reads it slowly."""
     address = np.random.get_bit_generator().ctypes.state_address
-    encode, common = RandomGenerator.state_dict, np.random.get_state.__self__
-    remembered = cache(lambda memory: encode(RandomGenerator(common)))
+    common = np.random.get_state.__self__
 
-    def state_dict(self: RandomGenerator) -> str:
-        if self.generator is not common:
-            return encode(self)
-        return remembered(ctypes.string_at(address, 4 * 625))  # a Mersenne Twister's words and its position
+    def remember(read):
+        remembered = lru_cache(lambda memory, *arguments: read(*arguments))
+        # The memory holds a Mersenne Twister's words and its position.
+        return lambda *arguments: remembered(ctypes.string_at(address, 4 * 625), *arguments)
 
-    RandomGenerator.state_dict = state_dict
+    def for_common(method):
+        remembered = remember(lambda *arguments: method(RandomGenerator(common), *arguments))
+        return lambda self, *rest: remembered(*rest) if self.generator is common else method(self, *rest)
+
+    RandomGenerator.state_dict = for_common(RandomGenerator.state_dict)
+    RandomGenerator.get = for_common(RandomGenerator.get)
+    np.random.get_state = remember(common.get_state)
+    np.random.get_state.__self__ = common
