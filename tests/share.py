@@ -44,6 +44,8 @@ ALWAYS = {
     "test_a_finished_fit_that_gets_a_further_epoch_keeps_that_epochs_head",
     "test_a_minute_of_fresh_fault_points_finds_no_difference",
     "test_a_rank_without_a_lane_keeps_its_weight_in_a_new_quorum_between_two_updates",
+    "test_a_replica_that_has_lost_its_snapshot_receives_that_of_its_peer",
+    "test_a_replica_that_arrives_while_its_peer_loads_a_checkpoint_receives_that_state",
     f"{_ROW}[lanes-with-an-idle-rank-and-two-turns]",
     f"{_ROW}[random-batches-and-a-snapshot-that-one-replica-lacks]",
     f"{_ROW}[buffers-and-a-snapshot-that-one-replica-lacks]",

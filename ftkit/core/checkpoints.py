@@ -14,6 +14,7 @@ import statistics
 from collections import deque
 from collections.abc import Iterable, Sequence
 
+from ftkit.core.heal_plan import Plan
 from ftkit.core.model import FRESH, Quorum, QuorumMember, Version
 from ftkit.core.quorum import View, is_live
 
@@ -281,6 +282,16 @@ def may_be_outdated(quorum: Quorum, version: Version) -> bool:
     The result is always False if `quorum` was prepared while its members kept training.
     """
     return not quorum.after and quorum.id > version.epoch + 1
+
+
+def has_missed_resume(quorum: Quorum, plan: Plan) -> bool:
+    """Return whether a newcomer must receive the state, although its script has loaded the newest version.
+
+    Its peers have looked into the checkpoint directory without it, and may have loaded that version there
+    (C6). If one of them has an older state, the newcomer must keep its rank, or that state could win.
+    """
+    is_level = all(one.version <= FRESH or one.version == plan.version for one in quorum.members)
+    return is_level and not (quorum.after or plan.heals) and len(plan.sources) > 1 and plan.version.epoch > 0
 
 
 def is_newer(stored: Version, version: Version) -> bool:

@@ -690,6 +690,14 @@ class Rank:
         """Record that this rank has loaded a checkpoint. The caller must then end the current quorum."""
         self.version, self.trains_since, self._resumed = version, None, True
 
+    def give_way(self) -> None:
+        """Rank a state that the script has loaded below any checkpoint of the same step (C6).
+
+        The state stays usable in case the peers die. The caller must then end the current quorum.
+        """
+        if self.version > FRESH:
+            self.resume(Version(0, self.version.step))
+
     def healed(self) -> None:
         """Record that all members hold the same state."""
         self.phase, self.drift.found = Phase.READY, False

@@ -15,7 +15,14 @@ from itertools import compress
 
 from ftkit.checkpoint.store import Checkpoint, CheckpointStore
 from ftkit.config import FIELDS, is_set
-from ftkit.core.checkpoints import Schedule, has_no_state, is_result_stored, may_be_outdated, patience_s
+from ftkit.core.checkpoints import (
+    Schedule,
+    has_missed_resume,
+    has_no_state,
+    is_result_stored,
+    may_be_outdated,
+    patience_s,
+)
 from ftkit.core.model import BROKEN, Quorum, Record, Version
 from ftkit.core.rank import Phase
 from ftkit.errors import FINAL_EXIT, LEFT_EXIT, Aborted, CheckpointError, ConfigError, FtkitError, GroupError
@@ -101,6 +108,8 @@ class Checkpointer(Feature):
         Similarly, `_saves` says whether they must save their state first. `met` sets both flags after each
         membership change.
         """
+        self._gives_way = False
+        """Whether this replica must end the new quorum, because it has missed its peers' resume."""
         self._tried = BROKEN
         """The state version that this rank last tried to save because too few replicas were left.
 
@@ -198,6 +207,7 @@ class Checkpointer(Feature):
         self._saver.staged.wait()  # A heal may follow.
         if not quorum.after:  # After a failure, some members may never have begun their shares.
             self._saver.stop()
+        self._gives_way = self._claim.token == 0 < reduced[0] and has_missed_resume(quorum, plan)
         self._claim.token, self._origin.stamp, unsaved, discarded_at, *schedule = reduced
         self.schedule.met(schedule, time.monotonic())
         self.contents.shardings = {name: record.sharding for name, record in records.items()}
@@ -237,6 +247,12 @@ class Checkpointer(Feature):
         group's ranks again.
         """
         phase = self._rank.phase
+        if self._gives_way:
+            self._gives_way = False
+            self._rank.give_way()
+            self._quorums.fail(Aborted("this replica has missed its peers' resume, and needs their state"))
+            self._quorums.abort_collectives()
+            return True
         # In these phases, the step was salvaged, or the quorum is over.
         if phase in (Phase.COMPUTING, Phase.OUT, Phase.LEAVING):
             self._looks = self._saves = False

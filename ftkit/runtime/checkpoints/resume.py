@@ -200,10 +200,11 @@ class Resumer:
             raise Aborted("the replicas have resumed from a checkpoint")
 
     def _conclude(self, *, is_used: bool, has_loaded: bool) -> bool:
-        """Return whether `is_used` holds on any replica, and make replicas with another memory format heal.
+        """Return whether `is_used` holds on any replica, and make the replicas heal that may differ.
 
-        A heal converts their weights (H4). Both questions share one number, because ftkit 0.4 exchanges only
-        that one, and only tests it for zero.
+        A heal converts weights with another memory format (H4). It also completes a state that the script
+        has loaded, if a peer has a snapshot of the same step (C6). All questions share one number, because
+        ftkit 0.4 exchanges only that one, and only tests it for zero. It exceeds 1 if a replica has loaded.
         """
         rank, connections = self._quorums.rank, self._quorums.connections
         number, holds_state = int(is_used), not self._agree(not has_loaded or rank.version == BROKEN)
@@ -212,6 +213,8 @@ class Resumer:
         highest = self._everyone(number, self._settings.heal_timeout)
         if holds_state and number != highest:
             rank.begin_heal()
+        elif not holds_state and highest > 1:
+            rank.give_way()
         return highest > 0
 
     def _is_own_token(self, token: int) -> bool:
