@@ -51,5 +51,5 @@ def measure(spec: Spec, folder: Path, etcd: str) -> tuple[Counter[str], Counter[
     with Job(spec, folder / "ftkit", _PROLOGUE + render.port(spec)) as job:
         job.run(etcd)
     with Torchrun(spec, folder / "torch", _PROLOGUE + render.original(spec)) as oracle:
-        oracle.run(0, [], [], {})
+        oracle.run(0, [], [], {}, [])
     return _steady(job.folder), _steady(oracle.folder)

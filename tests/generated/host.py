@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from tests.generated.spec import Fault, Spec
@@ -103,6 +104,9 @@ class Oracle(Host):
         self._batches_before = 0
         register_optimizer_step_pre_hook(self._impose_rate)
         register_module_forward_pre_hook(self._swap_batch)
+        if lost := order["lost_plateaus"]:
+            step = ReduceLROnPlateau.step
+            ReduceLROnPlateau.step = lambda *arguments: None if self._step in lost else step(*arguments)
 
     def _swap_batch(self, module: torch.nn.Module, _: tuple) -> tuple | None:
         """Give the second turn a survivor's batch, if the job has lost a replica after the first turn."""

@@ -145,11 +145,19 @@ class _Processes:
 class Torchrun(_Processes):
     """The unported script, with as many ranks as all replicas have together."""
 
-    def run(self, seed: int, rates: list[float], factors: list[list[float]], second_turns: dict) -> None:
+    def run(
+        self,
+        seed: int,
+        rates: list[float],
+        factors: list[list[float]],
+        second_turns: dict,
+        lost_plateaus: list[int],
+    ) -> None:
         """Run to the end. All ranks start from `seed`, and `rates` override the script's learning rates.
 
         `factors` are the weights of each rank's batches, which are 1 by default. `second_turns` holds the
-        batches of all ranks for the steps whose second optimizer has other batches than the first.
+        batches of all ranks for the steps whose second optimizer has other batches than the first. A
+        `ReduceLROnPlateau` is not stepped before the steps in `lost_plateaus`.
         """
         size = self.spec.world
         env = {"WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size, "GROUP_RANK": 0, "TORCHELASTIC_RUN_ID": "oracle"}
@@ -160,6 +168,7 @@ class Torchrun(_Processes):
             order = {"name": f"rank{rank}", "script": "train.py", "seed": seed, "rates": rates}
             order |= {"rank": rank % self.spec.ranks, "factors": factors and factors[rank]}
             order["second_turns"] = {step: batches[rank][0] for step, batches in second_turns.items()}
+            order["lost_plateaus"] = lost_plateaus
             own = env | {"RANK": rank, "LOCAL_RANK": rank}
             self.processes.append(Process(self.spec, self.folder, own, **order))
         while running := [process for process in self.processes if not process.notes("end")]:

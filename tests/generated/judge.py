@@ -132,13 +132,28 @@ def _compare(job: Job, folder: Path) -> None:
     rates = [next(iter(step.commits.values()))["rate"] for step in steps] if is_longer else []
     with Torchrun(spec, folder, render.original(spec, replays=replays)) as oracle:
         (folder / "batches.json").write_text(json.dumps(_replay(spec, steps)))
-        oracle.run(steps[0].seeds[0], rates, _factors(spec, steps), seconds)
+        oracle.run(steps[0].seeds[0], rates, _factors(spec, steps), seconds, _lost_plateaus(job))
     updates = [process.notes("update") for process in oracle.processes]
     _check_steps(spec, steps, updates)
     if is_longer:
         _check_rates(spec, rates, [update["planned_rate"] for update in updates[0]])
     _check_ends(job, oracle.processes)
     _check_log(job, folder)
+
+
+def _lost_plateaus(job: Job) -> list[int]:
+    """Return the steps at which the whole job has continued from a checkpoint of Lightning's own.
+
+    Lightning saves before it steps a `ReduceLROnPlateau`, so its resume loses that step without ftkit too.
+    """
+    spec, found = job.spec, []
+    for number, fault in enumerate(spec.faults if spec.front == "lightning" and spec.own_resume else ()):
+        started = [process for process in job.processes if process.order["after"] == number]
+        steps = [note["step"] for process in started for note in process.notes("commit")]
+        is_from_ftkit = any("resumed at step" in process.log() for process in started)
+        if steps and (fault.hits_all or spec.replicas == 1) and not is_from_ftkit:
+            found.append(min(steps))
+    return found
 
 
 def _has_fixed_order(spec: Spec) -> bool:
