@@ -46,6 +46,7 @@ ALWAYS = {
     "test_a_rank_without_a_lane_keeps_its_weight_in_a_new_quorum_between_two_updates",
     "test_a_replica_that_has_lost_its_snapshot_receives_that_of_its_peer",
     "test_a_replica_that_arrives_while_its_peer_loads_a_checkpoint_receives_that_state",
+    "test_a_replica_that_thaws_as_it_begins_a_step_carries_no_step_into_the_next_epoch",
     f"{_ROW}[lanes-with-an-idle-rank-and-two-turns]",
     f"{_ROW}[random-batches-and-a-snapshot-that-one-replica-lacks]",
     f"{_ROW}[buffers-and-a-snapshot-that-one-replica-lacks]",

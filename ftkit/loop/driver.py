@@ -6,6 +6,7 @@ import logging
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, TypeVar
 
 from ftkit.core.role import Role, RoleEvent
@@ -378,12 +379,14 @@ class Loops(Feature):
         """Begin a step for the data loop `name` unless one is running. Return False if that loop must end.
 
         Joining may move the job's position, so `has_ended` is asked before and after it. No step begins at
-        the end of a loop, because the peers may have finished.
+        the end of a loop, because the peers may have finished. The step's start must therefore not join
+        again: a heal there could leave the step running through the tail and the next head.
         """
         self._driver.finish_step()  # for a script that calls `should_commit` and updates the model itself
         self._carry_out(self.script.end_batch(name))
         self._hold_schedulers()
-        for enter in (None,) if self._step.started else (self._driver.join, self._driver.start_step, None):
+        start = partial(self._driver.start_step, has_joined=True)
+        for enter in (None,) if self._step.started else (self._driver.join, start, None):
             if not self.script.admit(name, has_ended=has_ended()):
                 self._end_data(name)
                 return False

@@ -34,8 +34,8 @@ def main() -> None:
     drivers: list[StepDriver] = []
     begin = StepDriver.start_step
 
-    def start_step(driver: StepDriver) -> int:
-        step = begin(driver)
+    def start_step(driver: StepDriver, **options: bool) -> int:
+        step = begin(driver, **options)
         if driver not in drivers:
             drivers.append(driver)
             say(first=step)

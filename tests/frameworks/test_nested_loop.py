@@ -18,8 +18,8 @@ from ftkit.runtime.drivers.driver import StepDriver
 
 begin, vote = StepDriver.start_step, ftkit.Manager.should_commit
 
-def start_step(driver):
-    step = begin(driver)
+def start_step(driver, **options):
+    step = begin(driver, **options)
     if str(step) == sys.argv[-1]:
         os.kill(os.getpid(), signal.SIGKILL)
     return step

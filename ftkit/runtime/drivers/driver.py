@@ -116,15 +116,18 @@ class StepDriver:
         self._timer.start(by_rounds=self.is_local)
         time_loaders(self._timer, self._opened)
 
-    def start_step(self) -> int:
+    def start_step(self, *, has_joined: bool = False) -> int:
         """Begin a training step, and return the number of steps committed so far.
 
-        If the set of replicas has changed, first connect to the new set.
+        If the set of replicas has changed, first connect to the new set. `has_joined` means that the caller
+        has just called `join`, and relies on the state that it has found. If that quorum has failed since,
+        the step fails too.
         """
         self._refuse_in_local_training()
         if not (self._step.started or self._step.is_dry):
             self._loop.begin()
-            self.join()
+            if not has_joined:
+                self.join()
             self._timer.close_gap()
         if self._step.start():
             self._features.call(Feature.on_quorum)

@@ -16,10 +16,13 @@ FAULTS = {
     "replacement": "the victim dies, and its peer waits for it",
     "spare": "the same, but the replacement is ready before the peer goes on",
     "freeze": "the victim is left out for some points, and then receives the state",
+    "thaw": "the same, but the victim learns of it only at the moment when it begins a step",
     "preemption": "both replicas leave, and resume from their checkpoint",
     "save": "both report an error, save after that iteration, die and resume",
     "loss": "the victim dies; its peer saves while it waits and dies too, and both resume",
 }
+RETURNS = ("restart", "freeze", "thaw")
+"""The faults after which the peer trains alone for `Shape.absence` points."""
 
 
 @dataclass(frozen=True)
@@ -59,7 +62,7 @@ class Shape:
     def under(self, fault: str) -> Shape:
         """Reset the fields that this fault does not use, so that no job counts under two names."""
         victim = Shape.victim if fault in ("", "preemption", "save") else self.victim
-        absence = self.absence if fault in ("restart", "freeze") else Shape.absence
+        absence = self.absence if fault in RETURNS else Shape.absence
         return replace(self, victim=victim, absence=absence)
 
     def __repr__(self) -> str:

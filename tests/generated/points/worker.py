@@ -18,7 +18,7 @@ import torch
 import ftkit
 from ftkit.core import events as ev
 from ftkit.core.goodput import Totals
-from ftkit.core.model import Record
+from ftkit.core.model import Quorum, Record
 from ftkit.errors import FtkitError, GroupError, Left
 from ftkit.keeper import messages as msg
 from ftkit.runtime import bootstrap
@@ -26,7 +26,7 @@ from ftkit.runtime.alone import LoneKeeper
 from ftkit.runtime.checkpoints import claim
 from ftkit.runtime.quorum import quorums
 from tests.generated.points.script import Script
-from tests.generated.points.shape import Shape
+from tests.generated.points.shape import RETURNS, Shape
 from tests.generated.points.shortcuts import take_shortcuts
 
 _MOST_POINTS = 1000
@@ -151,7 +151,7 @@ class Worker(logging.Handler):
         if order.fault == "save" and past >= 0 and name == "end of an iteration":
             if self.manager.save_checkpoint():
                 self._disconnect()
-        elif order.fault in ("restart", "freeze") and past >= order.shape.absence and not is_victim:
+        elif order.fault in RETURNS and past >= order.shape.absence and not is_victim:
             if past == order.shape.absence:
                 self._ask("due")
             self._await_victim()
@@ -166,8 +166,22 @@ class Worker(logging.Handler):
         elif fault == "freeze":
             self.engine.step.abort(0, "frozen", left_out=True)
             self._ask("frozen")
+        elif fault == "thaw":
+            self._learn_late(self.engine.step.rank.quorum)
+            self._ask("frozen")
         else:
             self._disconnect()
+
+    def _learn_late(self, quorum: Quorum | None) -> None:
+        driver, step = self.engine.driver, self.engine.step
+
+        def start_step(*arguments, **options) -> int:
+            del driver.start_step
+            if quorum is not None:
+                step.abort(quorum.id, "frozen", left_out=True)
+            return driver.start_step(*arguments, **options)
+
+        driver.start_step = start_step
 
     def _miss_vote(self, ballot) -> tuple[None, list[int]]:
         step = self.engine.step
