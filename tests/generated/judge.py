@@ -159,6 +159,8 @@ def _lost_plateaus(job: Job) -> list[int]:
 def _has_fixed_order(spec: Spec) -> bool:
     if spec.loader == "stateful":  # ftkit draws its seed and its shuffle in the other order.
         return False
+    if spec.loader == "counting stream" and spec.own_resume and spec.front == "plain":
+        return False  # The script does not save the count, so its resume repeats orders under torchrun too.
     if spec.divides:
         return spec.loader != "shuffle"  # The port seeds its ranks in another way.
     if spec.front in ("fabric", "lightning", "trainer"):
